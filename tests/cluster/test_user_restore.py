@@ -19,10 +19,14 @@ from raft import (
     SnapshotMeta,
     StorageFailedError,
 )
+from raft.roles.leading import user_restore
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import Cluster, Member
+from raft.testing.fsm import RecordingFSM
 from tests.cluster.helpers import ANSWER, apply_count, setting
+
+ROOM = 1 << 24  # for commands that come while a snapshot is copied
 
 
 class MonotonicStore(InmemStore):
@@ -78,12 +82,12 @@ def apply_range(leader: Member, first: int, last: int) -> None:
 
 @pytest.mark.parametrize("fresh", [False, True])
 @pytest.mark.parametrize("monotonic", [False, True])
-@pytest.mark.parametrize("offset", [0, 1, 2, 100, 1000, 10000])
+@pytest.mark.parametrize("offset", [0, 1, 2, 100, 1000, 10 * ROOM])
 def test_a_snapshot_replaces_everything(offset: int, monotonic: bool, fresh: bool) -> None:
     """SNP-16, SNP-17, SNP-18, SNP-19, SNP-20, SNP-21, SNP-22, SNP-23, SNP-24, SNP-25, SNP-26,
     SNP-27, SNP-28, SNP-29, SNP-30, SNP-31, SNP-32, SNP-33, SNP-34, SNP-35, SNP-36, SNP-37, SNP-38,
-    SNP-39: one index is burnt, and a no-op stands behind it. Our log has no hole on any store, so
-    it always begins with that no-op; the original's begins there on a monotonic store only.
+    SNP-39: indexes are left out, and a no-op stands behind them. Our log has no hole on any store,
+    so it always begins with that no-op; the original's begins there on a monotonic store only.
     """
     with ExitStack() as stack:
         cluster = stack.enter_context(make_cluster(monotonic=monotonic))
@@ -100,7 +104,7 @@ def test_a_snapshot_replaces_everything(offset: int, monotonic: bool, fresh: boo
 
         leader.node.restore(meta, io.BytesIO(data), ANSWER)
 
-        expected = max(last, meta.index) + 2
+        expected = max(last + ROOM, meta.index + 1) + 1
         assert leader.node.last_index() == expected
         assert leader.fsm.commands() == commands(0, 9)
         cluster.wait_for(
@@ -147,11 +151,60 @@ def restoring(leader: Member, meta: SnapshotMeta, reader: io.BytesIO) -> Callabl
     return wait
 
 
-def test_writes_are_refused_while_a_snapshot_is_copied_and_reads_are_not() -> None:
-    with snapshot_of_five() as (_cluster, leader, meta, data):
+def test_writes_go_on_until_all_of_a_snapshot_is_there() -> None:
+    with snapshot_of_five() as (cluster, leader, meta, data):
         reader = HeldReader(data)
         wait = restoring(leader, meta, reader)
         assert reader.is_read.wait(ANSWER)
+
+        assert leader.node.apply(b"replaced").result(ANSWER) == 6
+        with pytest.raises(RestoreInProgressError, match="another snapshot"):
+            leader.node.restore(meta, io.BytesIO(data), ANSWER)
+        reader.may_go_on.set()
+
+        assert wait() is None
+        assert len(cluster.assert_same_state()) == 5
+
+
+@pytest.mark.parametrize("cause", ["the members have changed", "3 entries were written"])
+def test_a_snapshot_whose_place_is_gone_when_it_is_there_changes_nothing(
+    cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if "entries" in cause:
+        monkeypatch.setattr(user_restore, "_ROOM", 3)
+    with snapshot_of_five() as (cluster, leader, meta, data):
+        reader = HeldReader(data)
+        wait = restoring(leader, meta, reader)
+        assert reader.is_read.wait(ANSWER)
+        apply_count(leader, 3)
+        if "members" in cause:
+            leader.node.add_nonvoter("n9", "n9:1").result(ANSWER)
+
+        reader.may_go_on.set()
+
+        error = wait()
+        assert isinstance(error, RestoreInProgressError)
+        assert cause in str(error)
+        assert leader.node.apply(b"x").result(ANSWER) == 9
+        assert len(cluster.assert_same_state()) == 9
+        wait_for_settled(cluster)
+
+
+def test_writes_are_refused_while_the_state_machine_tries_a_snapshot() -> None:
+    is_tried, may_go_on = threading.Event(), threading.Event()
+
+    class Slow(RecordingFSM):
+        def restore(self, reader: Any) -> None:
+            is_tried.set()
+            may_go_on.wait(ANSWER)
+            super().restore(reader)
+
+    with Cluster(3, make_fsm=Slow) as cluster:
+        leader = cluster.leader()
+        apply_count(leader, 5)
+        meta, data = take_snapshot(leader)
+        wait = restoring(leader, meta, io.BytesIO(data))
+        assert is_tried.wait(ANSWER)
 
         refused = [
             leader.node.apply(b"x"),
@@ -159,13 +212,9 @@ def test_writes_are_refused_while_a_snapshot_is_copied_and_reads_are_not() -> No
             leader.node.add_nonvoter("n9", "n9:1"),
             leader.node.leadership_transfer(),
         ]
-        read = leader.node.read_barrier()
 
         assert {type(future.error(ANSWER)) for future in refused} == {RestoreInProgressError}
-        assert read.error(ANSWER) is None
-        with pytest.raises(RestoreInProgressError):
-            leader.node.restore(meta, io.BytesIO(data), ANSWER)
-        reader.may_go_on.set()
+        may_go_on.set()
         assert wait() is None
         assert leader.node.apply(b"x").result(ANSWER) == 6
 

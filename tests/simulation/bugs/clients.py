@@ -15,7 +15,7 @@ BUGS = (
     bug(
         "command aborted by a restore is called not applied",
         "hashicorp/raft #561: an unknown outcome looks like a refusal",
-        "Leader.on_user_restore",
+        "Leader._give_way_to_restore",
         'AbortedByRestoreError("aborted: a snapshot is being restored")',
         'RestoreInProgressError("a snapshot is restored")',
     ),
