@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 from raft.errors import RaftError
 from raft.logs import get_logger
@@ -69,15 +69,16 @@ class Runner:
         # A run that may have to be repeated waits for the end of the one before.
         self._turn = Turn(parts, name, ttl, self._every if every is None or retry else 0.0)
         self._stopping = self._turn.stopping
-        self._runs_here = False
+        self._has_turn = False
         self._thread = THREADS.spawn(f"raft-shared-job-{name}", self._run)
 
     def stop(self, timeout: float | None = None) -> bool:
         """Have the job end here, and others take over; tell whether it has ended in time."""
         self._stopping.set()
-        if self._runs_here:  # else the thread waits, and begins nothing any more
-            self._thread.join(timeout)
-        return not self._runs_here or not self._thread.is_alive()
+        if not self._has_turn:
+            return True  # the thread waits, and begins nothing any more
+        self._thread.join(timeout)
+        return not self._thread.is_alive()
 
     def last(self) -> str:
         """Return what has become of the last due time: `done`, `failed`, `running` or `unknown`.
@@ -98,7 +99,7 @@ class Runner:
             now = self._now()
             try:
                 if self._every is None:
-                    with self._turn as turn:
+                    with self._own_turn() as turn:
                         self._do(turn)
                     self._stopping.wait(_PAUSE)
                 elif now == seen:  # not for long: somebody may set the clock
@@ -112,6 +113,18 @@ class Runner:
                 _log.warning("a job has no turn job=%s cause=%s", self._name, error)
                 self._stopping.wait(_PAUSE)
 
+    @contextmanager
+    def _own_turn(self) -> Iterator[Turn]:
+        """Take the turn. `stop` waits until the run is noted, and the turn is given back."""
+        try:
+            with self._turn as turn:
+                self._has_turn = True  # first: `stop` sets the event, and then looks at this
+                if self._stopping.is_set():
+                    raise LockTakenError("the job was stopped here")
+                yield turn
+        finally:
+            self._has_turn = False
+
     def _now(self) -> int:
         """Return the number of this period."""
         return 0 if self._every is None else int(time.time() // self._every)
@@ -124,7 +137,7 @@ class Runner:
             is_again = periods == 0 and self._retry and last.value[1] == "running"
             if not (periods > 0 or is_again or (periods < 0 and _is_wrong(last, every))):
                 return  # it was begun, and is not to be repeated
-            with self._turn as turn, suppress(VersionError):  # another was faster
+            with self._own_turn() as turn, suppress(VersionError):  # another was faster
                 begun = [due, "running", every]
                 version = self._runs.set(self._name, begun, if_version=last.version)
                 turn.check()  # the node may have been away meanwhile
@@ -132,18 +145,13 @@ class Runner:
                 self._runs.set(self._name, [due, self._do(turn), every], if_version=version)
 
     def _do(self, turn: Turn) -> str:
-        self._runs_here = True
         try:
-            if self._stopping.is_set():
-                return "stopped"
             self._job(turn)
         except BaseException as error:  # noqa: BLE001 - user code, which may call sys.exit
             let_pass(error)
             if not isinstance(error, SystemExit) or error.code:
                 _log.exception("a job has failed job=%s", self._name)
                 return "failed"
-        finally:
-            self._runs_here = False
         return "done"
 
 

@@ -163,6 +163,29 @@ def test_with_retry_a_run_whose_process_has_ended_is_done_again(shared: Shared) 
     assert runners[0].last() == "done"
 
 
+def test_stop_waits_until_the_run_is_noted(shared: Shared) -> None:
+    """Else a process that ends right after it leaves a run that `retry` repeats."""
+    node = shared._parts.node
+    is_noting, may_note = threading.Event(), threading.Event()
+
+    class Slow:
+        query = staticmethod(node.query)
+
+        def call(self, command: bytes, timeout: float | None = 10.0) -> Any:
+            if b"done" in command:
+                is_noting.set()
+                assert may_note.wait(ANSWER)
+            return node.call(command, timeout)
+
+    runner = Shared(Slow(), timeout=ANSWER).run_on_one("each", lambda _: None, every=0.1)
+    assert is_noting.wait(ANSWER)
+
+    assert not runner.stop(0)
+    may_note.set()
+    assert runner.stop(ANSWER)
+    assert runner.last() == "done"
+
+
 def test_a_run_does_not_begin_when_its_turn_is_over(shared: Shared) -> None:
     """The node was away for so long when it was claimed that others may have the next one."""
     begun: list[int] = []
