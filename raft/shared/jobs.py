@@ -29,6 +29,8 @@ class Turn(Lock):
     """The due time that this run is for, in seconds since 1970; None without `every`."""
     missed: int = 0
     """Due times since the last run that nobody could begin."""
+    stopping: threading.Event
+    """Set when `Runner.stop` is called."""
 
     def __init__(self, parts: Parts, name: str, ttl: float, wait: float | None) -> None:
         super().__init__(parts, f"job {name}", 1, ttl, wait)

@@ -36,6 +36,9 @@ class Lock:
     one if the caller is in none.
     """
 
+    ttl: float
+    """For how many seconds the lock is taken, and renewed."""
+
     def __init__(
         self,
         parts: Parts,

@@ -40,6 +40,7 @@ _LATER = 1.0  # seconds before something is given back again
 _LONGEST_QUESTION = 60.0  # seconds that a question for changes is open
 _LONGEST_TURN = 5.0  # seconds after which somebody else looks, if who was woken did not
 _LOOK = 0.5  # seconds after which a thread sees that it is not to wait any more
+_RECENT = 60.0  # seconds; a worker of an early release may write to its parts meanwhile
 _MOST_ASKED = 8  # such questions of a process; further ones are for all keys of a part
 _NAMED = 8  # parts in a line
 
@@ -97,6 +98,7 @@ class Parts:
         """What threads and tasks have taken by `with`, by them and by part."""
         self._asked: dict[tuple[object, ...], Future[Any]] = {}
         self._lines: dict[tuple[int, str], Line] = {}
+        self._abandoned: dict[str, tuple[bool, float]] = {}  # and until when that is believed
 
     @property
     def node(self) -> Raft | RaftClient:
@@ -161,6 +163,14 @@ class Parts:
         """Return the answer to a question."""
         question = MARK + dump_value([name, *arguments])
         return self.node.query(question, self.timeout, is_consistent=is_consistent)
+
+    def is_abandoned(self, part: str) -> bool:
+        """Tell whether a part of an early release was empty at a recent look."""
+        is_empty, until = self._abandoned.get(part, (False, 0.0))
+        if THREADS.elapsed() >= until:
+            is_empty = not self.ask("list", part, "", "", 1)
+            self._abandoned[part] = is_empty, THREADS.elapsed() + _RECENT
+        return is_empty
 
     # ---- taking what others may have ----
 

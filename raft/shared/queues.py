@@ -14,7 +14,8 @@ from raft.shared.parts import Parts
 
 _log = get_logger(__name__)
 
-_PAUSE, _LONGEST_PAUSE = 0.5, 300.0  # seconds; doubled with each try that fails
+_PAUSE, _LONGEST_PAUSE = 0.5, 300.0  # seconds, from the second try that fails; doubled with each
+_EARLY_LIMITS = "rate/limits"  # where 8be7f14 has kept hits, by the name of the limit alone
 
 
 class Queue:
@@ -33,8 +34,8 @@ class Queue:
         """Return the next item, for `with`; `TimeoutError` if none comes in `wait` seconds.
 
         Others get the item when its lease has expired, or this process has ended. After an
-        exception in the block they get it a moment later, and later with each try, so that an item
-        that fails keeps no other one waiting.
+        exception in the block they get it at once. If it fails again they get it later with each
+        try, so that it keeps no other item waiting.
         """
         until = THREADS.elapsed() + (inf if wait is None else wait)
         found = self._parts.take(self._part, self._lease, 0, until, is_over)
@@ -57,12 +58,16 @@ class LeaseLostError(RaftError):
 class Work:
     """One item of a queue. Leaving the block removes it, or puts it back after an exception."""
 
+    value: Value
+    """What was put into the queue."""
+    tries: int
+    """How often it was taken; 1 the first time."""
+
     def __init__(self, parts: Parts, hold: Hold) -> None:
         self._parts = parts
         self._hold = hold
-        self.value: Value = unpack(hold.part, hold.value)
+        self.value = unpack(hold.part, hold.value)
         self.tries = int(hold.tries)
-        """How often it was taken; 1 the first time."""
 
     def done(self) -> None:
         """Remove the item; `LeaseLostError` if it took too long, and others have it."""
@@ -87,8 +92,10 @@ class Work:
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         if error is None:
             self.done()
+        elif self.tries == 1:
+            self.put_back()
         else:
-            self.put_back(min(_LONGEST_PAUSE, _PAUSE * 2 ** min(self.tries - 1, 20)))
+            self.put_back(min(_LONGEST_PAUSE, _PAUSE * 2 ** min(self.tries - 2, 20)))
 
 
 class RateLimit:
@@ -100,10 +107,26 @@ class RateLimit:
         if not name:
             raise ValueError("the name of a rate limit is empty: give it one")
         self._parts = parts
+        self._name, self._most, self._per = name, most, check_seconds("per", per)
         # Visitors may type a part of the name. Another `most` or `per` is another limit.
-        key = fit_key(f"{name}/{most}/{check_seconds('per', per):g}")
-        self._arguments = ("rate/shared", key, most, per, 1)
+        self._key = fit_key(f"{name}/{most}/{self._per:g}")
 
     def hit(self) -> float:
         """Take a hit and return 0.0, or return the seconds until there is one."""
-        return float(self._parts.do("hit", *self._arguments))
+        early = self._early_hits()
+        if len(early) >= self._most:
+            return early[-self._most]
+        room = self._most - len(early)
+        wait = self._parts.do("hit", "rate/shared", self._key, room, self._per, 1)
+        return float(min([wait, *early]))
+
+    def _early_hits(self) -> list[float]:
+        """Return for how many seconds each hit counts yet that 8be7f14 has kept, oldest first."""
+        if self._parts.is_abandoned(_EARLY_LIMITS):
+            return []
+        name = fit_key(self._name)
+        row = self._parts.ask("get", _EARLY_LIMITS, [name], is_consistent=False).get(name)
+        times = unpack(name, row[0]) if row else None
+        if not isinstance(times, list):  # the package `limits` has its counters there
+            return []
+        return [left for at in times if (left := row[2] - (times[-1] - at) / 1e9) > 0.0]

@@ -55,15 +55,16 @@ def test_an_item_comes_back_after_an_exception_and_after_its_lease(shared: Share
     mails.put("a")
     mails.put("b")
 
-    with pytest.raises(ZeroDivisionError), mails.take():
-        raise ZeroDivisionError
+    for _ in range(2):
+        with pytest.raises(ZeroDivisionError), mails.take(wait=0):
+            raise ZeroDivisionError
     other = mails.take(wait=0)
     assert other.value == "b"  # one that fails keeps no other waiting
     other.done()
     slow = mails.take(wait=ANSWER)
-    assert (slow.value, slow.tries) == ("a", 2)
+    assert (slow.value, slow.tries) == ("a", 3)
     with mails.take(wait=ANSWER) as again:
-        assert (again.value, again.tries) == ("a", 3)
+        assert (again.value, again.tries) == ("a", 4)
         with pytest.raises(LeaseLostError):
             slow.done()
 
@@ -92,6 +93,16 @@ def test_a_rate_limit_says_when_to_come_again(shared: Shared) -> None:
     wait_for(lambda: limit.hit() == 0.0, ANSWER, "a hit")
     with pytest.raises(InvalidConfigError, match="1 to 100,000 hits"):
         shared.rate_limit("x", 0, per=1)
+
+
+def test_hits_that_8be7f14_has_kept_count(shared: Shared) -> None:
+    for name in ("ann", "bob", "bob", "bob"):
+        shared._parts.do("hit", "rate/limits", name, 3, 600, 1)
+    ann, bob = (shared.rate_limit(name, 3, per=600) for name in ("ann", "bob"))
+
+    assert [ann.hit(), ann.hit()] == [0.0, 0.0]
+    assert 500 < ann.hit() <= 600
+    assert 500 < bob.hit() <= 600
 
 
 # ---- jobs ----
