@@ -77,7 +77,8 @@ class Config:
         max_command_bytes: The largest command that `Raft.apply` takes; at most 32 MiB. Default
             8 MiB.
         max_pending_bytes: `Raft.apply` waits while the commands without an answer have more bytes
-            than this. Default 64 MiB.
+            than this, or those that wait for the leader's own disk beyond `recent_log_bytes`.
+            Default 64 MiB.
         max_inflight_appends: The most AppendEntries requests to one peer that have no answer yet.
             A peer that is more than 10 ms away gets more, unless this is 1. Default 2.
         recent_log_bytes: The newest entries of this size stay in memory, for sending and

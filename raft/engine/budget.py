@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Protocol
 
 from raft.runtime import Deadline, Runtime, ThreadRuntime
@@ -18,7 +19,9 @@ class Holder(Protocol):
 
 
 class ByteBudget:
-    """Bytes of commands not answered yet (`Config.max_pending_bytes`); safe from any thread.
+    """Bytes of commands that wait (`Config.max_pending_bytes`); safe from any thread.
+
+    They wait for their answers, or for the leader's own disk: the others may commit without it.
 
     Nobody waits for a lock, see `raft.waiting`. Of several that find the same room each may get it,
     so the limit is a soft one.
@@ -32,6 +35,16 @@ class ByteBudget:
         # Simulations count each at once, and try what may happen meanwhile.
         self._few = _FEW if isinstance(runtime, ThreadRuntime) else 0
         self._closed = False
+        self._unstored: Callable[[], int] = int
+
+    def watch(self, unstored: Callable[[], int] = int) -> None:
+        """Count the bytes that wait for the disk, too; without an argument, count them no more."""
+        self._unstored = unstored
+        self.look_again()
+
+    def look_again(self) -> None:
+        """Wake those who wait for room: the disk has stored something."""
+        self._room.wake_all()
 
     def acquire(self, size: int, deadline: Deadline, holder: Holder | None = None) -> bool:
         """Wait for room; False when the deadline passed. A lone command always finds room."""
@@ -47,7 +60,7 @@ class ByteBudget:
         return True
 
     def _is_full(self, size: int) -> bool:
-        used = self._used + sum(self._changes.items)
+        used = max(self._used + sum(self._changes.items), self._unstored())
         return 0 < used > self._limit - size and not self._closed
 
     def release(self, size: int, holder: Holder | None = None) -> None:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from raft.engine.budget import ByteBudget
 from raft.messages import ForwardRequest, ReadIndexRequest
 from raft.testing.script import header
 from tests.roles.bench import NOOP, Bench
@@ -71,8 +70,7 @@ def test_a_command_that_only_its_sender_allows_is_refused():
 @pytest.fixture
 def hanging():
     """A leader whose state machine never comes back from a command."""
-    bench = Bench(storing=["n2", "n3"])
-    bench.core.budget = ByteBudget(bench.runtime, 1000)
+    bench = Bench(storing=["n2", "n3"], max_command_bytes=1000, max_pending_bytes=1000)
     bench.node.fsm.watch(lambda _: bench.runtime.event().wait(), lambda _: None)
     bench.node.apply(b"hangs")
     return bench
@@ -93,3 +91,20 @@ def test_others_write_although_the_leader_s_state_machine_hangs(hanging):
         answer = forward(hanging, "n2", (b"call/n2/%d" % number, bytes(200)))
         hanging.runtime.advance(0.01)
         assert answer.reason == ""
+
+
+def test_what_waits_for_the_leader_s_own_disk_counts_until_it_is_stored():
+    """The others commit it, so nobody waits for an answer. It would fill the leader's memory."""
+    limits = {"max_command_bytes": 1000, "max_pending_bytes": 1000, "recent_log_bytes": 1000}
+    bench = Bench(storing=["n2", "n3"], **limits)
+    door = bench.shut_disk()
+
+    def is_taken(number):
+        answer = forward(bench, "n2", (b"call/n2/%d" % number, bytes(200)))
+        bench.runtime.advance(0.01)
+        return answer.first_index > 0
+
+    assert 4 < sum(map(is_taken, range(50))) < 10
+    door.set()
+    bench.runtime.advance(0.01)
+    assert is_taken(50)

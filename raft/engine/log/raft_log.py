@@ -127,6 +127,10 @@ class RaftLog:
         """Return the first index in the store, 0 when it is empty."""
         return self._first_index
 
+    def surplus(self) -> int:
+        """Return the bytes in memory beyond its bound, which only the tail can exceed."""
+        return self._recent.bytes - self._memory_bytes
+
     def holds(self, index: int) -> bool:
         """Tell whether all from an entry on is in memory: to read it waits for no disk."""
         return self._recent.get(index) is not None
@@ -445,7 +449,7 @@ class RecentEntries:
     def __init__(self) -> None:
         self._logs: dict[int, Log] = {}
         self._latest = _Run()  # added or asked for last: the disk, the peers and the FSM want it
-        self._bytes = 0
+        self.bytes = 0  # of all that is in memory; any thread may look
         self.first = 1  # of the run, or where it will begin
         self.last = NO_ENTRY  # of the log, in memory or not
 
@@ -469,32 +473,32 @@ class RecentEntries:
         self._logs.update(enumerate(logs, first))
         self.last = EntryID(logs[-1].term, last)
         self._latest = _Run(first, last, tuple(logs), total_size(logs))
-        self._bytes += self._latest.size
+        self.bytes += self._latest.size
 
     def shrink(self, max_bytes: int, durable_index: int) -> None:
         """Drop the oldest entries above the byte bound, durable ones only."""
-        while self._bytes > max_bytes and self.first <= durable_index:
-            self._bytes -= self._logs.pop(self.first).size()
+        while self.bytes > max_bytes and self.first <= durable_index:
+            self.bytes -= self._logs.pop(self.first).size()
             self.first += 1
 
     def drop_from(self, first: int) -> None:
         """Forget the entries from `first` to the end."""
         for index in range(max(first, self.first), self.last.index + 1):
-            self._bytes -= self._logs.pop(index).size()
+            self.bytes -= self._logs.pop(index).size()
         self.first = min(self.first, first)
         self._latest = _Run()
 
     def drop_upto(self, last: int) -> None:
         """Forget the entries up to `last`."""
         for index in range(self.first, min(last, self.last.index) + 1):
-            self._bytes -= self._logs.pop(index).size()
+            self.bytes -= self._logs.pop(index).size()
         self.first = max(self.first, last + 1)
 
     def reset(self, last: EntryID, first: int) -> None:
         """Hold nothing; the log ends with `last`, the run will begin at `first`."""
         self._logs.clear()
         self._latest = _Run()
-        self._bytes = 0
+        self.bytes = 0
         self.first = first
         self.last = last
 

@@ -50,7 +50,7 @@ def forwarded_refusal(core: Core, request: ForwardRequest) -> Refusal | None:
         )
     if not sizes:
         return Refusal("no command came")
-    if core.budget is not None and not core.budget.acquire(sum(sizes), Deadline(core.runtime, 0.0)):
+    if not core.budget.acquire(sum(sizes), Deadline(core.runtime, 0.0)):
         return Refusal(f"too many bytes are unanswered at {core.local_id}")
     return None
 
