@@ -85,6 +85,7 @@ from raft.errors import (
     StoreLockedError,
     StoreReadOnlyError,
     StoreVersionError,
+    TooOldError,
     TransportError,
     TransportShutdownError,
     UnsettledSnapshotError,
@@ -114,6 +115,7 @@ from raft.interfaces import (
     SnapshotStore,
     StableStore,
     Transport,
+    VersionedFSM,
 )
 from raft.messages import SnapshotReader
 from raft.metrics import InmemSink, MetricsSink
@@ -261,11 +263,13 @@ __all__ = [
     "StoreLockedError",
     "StoreReadOnlyError",
     "StoreVersionError",
+    "TooOldError",
     "Transport",
     "TransportError",
     "TransportShutdownError",
     "UnsettledSnapshotError",
     "UnsupportedProtocolError",
+    "VersionedFSM",
     "VoterReplacedObservation",
     "WriteTimes",
     "WrongServerError",

@@ -246,6 +246,15 @@ class SnapshotVersionError(SnapshotError):
     """The snapshot was written by a newer version of this library. Upgrade; nothing was changed."""
 
 
+class TooOldError(SnapshotError):
+    """An entry or a snapshot needs more than this program knows. Install the newer program."""
+
+
+def too_old(what: str, lacking: str) -> TooOldError:
+    """Return the error of a server that waits at an entry or a snapshot."""
+    return TooOldError(f"the program of this server is too old: {what} needs {lacking}")
+
+
 # ---- stores ----
 
 

@@ -138,6 +138,52 @@ class FarewellFSM(ABC):
         """Return the command for the end of a client; its session stands in `Log.extensions`."""
 
 
+class VersionedFSM(ABC):
+    """To inherit from: an FSM whose `apply` changes from one program to the next.
+
+    All servers go by the old rules until every voter has the new program, and then change at the
+    same entry. docs/state-machines.md is the guide.
+    """
+
+    version: int
+    """What this program knows. Raise it by one whenever `apply` learns or changes something."""
+
+    @abstractmethod
+    def use_version(self, version: int) -> None:
+        """Go by the rules of a version from now on; 0 stands for those before the first.
+
+        It is called at the start, at the entry that raises the version, and before and after
+        `restore`. The library stores the version: it is not part of your state.
+        """
+
+
+class PartsFSM(ABC):
+    """The state machine of `raft.shared`, as a node sees it. Any thread calls, but for `use`."""
+
+    newest: int
+    """The version that this release knows."""
+
+    @abstractmethod
+    def use(self, version: int) -> None:
+        """Take the commands of a version, and of those before it."""
+
+    @abstractmethod
+    def is_used(self) -> bool:
+        """Tell whether no server can do without the parts."""
+
+    @abstractmethod
+    def fault_of(self, command: bytes) -> str:
+        """Return why a command could halt servers; empty if it cannot, or is not for the parts."""
+
+    @abstractmethod
+    def highest_token(self, entries: int) -> int:
+        """Return the highest token ahead of the log's time, after so many more entries."""
+
+    @abstractmethod
+    def behind_restore(self, token: int, now: int) -> bytes:
+        """Return the command after which tokens are above one; empty if none is needed."""
+
+
 class WrappingFSM:
     """To inherit from: an FSM round another one, whose inherited contracts count, too."""
 

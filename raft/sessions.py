@@ -31,16 +31,18 @@ from typing import Any, BinaryIO, NamedTuple
 
 from raft.answers import Raised, pack_answer, unpack_answer
 from raft.codec import loads
-from raft.errors import InvalidConfigError, SnapshotError
+from raft.errors import InvalidConfigError, SnapshotError, too_old
 from raft.interfaces import (
     FSM,
     BatchingFSM,
     ComparableFSM,
     ConfigurationStore,
     FSMSnapshot,
+    PartsFSM,
     QueryableFSM,
     SnapshotSink,
     WrappingFSM,
+    layers,
     take_view,
 )
 from raft.types import NO_INDEX, Log, ServerID
@@ -58,6 +60,8 @@ _OPERATION = re.compile(
 
 SNAPSHOT_MARK = b"\x00raft.sessions 1\n"
 """Snapshots with a table of sessions begin so, and no others."""
+PARTS_MARK = b"\x00raft.shared 1\n"
+"""The state of `raft.shared` begins so, behind that table."""
 _PIECE = struct.Struct(">I")  # length of a piece of the table; 0 for its end
 _PIECE_ROWS, _PIECE_BYTES = 1000, 1 << 20  # encoding holds the interpreter's lock
 _MOST_ITEMS = 10 * _PIECE_ROWS  # in a piece; a row has up to seven
@@ -182,8 +186,8 @@ class _Session:
 class ExactlyOnce(WrappingFSM):
     """A state machine that applies each operation once, round one that does not look.
 
-    Use it on all servers, from the first start of the cluster on. To add it later, stop all servers
-    and start them with it. `Raft.call` then sends a command again until it has an answer.
+    Use it on all servers: `Raft.call` then sends a command again until it has an answer. A running
+    cluster takes it up server by server. `call` on those waits until the last voter has it, too.
 
     What `apply` returns or raises is kept until the caller has it, if it is plain data as
     `raft.answers` defines it. `lifetime` is in seconds: for so long an `operation_id` is known, and
@@ -219,6 +223,13 @@ class ExactlyOnce(WrappingFSM):
     def most_clients(self) -> int:
         """How many clients of a server can have a session each: the rest is for ended ones."""
         return self._most_sessions // 2
+
+    def is_used(self) -> bool:
+        """Tell whether a session was ever opened, so that no server can do without; any thread."""
+        return self._now > 0 or bool(self._sessions)
+
+    def _parts(self) -> list[PartsFSM]:
+        return [each for each in layers(self.fsm) if isinstance(each, PartsFSM)]
 
     # ---- commands ----
 
@@ -337,7 +348,9 @@ class ExactlyOnce(WrappingFSM):
     # ---- snapshots ----
 
     def snapshot(self) -> FSMSnapshot:
-        """Return a view of the state, with the sessions."""
+        """Return a view of the state, with the sessions; while there are none, any program's."""
+        if not self.is_used() and not any(parts.is_used() for parts in self._parts()):
+            return take_view(self.fsm)
         rows = list(self._rows())
         return SnapshotWithRows(SNAPSHOT_MARK, lambda: rows, take_view(self.fsm))
 
@@ -355,6 +368,9 @@ class ExactlyOnce(WrappingFSM):
         begin = reader.read(len(SNAPSHOT_MARK))
         if begin == SNAPSHOT_MARK:
             rows = _read_table(reader)
+            rest = reader.peek(len(PARTS_MARK)) if isinstance(reader, io.BufferedReader) else b""
+            if rest.startswith(PARTS_MARK) and not self._parts():
+                raise too_old("the snapshot", "raft.shared")
             self.fsm.restore(reader)
         else:
             rows = []

@@ -95,6 +95,9 @@ def status(client: RaftClient, _: argparse.Namespace) -> Answer:
         "troubles": troubles,
         "peers": [_plain(peer) for peer in peers],
     }
+    if versions := stats.get("fsm_versions"):  # nodes of early releases lack it
+        data |= {"versions": versions}
+        lines.append(versions)
     if "shared" in stats:
         with suppress(RaftError, TimeoutError):  # its state machine hangs: `troubles` says so
             sizes = Shared(client, timeout=_START_SECONDS).sizes()

@@ -64,6 +64,11 @@ class ClientSession:
         """Tell whether a command is the one that opens the session: it does not wait in a queue."""
         return call is self._opening
 
+    def refusal_of(self, call: Call) -> str:
+        """Return why a command waits, which may be for the session; any thread."""
+        opening = self._opening
+        return call.refusal if call.is_numbered or opening is None else opening.refusal
+
     def admit(self, call: Call) -> bool:
         """Give a command its number, unless it has one; False while there is no session."""
         if call.is_numbered:

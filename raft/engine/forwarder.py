@@ -146,8 +146,9 @@ class Forwarder:
     def give_up(self, call: Call) -> None:
         """Answer a call whose time is over, unless it has an answer."""
         if call.withdraw():
+            refusal = call.refusal if self._session is None else self._session.refusal_of(call)
             error: RaftError = EnqueueTimeoutError(
-                f"no leader took the command in time: {call.refusal}. explain() says more"
+                f"no leader took the command in time: {refusal}. explain() says more"
             )
         else:
             error = ResultTimeoutError("no answer in time: the command may still take effect")

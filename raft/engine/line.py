@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias, cast
 
+from raft.engine.fsm.versions import Program, Versions, shared_in
 from raft.engine.state import NodeState
 from raft.engine.world import World
 from raft.errors import PeerUnreachableError, RemoteError, RPCTimeoutError, describe_error
@@ -37,6 +38,7 @@ class Line:
         header: RPCHeader,
         state: NodeState,
         deliver: Callable[[RPC], None],
+        program: Program,
     ) -> None:
         self._runtime, self._config = world.runtime, world.config
         # Looked at once: to ask a protocol takes as long as a fifth of a command.
@@ -44,6 +46,8 @@ class Line:
         self.header = header
         self._state = state
         self._deliver = deliver
+        self._program = program
+        self.leader_said = RPCHeader()  # of itself, the latest one that this server has followed
 
     def is_possible(self) -> bool:
         """Tell whether the transport can do this."""
@@ -62,7 +66,23 @@ class Line:
         address, leader_id = self._leader()
         if leader_id == self.header.id:
             return cast(ForwardResponse, self._ask_here(request))
+        if refusal := self._refuse_for(leader_id, request):
+            return refusal
         return self._way().forward(leader_id, address, request, self._config.election_timeout)
+
+    def _refuse_for(self, leader_id: str, request: ForwardRequest) -> ForwardResponse | None:
+        """Refuse what is new of the shared parts for a leader of an early release: it takes all."""
+        said, program = self.leader_said, self._program
+        if program.parts is None or (said.id == leader_id and said.versions):
+            return None
+        used = program.used().shared
+        needed = [shared_in(command) for _, command in request.commands]
+        if max(needed, default=0) <= used:
+            return None
+        lacking = Versions().lacks(Versions(shared=max(needed)))
+        reason = f"{leader_id} has not said that it knows {lacking}: install the same program there"
+        places = tuple(place for place, version in enumerate(needed) if version > used)
+        return ForwardResponse(said, 0, 0, reason, places)
 
     def read_index(self) -> ReadIndexResponse:
         """Ask how far this server must have applied to be read as of now."""

@@ -36,6 +36,7 @@ class History:
     def __init__(self, version: int = 0) -> None:
         """Begin with a state that has a version, and whose past is not known."""
         self._since = version  # all changes after this one are here
+        self._told = version  # those who wait have heard of all changes up to this one
         self._first = 0  # version of the first command that was applied to that state
         self._changes: deque[tuple[str, DictChange]] = deque()  # each with its part
         self._bytes = 0
@@ -78,7 +79,8 @@ class History:
     def tell(self, version: int) -> None:
         """Answer those who wait for what a command has changed; forget what is too old."""
         new: dict[tuple[str, str], list[DictChange]] = {}
-        for part, change in takewhile(lambda at: at[1].version == version, reversed(self._changes)):
+        before, self._told = self._told, version
+        for part, change in takewhile(lambda at: at[1].version > before, reversed(self._changes)):
             if part.startswith("queue/") and change.value is None:
                 continue  # an item is done: nothing for those who wait
             # An early client may have sent a key that is no string.

@@ -239,6 +239,12 @@ class Items:
             if at[0] == part or (not part and at[0].startswith(HELD)):
                 self.let_go(*at)
 
+    def above(self, token: int) -> None:
+        """Go on above a token that was given out before a backup was restored (version 2)."""
+        if type(token) is not int or token >= 1 << 62:
+            raise ValueError(f"{token!r:.100} is not a token")
+        self.version = max(self.version, token + 1)
+
     def put(self, part: str, value: bytes) -> int:
         """Add an item to a queue; return its number."""
         key = f"{self.version:020d}"

@@ -16,13 +16,14 @@ from typing import Any, BinaryIO
 from raft.answers import Raised
 from raft.codec import decode_configuration
 from raft.engine.fsm.check import is_comparable, is_queryable
-from raft.errors import FSMError, NotAppliedError, SnapshotError
+from raft.errors import FSMError, NotAppliedError, RaftError, SnapshotError
 from raft.interfaces import (
     FSM,
     BatchingFSM,
     ConfigurationStore,
     FarewellFSM,
     FSMSnapshot,
+    PartsFSM,
     TimedFSM,
     Wake,
     WrappingFSM,
@@ -31,17 +32,24 @@ from raft.interfaces import (
 from raft.node import Raft
 from raft.runtime import THREADS
 from raft.serving.inside import inside
-from raft.sessions import Rejoined, SnapshotWithRows, read_rows, session_in
+from raft.sessions import PARTS_MARK, Rejoined, SnapshotWithRows, read_rows, session_in
 from raft.shared.items import Item, Items, LogClock
 from raft.types import Log, LogType
 from raft.values import dump_value, load_value
 
-MARK = b"\x00raft.shared 1\n"
-"""What is for the parts begins so, and their snapshot."""
+MARK = PARTS_MARK
+"""What is for the parts begins so, and their snapshot. Commands of later versions have theirs."""
 
 _MOST_BYTES = 1 << 30  # of all keys and values; all of it is in the memory of every server
 _ADDING = ("set", "count", "put", "hit", "slide")  # commands that need room
 _FREEING = ("delete", "keep", "leave", "take")
+_SECOND = b"\x00raft.shared 2\n"
+# By the mark of each version, oldest first. A version never gets another name: 8be7f14 halts at it.
+_COMMANDS = {MARK: _ADDING + _FREEING, _SECOND: ("above",)}
+# How the commands of each version begin, behind the mark and the length of their list.
+_NAMES = {mark: tuple(map(dump_value, names)) for mark, names in _COMMANDS.items()}
+_HIT = dump_value("hit")
+_MOST_HITS = 1_000_000  # at once: each one takes memory on every server
 _QUESTIONS = ("_get", "_list", "_watch", "_sizes", "_size", "_owners")
 _WAKE = 10 * 10**9  # nanoseconds without an entry at most, while something can end
 
@@ -52,8 +60,10 @@ class SharedFullError(NotAppliedError):
     is_answer = True
 
 
-class Table(WrappingFSM, TimedFSM, FarewellFSM):
-    """Applies commands to the parts; see the module. All methods but `wake` on the FSM thread."""
+class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
+    """Applies commands to the parts; see the module. FSM thread, unless a contract says else."""
+
+    newest = len(_COMMANDS)
 
     def __init__(self, fsm: FSM | None = None) -> None:
         self.fsm = _Nobody() if fsm is None else fsm
@@ -68,11 +78,12 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM):
             self.digest = self._digest
         self.items = Items(LogClock(), 0)
         self._applied_at = THREADS.elapsed()
+        self._marks: tuple[bytes, ...] = (MARK,)  # of the versions that are in use
 
     def apply(self, log: Log) -> Any:
         """Apply a command: first what is due ends, on all servers at the same entry."""
-        if not log.data.startswith(MARK):
-            return self.fsm.apply(log)
+        if not log.data.startswith(self._marks):
+            return self.fsm.apply(log)  # as on a server that knows no later version
         items = self.items
         items.clock = items.clock.after(log)
         self._applied_at = THREADS.elapsed()
@@ -80,7 +91,7 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM):
         items.end_what_is_due()
         items.caller = session_in(log.extensions)
         name, *arguments = load_value(log.data[len(MARK) :])
-        if name not in _ADDING + _FREEING:  # nor ever under this mark: 8be7f14 halts at others
+        if name not in _COMMANDS[log.data[: len(MARK)]]:
             raise ValueError(f"the shared parts have no command {name!r:.100}")
         try:
             if name in _ADDING and items.bytes + len(log.data) > _MOST_BYTES:
@@ -106,7 +117,7 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM):
         return answers
 
     def _is_own(self, log: Log) -> bool:
-        return log.type is LogType.COMMAND and not log.data.startswith(MARK)
+        return log.type is LogType.COMMAND and not log.data.startswith(self._marks)
 
     def _answer(self, log: Log) -> Any:
         if log.type is LogType.CONFIGURATION:
@@ -120,8 +131,34 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM):
 
     def _digest(self) -> bytes:
         """Return the own state machine's, and how far the parts are: equal on all servers."""
-        parts = b"%d %d" % (self.items.version, self.items.bytes)
+        parts = b"%d %d" % (self.items.version, self.items.bytes) if self.is_used() else b""
         return b"".join((self._comparable.digest(), parts))
+
+    def use(self, version: int) -> None:
+        self._marks = tuple(_COMMANDS)[:version]
+
+    def is_used(self) -> bool:
+        return self.items.version > 0 or isinstance(self.fsm, _Nobody)
+
+    def fault_of(self, command: bytes) -> str:
+        names = _NAMES.get(command[: len(MARK)])
+        if names is None:
+            return ""
+        name_at = len(MARK) + 1
+        if not (command.startswith(names, name_at) and 0x81 <= command[len(MARK)] <= 0x97):
+            return f"the shared parts have no command {command[name_at:][:20]!r}: upgrade the node"
+        if command.startswith(_HIT, name_at) and _hits_in(command) > _MOST_HITS:
+            return f"a moving window takes at most {_MOST_HITS:,} hits at once"
+        return ""
+
+    def highest_token(self, entries: int) -> int:
+        return self.items.version and self.items.version + entries
+
+    def behind_restore(self, token: int, now: int) -> bytes:
+        """Return any command unless a clock was ahead: tokens rise with the time of entries."""
+        if not token:
+            return b""
+        return _TICK if token < now // 1000 else _SECOND + dump_value(["above", token])
 
     def wake(self) -> Wake | None:
         """Have the log go on also while nobody writes, so that what is due ends; any thread."""
@@ -190,6 +227,8 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM):
 
     def snapshot(self) -> FSMSnapshot:
         """Return a view of the parts, then of the user's own state machine."""
+        if not self.is_used():
+            return take_view(self.fsm)  # which a program without the parts can restore
         parts = [(part, list(it), list(it.values())) for part, it in self.items.parts.items()]
         head = [*self.items.clock, self.items.version]
 
@@ -219,6 +258,15 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM):
         for part, key, *item in rows:
             self.items.store(part, key, Item(*item))
         return reader
+
+
+def _hits_in(command: bytes) -> int:
+    """Return for how many hits a command `hit` would keep times."""
+    try:
+        _, _, _, most, _, amount = load_value(command[len(MARK) :])
+        return int(amount) if amount <= most else 0
+    except (RaftError, TypeError, ValueError, ArithmeticError):
+        return 0  # the state machine answers it by an error
 
 
 def has_parts(node: Raft) -> bool:

@@ -320,6 +320,7 @@ def test_stats_have_these_names_and_those_of_the_original() -> None:
             "applied_index",
             "fsm_pending",
             "fsm_failed_commands",
+            "fsm_versions",
             "replaced_voters",
             "peers",
             "certificate_days_left",

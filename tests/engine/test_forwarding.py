@@ -9,6 +9,7 @@ from raft.answers import Raised
 from raft.config import Config
 from raft.engine.forwarder import Forwarder
 from raft.engine.fsm.callers import Call, ForwardedCalls
+from raft.engine.fsm.versions import Program
 from raft.engine.line import Line
 from raft.engine.world import World
 from raft.errors import (
@@ -21,6 +22,7 @@ from raft.errors import (
 from raft.futures import ApplyFuture
 from raft.logs import get_logger
 from raft.messages import ForwardRequest, ForwardResponse
+from raft.testing.fsm import RecordingFSM
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import header
 from raft.types import Log, LogType
@@ -203,7 +205,14 @@ class Way:
         self.state.leader_id = leader
         self.delivered = []
         world = World(self.runtime, Config("n1", election_timeout=1.0), get_logger(__name__))
-        line = Line(world, self.wire, header("n1"), self.state, self.delivered.append)
+        line = Line(
+            world,
+            self.wire,
+            header("n1"),
+            self.state,
+            self.delivered.append,
+            Program(RecordingFSM()),
+        )
         self.forwarder = Forwarder(world, line, **options)
         self.runtime.spawn("forward", self.forwarder.run)
         self.runtime.run()

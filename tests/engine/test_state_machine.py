@@ -226,16 +226,6 @@ def test_an_exception_is_the_commands_answer_and_the_next_one_is_applied():
     assert machine.failed_commands == 1
 
 
-def test_a_command_that_counts_once_is_not_applied_by_a_machine_that_would_repeat_it():
-    fsm = RecordingFSM()
-    (log,) = entries(1, terms=(1,))
-
-    with pytest.raises(FSMFailedError, match=r"Put it in raft.sessions.ExactlyOnce"):
-        machine_of(fsm).apply([log._replace(extensions=b"once/n1/1-ab/1/1/")])
-
-    assert fsm.commands() == []
-
-
 def test_an_error_of_ours_is_wrapped_so_that_its_type_does_not_lie():
     error = LeadershipLostError("from another cluster that the FSM asked")
     machine = machine_of(raising(error))

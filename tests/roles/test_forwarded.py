@@ -17,22 +17,10 @@ def forward(bench, sender, *commands):
 
 
 def test_a_member_s_commands_are_put_into_the_log(bench):
-    bench.core.lack_sessions = list
-    answer = forward(bench, "n2", (b"call/n2/1", b"x"), (b"once/n2/9-ab/1/1/", b"y"))
+    answer = forward(bench, "n2", (b"call/n2/1", b"x"), (b"call/n2/2", b"y"))
 
     assert (answer.first_index, answer.reason) == (NOOP + 1, "")
     assert bench.core.raft_log.last_index() == NOOP + 2
-
-
-def test_a_session_waits_until_every_member_understands_it(bench):
-    """A server whose state machine is not in `ExactlyOnce` would halt at the command."""
-    assert bench.core.lack_sessions() == ["n1"]
-    bench.core.lack_sessions = lambda: ["n3"]
-    refused = forward(bench, "n2", (b"once/n2/9-ab/1/1/", b"y"))
-
-    assert refused.first_index == 0
-    assert "n3 is not in ExactlyOnce" in refused.reason
-    assert bench.core.raft_log.last_index() == NOOP
 
 
 @pytest.mark.parametrize(

@@ -184,7 +184,7 @@ def test_parts_can_be_added_to_a_state_machine_and_not_lose_one() -> None:
     with pytest.raises(SnapshotError, match="give that to SharedMachine"):
         Table().restore(io.BufferedReader(io.BytesIO(state)))  # type: ignore[arg-type]
     with pytest.raises(SnapshotError, match="ends within a table"):
-        Table().restore(io.BufferedReader(io.BytesIO(packed(table)[:20])))  # type: ignore[arg-type]
+        Table().restore(io.BufferedReader(io.BytesIO(packed(Table())[:20])))  # type: ignore[arg-type]
 
 
 class Shop(BatchingRecordingFSM, ConfigurationRecordingFSM):
@@ -200,7 +200,7 @@ class Shop(BatchingRecordingFSM, ConfigurationRecordingFSM):
 
 def test_a_state_machine_beside_the_parts_keeps_its_abilities() -> None:
     shop, node = Shop(), ScriptedNode(configuration=servers("n1"))
-    machine = StateMachine(SharedMachine(shop), node.snapshots, None, is_exactly_once=True)
+    machine = StateMachine(SharedMachine(shop), node.snapshots, None)
     shared = [MARK + dump_value(each) for each in (["put", "q", b"1"], ["set", "p"])]
     commands = (b"a", b"b", shared[0], b"c", shared[1], b"d")
     logs = [Log(index, 1, LogType.COMMAND, data) for index, data in enumerate(commands, 2)]

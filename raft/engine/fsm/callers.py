@@ -12,11 +12,13 @@ command, or withdraw it. So one that was withdrawn is never sent.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from copy import copy
 from typing import Any
 
 from raft.answers import Raised
 from raft.errors import (
     AnswerLostError,
+    NotAppliedError,
     OperationIDError,
     OutcomeUnknownError,
     SessionForgottenError,
@@ -214,14 +216,16 @@ class ForwardedCalls:
 
     def abandon(self) -> None:
         """Answer all: the node is shut down."""
+        self.fail_all(
+            ShutdownNotAppliedError("the node is shut down"),
+            ShutdownOutcomeUnknownError("the node was shut down before it had the answer"),
+        )
+
+    def fail_all(self, unsent: NotAppliedError, sent: OutcomeUnknownError) -> None:
+        """Answer all, by whether a leader may have their commands."""
         while self._by_id:
             try:
                 _, call = self._by_id.popitem()
             except KeyError:
                 return
-            if call.withdraw():
-                call.future.fail(ShutdownNotAppliedError("the node is shut down"))
-            else:
-                call.future.fail(
-                    ShutdownOutcomeUnknownError("the node was shut down before it had the answer")
-                )
+            call.future.fail(copy(unsent if call.withdraw() else sent))  # each has its traceback

@@ -8,12 +8,10 @@ the node halts (docs/architecture.md, Failures).
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable
 
 from raft.errors import FSMFailedError, FSMHaltError, RaftError
 from raft.interfaces import StableStore
-from raft.sessions import OPERATION_MARK, SNAPSHOT_MARK
 from raft.types import NO_INDEX, Log
 
 HALT_KEY = b"FSMHaltedAt"
@@ -73,41 +71,6 @@ def _driver_errors(error: BaseException, names: set[str]) -> list[BaseException]
         return []
     inner = (getattr(error, "orig", None), error.__cause__)
     return [candidate for candidate in inner if isinstance(candidate, BaseException)]
-
-
-class Rules(NamedTuple):
-    """What a state machine may raise, and which commands it may get."""
-
-    halt_on: tuple[type[BaseException], ...] | None
-    """In place of the built-in list of errors that halt the node."""
-    is_exactly_once: bool
-    """Does it know a command that comes again (`raft.sessions`)?"""
-
-    def halts(self, error: BaseException) -> bool:
-        """Tell whether what `FSM.apply` raised halts the node."""
-        return is_machine_fault(error, self.halt_on)
-
-    def check(self, logs: Sequence[Log]) -> None:
-        """Raise if the state machine would apply a command twice that counts once."""
-        if self.is_exactly_once:
-            return
-        for log in logs:
-            if log.extensions and log.extensions.startswith(OPERATION_MARK):
-                raise FSMFailedError(
-                    f"entry {log.index} holds a command that takes effect once, however often it is"
-                    " in the log. The state machine of this server would apply it each time. Put it"
-                    " in raft.sessions.ExactlyOnce, as on the other servers, and start this one"
-                    " again",
-                    log.index,
-                )
-
-    def check_snapshot(self, begin: bytes, error: Exception) -> None:
-        """Say what is wrong if a snapshot with sessions could not be restored without them."""
-        if begin == SNAPSHOT_MARK and not self.is_exactly_once:
-            raise TypeError(
-                "the snapshot is of a state machine in raft.sessions.ExactlyOnce, and this one is"
-                " not: put it there, too"
-            ) from error
 
 
 # ---- what a node says that halts ----

@@ -14,7 +14,7 @@ from raft.engine.fsm.faults import shown
 from raft.engine.fsm.state_machine import StateMachine
 from raft.engine.log.raft_log import RaftLog, is_usable
 from raft.engine.world import World
-from raft.errors import RestoreFailedError
+from raft.errors import RestoreFailedError, SnapshotError, TooOldError
 from raft.interfaces import SnapshotStore
 from raft.runtime import Gate, Lock, backoff, let_pass
 from raft.types import SnapshotMeta
@@ -29,6 +29,7 @@ class Trial:
 
     meta: SnapshotMeta
     on_done: Callable[[RestoreFailedError | None], None]
+    who_lacks: Callable[[], str] = str  # which voter could not go on from it, once it is tried
     has_begun: bool = False
     is_over: bool = False  # the leadership that wanted it has ended: the FSM goes back
 
@@ -148,8 +149,11 @@ class Restores:
         return meta
 
     def _failed(self, meta: SnapshotMeta, error: BaseException) -> None:
-        """Count as having applied nothing, and try again later, the newest first."""
-        another = self._another_snapshot() or meta
+        """Count as having applied nothing, and try again later, the newest first.
+
+        A program that is too old stays so: only another snapshot from a leader is worth a try.
+        """
+        another = None if isinstance(error, TooOldError) else self._another_snapshot() or meta
         self._machine.forget()
         with self._lock:
             self.poison = error
@@ -157,7 +161,7 @@ class Restores:
             if self.wish is None or self.wish is meta:
                 self.wish = another
             delay = backoff(_RETRY_BASE, self._failures, _RETRY_CAP)
-            self._retry_at = self._runtime.monotonic() + delay
+            self._retry_at = 0.0 if another is None else self._runtime.monotonic() + delay
         self._logger.error("restore failed id=%s index=%d", meta.id, meta.index, exc_info=error)
 
     def _another_snapshot(self) -> SnapshotMeta | None:
@@ -185,6 +189,8 @@ class Restores:
             return
         try:
             self._machine.restore_from(trial.meta, reader)
+            if who := trial.who_lacks():
+                raise SnapshotError(who)
         except BaseException as error:  # noqa: BLE001 - the user's code may raise anything
             let_pass(error)
             self._refused = (trial, _refusal(error))
@@ -218,6 +224,13 @@ class Restores:
                 " was changed in the cluster, which needs another leader"
             )
         trial.on_done(reason)
+
+
+def describe_poison(poison: BaseException) -> str:
+    """Return why a state machine applies nothing."""
+    if isinstance(poison, TooOldError):
+        return str(poison)
+    return f"the FSM could not be restored: {poison}"
 
 
 def _refusal(error: BaseException) -> RestoreFailedError:

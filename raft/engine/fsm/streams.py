@@ -9,11 +9,11 @@ from raft.errors import SnapshotError
 from raft.logs import Logger
 from raft.messages import SnapshotReader
 from raft.runtime import Event, Runtime
-from raft.sessions import SNAPSHOT_MARK
 from raft.types import SnapshotMeta
 
 BUFFER_BYTES = 64 * 1024  # of a snapshot, read ahead for an FSM that wants little at a time
 
+_BEGIN_BYTES = 64  # of a snapshot, which tell its kind: the first read has them all
 _BURST_SECONDS = 0.05  # a rate is kept over this long, so that small reads need no waiting
 _PIECE_SECONDS = 0.25  # of the rate in one read, so that the next reader sees progress
 _REPORT_SECONDS = 10.0  # between two reports on a restore
@@ -121,7 +121,12 @@ class _ReportedStream(io.RawIOBase):
 
     def _read(self, size: int) -> bytes:
         data = self._reader.read(size)
-        self.begin = self.begin or data[: len(SNAPSHOT_MARK)]
+        if not self._count:
+            while 0 < len(data) < min(size, _BEGIN_BYTES):
+                if not (more := self._reader.read(size - len(data))):
+                    break
+                data += more
+            self.begin = data[:_BEGIN_BYTES]
         self._count += len(data)
         if self._runtime.monotonic() >= self._report_at:
             self._report()

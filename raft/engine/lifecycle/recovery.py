@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from raft.codec import dumps, encode_configuration, loads
 from raft.config import Config
 from raft.engine.fsm.state_machine import StateMachine, release_view
+from raft.engine.fsm.versions import Program
 from raft.engine.fsm.writing import persist, write_snapshot
 from raft.engine.lifecycle.start_up import newest_end, restore_newest, usable_snapshots
 from raft.engine.log.damage import DAMAGE_KEY, note_replaced, read_damage, replaced_by
@@ -32,7 +33,6 @@ from raft.interfaces import (
 )
 from raft.logs import get_logger
 from raft.runtime import THREADS
-from raft.sessions import ExactlyOnce
 from raft.types import NO_ENTRY, NO_INDEX, Configuration, EntryID, SnapshotMeta
 
 RECOVERY_KEY = b"Recovery"
@@ -57,12 +57,7 @@ def recover(
     Raises what `raft.recover_cluster` says.
     """
     log = RaftLog(THREADS, logs, memory_bytes=0)
-    machine = StateMachine(
-        _OnlyCommands(fsm),
-        snapshots,
-        config.fsm_halt_on,
-        is_exactly_once=isinstance(fsm, ExactlyOnce),
-    )
+    machine = StateMachine(_OnlyCommands(fsm), snapshots, config.fsm_halt_on, program=Program(fsm))
     usable = usable_snapshots(snapshots.list(), logs, replaced_by(stable))
     last = _replay(log, logs, machine, usable, newest_end(usable, snapshots))
     gone = replaced_by(stable)
@@ -70,7 +65,7 @@ def recover(
         _log.warning("going on without a lost snapshot term=%d index=%d", gone.term, gone.index)
     if isinstance(fsm, ConfigurationStore):
         fsm.store_configuration(last.index, configuration)  # before the view: it may be part of it
-    view = take_view(fsm)
+    view = machine.program.stamp(take_view(fsm))
     try:
         # In force as of the snapshot's own index: no older entry can claim to be newer.
         meta = SnapshotMeta("", last.index, last.term, configuration, last.index)
@@ -121,7 +116,8 @@ def _replay(
     log.reload()
     end = machine.position.index if log.must_drop() else log.durable_index()
     while machine.position.index < end:
-        machine.apply(log.entries(machine.position.index + 1, _REPLAY_COUNT, _REPLAY_BYTES))
+        found = log.entries(machine.position.index + 1, _REPLAY_COUNT, _REPLAY_BYTES)
+        machine.apply(machine.program.known_part(found))
     last = machine.position
     if last == NO_ENTRY:
         raise CantRecoverError(

@@ -7,6 +7,7 @@ has really applied.
 from __future__ import annotations
 
 from raft.engine.core import Core
+from raft.engine.fsm.versions import Versions, known_by
 from raft.engine.state import Published
 from raft.interfaces import WithCertificate, WithRevocations
 from raft.types import PROTOCOL_VERSION, SNAPSHOT_VERSION, Peer, RaftState
@@ -27,6 +28,7 @@ def describe(core: Core) -> dict[str, str]:
         "applied_index": str(now.applied_index),
         "fsm_pending": str(core.fsm.pending()),
         "fsm_failed_commands": str(core.fsm.failed_commands()),
+        "fsm_versions": _versions(core),
         "disk_seconds": f"{core.disk.pace:.6f}",
         "last_snapshot_index": str(now.last_snapshot.index),
         "last_snapshot_term": str(now.last_snapshot.term),
@@ -81,6 +83,23 @@ def trust_seconds(core: Core) -> float | None:
     """Return how long this server and the others can connect; None without certificates."""
     ends = (certificate_seconds(core), revocations_seconds(core))
     return min((seconds for seconds in ends if seconds is not None), default=None)
+
+
+def _versions(core: Core) -> str:
+    """Return by which versions the state goes, and on the leader who holds a newer one back."""
+    used, members = core.program.used(), core.state.published().configuration
+    known = {each.id: known_by(each) for each in (core.header, *core.peers_say())}
+    voters = {voter.id: known.get(voter.id, Versions()) for voter in members.voters()}
+    wanted = Versions(0, core.wanted_shared, max(each.own for each in known.values()))
+    is_leader, lines = core.state.role is RaftState.LEADER, []
+    for name, field in (("state machine", "own"), ("raft.shared", "shared")):
+        now, then = getattr(used, field), getattr(wanted, field)
+        late = [i for i, knows in voters.items() if getattr(knows, field) < then > now]
+        if late and is_leader:
+            lines.append(f"{name}: version {now}, and {then} waits for {', '.join(late)}")
+        elif now or then:
+            lines.append(f"{name}: version {now}")
+    return "; ".join(lines)
 
 
 def _days_left(core: Core) -> str:

@@ -9,8 +9,9 @@ from raft.engine.core import Core
 from raft.engine.inbox_messages import Apply
 from raft.futures import IndexFuture
 from raft.messages import ForwardRequest
+from raft.roles.leading.upgrades import Upgrades
 from raft.runtime import Deadline
-from raft.sessions import OPERATION_MARK, name_in_log
+from raft.sessions import name_in_log
 from raft.types import LogType, ServerID
 
 # More than a command's id ever has. A sender counts only the command and its caller's extensions.
@@ -25,7 +26,7 @@ class Refusal(NamedTuple):
     places: tuple[int, ...] = ()
 
 
-def forwarded_refusal(core: Core, request: ForwardRequest) -> Refusal | None:
+def forwarded_refusal(core: Core, request: ForwardRequest, upgrades: Upgrades) -> Refusal | None:
     """Return why commands are not taken; else None, and their bytes count against the budget."""
     sender, limit = request.header.id, core.config.max_command_bytes
     if core.membership.latest.server(sender) is None:
@@ -36,12 +37,6 @@ def forwarded_refusal(core: Core, request: ForwardRequest) -> Refusal | None:
     foreign = [call_id.split(b"/", 2)[1:2] != [name] for call_id, _ in request.commands]
     if any(foreign):
         return _because_of(foreign, f"the command does not name {sender} as its sender")
-    in_sessions = [call_id.startswith(OPERATION_MARK) for call_id, _ in request.commands]
-    if any(in_sessions) and (lacking := core.lack_sessions()):
-        return _because_of(
-            in_sessions,
-            f"the state machine of {lacking[0]} is not in ExactlyOnce: restart it with that",
-        )
     sizes = [len(call_id) + len(data) for call_id, data in request.commands]
     too_large = [size > limit + _ID_BYTES for size in sizes]
     if any(too_large):
@@ -50,6 +45,12 @@ def forwarded_refusal(core: Core, request: ForwardRequest) -> Refusal | None:
         )
     if not sizes:
         return Refusal("no command came")
+    faults = [
+        core.program.fault_of(data) or upgrades.refusal(request.header, call_id, data)
+        for call_id, data in request.commands
+    ]
+    if reason := next(filter(None, faults), ""):
+        return _because_of([fault == reason for fault in faults], reason)
     if not core.budget.acquire(sum(sizes), Deadline(core.runtime, 0.0)):
         return Refusal(f"too many bytes are unanswered at {core.local_id}")
     return None
