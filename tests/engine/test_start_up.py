@@ -6,6 +6,7 @@ import json
 import pytest
 
 from raft.codec import encode_peers
+from raft.engine.fsm.versions import VERSIONS_MARK
 from raft.engine.inbox_messages import Bootstrap
 from raft.engine.lifecycle.bootstrap import (
     bootstrap_here,
@@ -15,7 +16,13 @@ from raft.engine.lifecycle.bootstrap import (
     write_first_state,
 )
 from raft.engine.rereading import recover_disk
-from raft.engine.state import CLUSTER_ID_KEY, LEGACY_TERM_KEY, HardState, note_restore
+from raft.engine.state import (
+    CLUSTER_ID_KEY,
+    LEGACY_TERM_KEY,
+    HardState,
+    note_restore,
+    restore_under_way,
+)
 from raft.errors import (
     CantBootstrapError,
     InvalidConfigurationError,
@@ -128,6 +135,18 @@ def test_an_fsm_that_keeps_its_state_is_not_restored(store, snapshots, runtime, 
     node = started(store, snapshots, runtime, config={"no_snapshot_restore_on_start": True})
 
     assert (node.fsm.restores, node.core.state.applied_index) == (was_cut_short, 3)
+
+
+def test_a_restore_stays_due_while_the_program_is_too_old_for_it(store, snapshots, runtime):
+    """Else the newer program would go on from the state that was kept, which is older."""
+    sink = snapshots.create(1, 3, 1, MEMBERS, 1)
+    sink.write(VERSIONS_MARK + b"version 0 1\n")
+    sink.close()
+    note_restore(store, EntryID(1, 3))
+
+    node = started(store, snapshots, runtime, config={"no_snapshot_restore_on_start": True})
+
+    assert (node.core.state.applied_index, restore_under_way(store)) == (0, EntryID(1, 3))
 
 
 def test_a_configuration_behind_the_snapshot_is_the_latest(store, snapshots, runtime):

@@ -142,6 +142,10 @@ class Program:
         has_parts = self.parts is not None and self.parts.is_used()
         return self._raised.join(Versions(has_sessions, has_parts))
 
+    def missing_at(self, other: RPCHeader) -> str:
+        """Return what another server lacks of what the state uses, as far as it has said."""
+        return known_by(other, if_silent=1).lacks(self.used()) if other.id else ""
+
     def fault_of(self, command: bytes) -> str:
         """Return why a command of the shared parts must not get into the log, if it must not."""
         return "" if self.parts is None else self.parts.fault_of(command)

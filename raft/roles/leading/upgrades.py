@@ -115,12 +115,12 @@ class Upgrades:
         from it. The second appends what comes right behind the backup.
         """
         core, parts = self._core, self._core.program.parts
-        voters = {i: known_by(said, if_silent=1) for i, said in self._voters().items() if said}
+        voters = [said for said in self._voters().values() if said]
         unapplied = core.raft_log.last_index() - core.state.applied_index  # first: it only falls
         token = 0 if parts is None else parts.highest_token(max(0, unapplied))
 
         def who_lacks() -> str:
-            lacking = {i: known.lacks(core.program.used()) for i, known in voters.items()}
+            lacking = {said.id: core.program.missing_at(said) for said in voters}
             return next((f"{i} lacks {what}: {_ADVICE}" for i, what in lacking.items() if what), "")
 
         def follow() -> None:
