@@ -283,6 +283,9 @@ class _Nobody:
     def snapshot(self) -> bytes:
         return b""
 
+    def digest(self) -> bytes:
+        return b""  # so that the parts are compared
+
     def restore(self, reader: BinaryIO) -> None:
         if reader.read(1):  # it would be lost
             raise SnapshotError(

@@ -214,8 +214,9 @@ def test_a_state_machine_beside_the_parts_keeps_its_abilities() -> None:
     assert [index for index, _ in shop.configurations] == [1]
 
 
-def test_servers_differ_if_their_parts_do() -> None:
-    one, other = (SharedMachine(Shop()) for _ in "12")
+@pytest.mark.parametrize("make_own", [Shop, lambda: None])
+def test_servers_differ_if_their_parts_do(make_own: Any) -> None:
+    one, other = (SharedMachine(make_own()) for _ in "12")
     assert one.digest() == other.digest()  # type: ignore[attr-defined]
 
     data = MARK + dump_value(["put", "q", b"1"])
