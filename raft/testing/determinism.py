@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
-from raft.interfaces import FSM, FSMSnapshot, take_view
+from raft.interfaces import FSM, FSMSnapshot, VersionedFSM, layers, take_view
 from raft.types import Log
 
 Commands = Callable[[random.Random], bytes]
@@ -61,6 +61,14 @@ class Failure(NamedTuple):
 
     kind: str
     text: str
+
+
+def with_newest_rules(fsm: FSM) -> FSM:
+    """Return a state machine that goes by its newest version, as in a new cluster."""
+    for each in layers(fsm):
+        if isinstance(each, VersionedFSM):
+            each.use_version(each.version)
+    return fsm
 
 
 def snapshot_bytes(fsm: FSM) -> bytes:
@@ -182,7 +190,7 @@ def _run(
     view: View | None,
 ) -> None:
     """Apply the commands and send what came of each; in a process of its own."""
-    fsm, chance = make_fsm(), random.Random(0)
+    fsm, chance = with_newest_rules(make_fsm()), random.Random(0)
     for index in range(1, count + 1):
         data = commands(chance)
         answer = answer_of(fsm, Log(index, 1, data=data))

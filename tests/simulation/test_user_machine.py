@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from raft import VersionedFSM
 from raft.testing.determinism import NotDeterministicError, check_interpreters
 from raft.testing.simulation import simulate
 
@@ -51,6 +52,16 @@ class Tags:
 
     def restore(self, reader: Any) -> None:
         self.tags = set(json.load(reader))
+
+
+class VersionedTags(Tags, VersionedFSM):
+    version = 3
+
+    def use_version(self, version: int) -> None:
+        self.rules = version
+
+    def answer(self) -> object:
+        assert self.rules == 3
 
 
 class RandomTags(Tags):
@@ -110,6 +121,10 @@ def commands(chance: random.Random) -> bytes:
 
 def test_a_deterministic_machine_passes() -> None:
     simulate(Tags, commands, seeds=range(3))
+
+
+def test_a_machine_with_versions_is_tried_by_its_newest_rules() -> None:
+    simulate(VersionedTags, commands, seeds=range(1))
 
 
 @pytest.mark.parametrize("machine", [RandomTags, ClockTags, DateTags, SetOrderTags])

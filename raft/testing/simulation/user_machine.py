@@ -32,6 +32,7 @@ from raft.testing.determinism import (
     persisted,
     short,
     snapshot_bytes,
+    with_newest_rules,
 )
 from raft.testing.invariants import InvariantViolation
 from raft.testing.simulation.machine import MarkedFSM
@@ -93,7 +94,7 @@ class Replicas:
         check: Callable[[Any], None] | None,
         view: View,
     ) -> None:
-        self.make_fsm = make_fsm
+        self.make_fsm = lambda: with_newest_rules(make_fsm())
         self.fault: str | None = None  # the first that was found
         self.snapshots: dict[Place, bytes] = {}
         self._seed = seed
@@ -172,6 +173,7 @@ class DrivingFSM(MarkedFSM):
             """Check that a blank machine becomes the same by it, whatever was applied meanwhile."""
             fresh = self._replicas.make_fsm()
             fresh.restore(io.BytesIO(data))
+            with_newest_rules(fresh)
             self._report(self._replicas.holds(place, fresh, "after restoring a snapshot"))
             self._replicas.snapshots[place] = data
 
@@ -184,6 +186,7 @@ class DrivingFSM(MarkedFSM):
         data = self._replicas.snapshots.get(place)
         if data is not None:
             self._fsm.restore(io.BytesIO(data))
+            with_newest_rules(self._fsm)
         else:
             self._fsm = self._replicas.make_fsm()
             for log in self._logs:
