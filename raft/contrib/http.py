@@ -28,7 +28,8 @@ class Answer(NamedTuple):
 _BUSY = 503
 _ANSWERS: tuple[tuple[type[Exception], Answer], ...] = (
     (CommandTooLargeError, Answer(413, "This is too large. Nothing was changed.")),
-    (OperationIDError, Answer(409, "Another request had the same id. Nothing was changed.")),
+    # Not 409: for an Idempotency-Key that means "still under way", and clients would retry.
+    (OperationIDError, Answer(422, "Another request had the same id. Nothing was changed.")),
     (InvalidConfigurationError, Answer(409, "This change is not possible. Nothing was changed.")),
     (
         NotAppliedError,

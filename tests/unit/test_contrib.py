@@ -25,6 +25,7 @@ ROOT = Path(__file__).parents[2]
         (errors.ResultTimeoutError("x"), 504, "not known whether this was done"),
         (errors.ShutdownOutcomeUnknownError("x"), 504, "not known whether this was done"),
         (errors.CommandTooLargeError("x"), 413, "too large"),
+        (errors.OperationIDError("x"), 422, "same id"),
         (errors.NoSuchServerError("x"), 409, "not possible"),
         (errors.DeadlockError("x"), 500, "went wrong"),
     ],
