@@ -14,8 +14,8 @@ _HEADING = re.compile(r"^#{1,3} .*$", re.MULTILINE)
 
 def find_pages() -> dict[str, Path]:
     """Return the file of each topic: of the sources that run here, or of the installed package."""
-    sources = Path(__file__).parents[2] / "docs"
-    found = sorted(sources.glob("*.md"))
+    root = Path(__file__).parents[2]
+    found = sorted(root.glob("docs/*.md")) if _has_our_sources(root) else []
     if not found:
         try:
             installed = [path for path in files(_PACKAGE) or [] if path.match("raft-threads/*.md")]
@@ -23,6 +23,12 @@ def find_pages() -> dict[str, Path]:
             installed = []
         found = sorted(Path(str(path.locate())) for path in installed)
     return {path.stem: path for path in found}
+
+
+def _has_our_sources(root: Path) -> bool:
+    """Tell a clone from site-packages, where other packages may have put a `docs`."""
+    setup = root / "setup.cfg"
+    return setup.is_file() and f"name = {_PACKAGE}".encode() in setup.read_bytes()
 
 
 def show(words: list[str]) -> str:

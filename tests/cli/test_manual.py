@@ -40,3 +40,12 @@ def test_what_messages_refer_to_is_there():
     named = set(re.findall(r"`raft help ([\w-]+)`", sources))
 
     assert {"stores", "transports"} <= named <= set(find_pages())
+
+
+def test_the_docs_of_another_package_are_not_the_manual(tmp_path, monkeypatch):
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "docs/elephants.md").write_text("# Elephants")
+    (tmp_path / "setup.cfg").write_text("[metadata]\nname = zoo\n")
+    monkeypatch.setattr("raft.cli.manual.__file__", str(tmp_path / "raft/cli/manual.py"))
+
+    assert "elephants" not in find_pages()
