@@ -12,6 +12,7 @@ import fcntl
 import os
 import stat
 
+from raft.errors import StoreError
 from raft.logs import get_logger
 
 _log = get_logger(__name__)
@@ -20,6 +21,8 @@ _FILE_MODE = 0o600
 _DIRECTORY_MODE = 0o700
 _OTHERS_MAY_WRITE = stat.S_IWOTH
 _OTHERS_MAY_READ = stat.S_IRGRP | stat.S_IROTH
+
+_MOST_HOLES = 128 << 20  # bytes; the zeros of a real log may be holes, but there are fewer
 
 _FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # macOS has it
 
@@ -53,6 +56,31 @@ def read_file(path: _Path, most: int) -> bytes:
     if len(data) > most:
         raise OSError(errno.EFBIG, f"larger than {most} bytes", os.fspath(path))
     return data
+
+
+def check_holes(path: _Path, descriptor: int) -> None:
+    """Raise `StoreError` for a large file that is mostly holes; call it before any reading.
+
+    Such a file takes no room on the disk, and could ask for any amount of memory and time. Some
+    holes are normal: ZFS stores zeros so, and so do `rsync -S` and `tar -S`.
+    """
+    size, filled, end = os.fstat(descriptor).st_size, 0, 0
+    if size <= _MOST_HOLES:
+        return
+    try:
+        while end < size:
+            start = os.lseek(descriptor, end, os.SEEK_DATA)
+            end = os.lseek(descriptor, start, os.SEEK_HOLE)
+            filled += end - start
+    except OSError as error:
+        if error.errno != errno.ENXIO:  # that one says: the rest is a hole
+            raise
+    os.lseek(descriptor, 0, os.SEEK_SET)
+    if size - filled > max(_MOST_HOLES, filled):
+        raise StoreError(
+            f"{os.fspath(path)} is mostly holes, {size - filled:,} of {size:,} bytes, so it was not"
+            " read. If you trust it, fill them: cp --sparse=never, to a disk without compression"
+        )
 
 
 def check_link(path: _Path) -> None:

@@ -10,8 +10,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import NamedTuple
 
-from raft.errors import StoreError
-from raft.files import open_file, sync, sync_directory
+from raft.files import check_holes, open_file, sync, sync_directory
 from raft.logs import get_logger
 from raft.stores.frames import Frame
 
@@ -38,17 +37,11 @@ class Segment(NamedTuple):
         try:
             with open(open_file(self.path), "rb") as file:
                 if size < 0:
-                    self._refuse_hole(file.fileno())
+                    check_holes(self.path, file.fileno())
                 file.seek(offset)
                 return file.read(size)
         except FileNotFoundError:
             return b""
-
-    def _refuse_hole(self, descriptor: int) -> None:
-        """Refuse a file that says to be larger than what was written: it would fill the memory."""
-        size = os.fstat(descriptor).st_size
-        if size and os.lseek(descriptor, 0, os.SEEK_HOLE) < size - _ROOM_BYTES:
-            raise StoreError(f"{self.path} has a hole, as no log of ours: nothing of it was read")
 
     def rescue(self, offset: int = 0, size: int = -1) -> bytes:
         """Return a part of the file, with zeros for the blocks that the disk cannot read."""

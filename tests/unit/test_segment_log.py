@@ -544,6 +544,26 @@ def test_a_log_that_does_not_open_leaves_no_file_open(tmp_path, folder, monkeypa
         assert sorted(os.listdir("/proc/self/fd")) == before
 
 
+@pytest.mark.parametrize("data", [b"x" * 600_000, bytes(3_000_000)], ids=["room", "entry"])
+def test_a_log_opens_where_zeros_are_stored_as_holes(log, crashed, data):
+    """ZFS does that, and so do `rsync -S` and `tar -S`."""
+    for index, content in enumerate([b"first", data], 1):
+        log.store_logs([Log(index, 1, data=content).sealed()])
+        log.maintain()
+
+    def dig(copy):
+        for path in copy.glob("*.log"):
+            content = path.read_bytes()
+            with path.open("wb") as file:
+                for start in range(0, len(content), 4096):
+                    if any(content[start : start + 4096]):
+                        file.seek(start)
+                        file.write(content[start : start + 4096])
+                file.truncate(len(content))
+
+    assert crashed(dig).get_log(2).data == data
+
+
 def test_a_folder_that_holds_up_the_start_is_refused(log, crashed, stable, folder, tmp_path):
     """A file with a hole takes no room on the disk, and could ask for any amount of memory."""
     log.store_logs(entries(1, 3))
@@ -553,7 +573,7 @@ def test_a_folder_that_holds_up_the_start_is_refused(log, crashed, stable, folde
         os.truncate(newest, 0)
         os.truncate(newest, 1 << 40)
 
-    with pytest.raises(StoreError, match="has a hole"):
+    with pytest.raises(StoreError, match="is mostly holes"):
         crashed(dig)
 
     version, _, sequence = stable.get(SEGMENT_LOG_KEY).split()
