@@ -23,6 +23,7 @@ NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 # macOS has neither this, nor a write that waits for the disk.
 _sync = getattr(os, "fdatasync", sync)
 _DSYNC = getattr(os, "RWF_DSYNC", 0)
+_NO_DSYNC = (errno.EOPNOTSUPP, errno.ENOSYS)  # the answers of gVisor, and of Linux before 4.7
 
 
 class Segment(NamedTuple):
@@ -112,6 +113,7 @@ class SegmentEnd:
         """Have `content` durable in a file, from `start` on."""
         self.position = start  # of the next frame
         self._path = path
+        self._refuses_dsync = False
         self._descriptor = open_file(path, os.O_WRONLY | flags)
         try:
             self._size = os.fstat(self._descriptor).st_size  # there is room after the end
@@ -124,11 +126,22 @@ class SegmentEnd:
 
     def append(self, frame: bytes) -> None:
         """Add a frame durably: with one call if possible, for each lets other threads run first."""
-        if _DSYNC and os.pwritev(self._descriptor, [frame], self.position, _DSYNC) == len(frame):
+        if self._write_durably(frame):
             self._advance(len(frame))
         else:
             self.write(frame)
             _sync(self._descriptor)
+
+    def _write_durably(self, frame: bytes) -> bool:
+        """Try to write and sync in one call; tell whether all of the frame is on the disk."""
+        if _DSYNC and not self._refuses_dsync:
+            try:
+                return os.pwritev(self._descriptor, [frame], self.position, _DSYNC) == len(frame)
+            except OSError as error:
+                if error.errno not in _NO_DSYNC:
+                    raise
+                self._refuses_dsync = True
+        return False
 
     def write(self, frame: bytes) -> None:
         """Add a frame without waiting for the disk."""

@@ -348,6 +348,7 @@ def test_after_a_failed_write_all_are_refused_until_it_is_opened_anew(
 ):
     log.store_logs(entries(1, 3))
     with monkeypatch.context() as failing:
+        failing.setattr(segments, "_DSYNC", 2)  # also where Python lacks the name
         failing.setattr(os, "pwritev", failing_with(number))
         with pytest.raises(kind, match=os.strerror(number)):
             log.store_logs(entries(4, 4))
@@ -416,6 +417,21 @@ def test_a_write_without_a_call_that_syncs(log, monkeypatch, crashed):
     assert len(stored(crashed())) == 4
 
 
+@pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.ENOSYS])
+def test_a_write_is_synced_where_the_call_that_syncs_is_refused(log, monkeypatch, crashed, number):
+    log.store_logs(entries(1, 3))
+    synced = []
+    monkeypatch.setattr(segments, "_DSYNC", 2)
+    monkeypatch.setattr(segments, "_sync", synced.append)
+    monkeypatch.setattr(os, "pwritev", failing_with(number))  # as in gVisor
+
+    log.store_logs(entries(4, 4))
+    log.store_logs(entries(5, 5))
+
+    assert len(synced) == 2
+    assert len(stored(crashed())) == 5
+
+
 def test_a_reading_waits_until_there_is_a_free_descriptor(log, monkeypatch):
     log.store_logs(entries(1, 5))
     read = segments.Segment.read
@@ -471,6 +487,7 @@ def test_a_move_that_failed_begins_anew(tmp_path, folder, monkeypatch, is_remove
     with SQLiteStore(tmp_path / "raft.db") as stable:
         stable.store_logs(entries(1, 9, size=1_000))
         with monkeypatch.context() as failing:
+            failing.setattr(segments, "_DSYNC", 2)  # also where Python lacks the name
             failing.setattr(os, "pwritev", failing_with(errno.EIO))
             with pytest.raises(StoreError):
                 SegmentLog(folder, stable)
