@@ -12,6 +12,7 @@ import os
 import re
 import shutil
 import sqlite3
+import sysconfig
 import tempfile
 import zlib
 from collections.abc import Callable
@@ -180,6 +181,11 @@ def position_of(connection: sqlite3.Connection) -> Position:
     return Position(sequence or 0, batches.first_and_last(connection)[1])
 
 
+# Without the GIL, Python frees late what another thread has made, and SQLite keeps a closed file
+# locked until its last statement is freed. So no statement outlives its use there.
+_CACHED_STATEMENTS = 0 if sysconfig.get_config_var("Py_GIL_DISABLED") else 256
+
+
 class OwnConnection(sqlite3.Connection):
     """A connection that is one, whatever instruments `sqlite3.connect`.
 
@@ -195,7 +201,7 @@ def _connect(path: str) -> sqlite3.Connection:
         timeout=0,  # nobody is worth waiting for
         isolation_level=None,  # transactions begin and end where we say so
         check_same_thread=False,  # the store's lock sees to that
-        cached_statements=256,
+        cached_statements=_CACHED_STATEMENTS,
     )
     # A made-up schema may be gigabytes long; `_check_ours` takes the limit away.
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _LONGEST_SCHEMA)

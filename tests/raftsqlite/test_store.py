@@ -426,6 +426,16 @@ def test_a_full_disk_is_said_so_and_nothing_is_stored(store):
     assert stored(store) == [(1, 1), (2, 1), (3, 1)]
 
 
+def test_a_store_opens_again_in_the_same_process(tmp_path):
+    """Without the GIL, statements that another thread has prepared are freed late."""
+    for _ in range(5):
+        with SQLiteStore(tmp_path / "raft.db") as store:
+            store.store_logs(entries(1, 3))
+            store.reopen()
+            store.store_logs(entries(4, 4))
+            assert store.last_index() == 4
+
+
 def test_after_a_failed_write_none_is_taken_before_the_store_is_reopened(store):
     store.store_logs(entries(1, 3))
     fill(store, 10)
