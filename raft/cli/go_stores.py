@@ -19,7 +19,7 @@ from raft.engine.lifecycle.start_up import usable_snapshots
 from raft.engine.members.membership import configuration_of
 from raft.engine.state import LEGACY_TERM_KEY, LEGACY_VOTE_TERM_KEY, HardState
 from raft.errors import ProtocolError, StoreError
-from raft.files import make_directories, open_file, sync_directory
+from raft.files import check_holes, make_directories, open_file, sync_directory
 from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore
 from raft.transport.hashicorp_codec import decode_time, unpack_entry
@@ -59,10 +59,10 @@ def read_bolt(data: bytes) -> dict[bytes, dict[bytes, bytes]]:
     if not metas:
         raise StoreError("it is not a bbolt file, or its beginning is damaged")
     newest = max(metas, key=lambda fields: fields[8])
-    size, root = newest[2], newest[4]
+    tree = _Tree(data, page_size=newest[2])
     return {
-        name: {key: item for _, key, item in _bucket(data, size, value)}
-        for kind, name, value in _walk(data, size, root * size)
+        name: {key: item for _, key, item in tree.bucket(value)}
+        for kind, name, value in tree.below(newest[4])
         if kind & _IS_BUCKET
     }
 
@@ -75,21 +75,45 @@ def _fnv(data: bytes) -> int:
     return total
 
 
-def _bucket(data: bytes, size: int, value: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    root, _ = _BUCKET.unpack_from(value)
-    return _walk(data, size, root * size) if root else _walk(value, size, _BUCKET.size)
+class _Tree:
+    """The pages of a bbolt file. Reading them takes time and memory in proportion to its size."""
 
+    def __init__(self, data: bytes, page_size: int) -> None:
+        self._data = data
+        self._page_size = page_size
+        # Bytes that may still be read. Each counts once, or twice in a bucket that is a value.
+        self._left = 2 * len(data)
 
-def _walk(data: bytes, size: int, place: int) -> Iterator[tuple[int, bytes, bytes]]:
-    """Yield kind, key and value of each leaf below a page."""
-    _, kind, count, _ = _PAGE.unpack_from(data, place)
-    for element in range(place + _PAGE.size, place + _PAGE.size + 16 * count, 16):
-        if kind & _IS_BRANCH:
-            yield from _walk(data, size, _BRANCH.unpack_from(data, element)[2] * size)
-            continue
-        flags, offset, key_size, value_size = _LEAF.unpack_from(data, element)
-        begin, middle = element + offset, element + offset + key_size
-        yield flags, data[begin:middle], data[middle : middle + value_size]
+    def bucket(self, value: bytes) -> Iterator[tuple[int, bytes, bytes]]:
+        """Yield the leaves of the bucket that a value describes."""
+        root, _ = _BUCKET.unpack_from(value)
+        return self.below(root) if root else self._walk(value, _BUCKET.size)
+
+    def below(self, page: int) -> Iterator[tuple[int, bytes, bytes]]:
+        """Yield kind, key and value of each leaf below a page."""
+        return self._walk(self._data, page * self._page_size)
+
+    def _walk(self, data: bytes, root: int) -> Iterator[tuple[int, bytes, bytes]]:
+        places = [root]
+        while places:
+            place = places.pop()
+            _, kind, count, _ = _PAGE.unpack_from(data, place)
+            self._spend(_PAGE.size + 16 * count)
+            elements = range(place + _PAGE.size, place + _PAGE.size + 16 * count, 16)
+            if kind & _IS_BRANCH:
+                pages = [_BRANCH.unpack_from(data, element)[2] for element in elements]
+                places += [page * self._page_size for page in reversed(pages)]
+                continue
+            for element in elements:
+                flags, offset, key_size, value_size = _LEAF.unpack_from(data, element)
+                begin, middle = element + offset, element + offset + key_size
+                self._spend(key_size + value_size)
+                yield flags, data[begin:middle], data[middle : middle + value_size]
+
+    def _spend(self, size: int) -> None:
+        self._left -= size
+        if self._left < 0:
+            raise ValueError("its pages refer to the same bytes again and again, or beyond its end")
 
 
 def _terms(keys: Mapping[bytes, bytes], order: Any) -> tuple[int, int]:
@@ -108,8 +132,12 @@ _ENTRY, _INDEX, _COMMIT = 1, 2, 3
 
 def _logs_of_wal(folder: Path, described: bytes) -> list[Log]:
     logs: list[Log] = []
+    seen: set[Path] = set()
     for segment in json.loads(described)["Segments"]:
         path = folder / f"{segment['BaseIndex']:020d}-{segment['ID']:016x}.wal"
+        if path in seen:
+            raise ValueError(f"the segment {path.name} is listed twice")
+        seen.add(path)
         last = segment["MaxIndex"] or float("inf")
         logs += [log for log in _segment(path) if segment["MinIndex"] <= log.index <= last]
     return logs
@@ -165,14 +193,14 @@ def _wal_entry(data: bytes) -> Log:
 
     def number() -> int:
         nonlocal place
-        value = shift = 0
-        while True:
+        value = 0
+        for shift in range(0, 64, 7):
             byte = data[place]
             place += 1
             value |= (byte & 0x7F) << shift
-            shift += 7
             if byte < 0x80:
                 return value
+        raise ValueError("a number has more than 64 bits")
 
     def piece() -> bytes:
         nonlocal place
@@ -205,6 +233,8 @@ def read_go_server(source: Path) -> GoServer:
                 ValueError,
                 KeyError,
                 IndexError,
+                TypeError,
+                OverflowError,
                 RecursionError,
                 struct.error,
             ) as error:
@@ -237,6 +267,7 @@ def _read_file(path: Path) -> GoServer:
 
 def _read(path: Path) -> bytes:
     with open(open_file(path), "rb") as file:
+        check_holes(path, file.fileno())
         return file.read()
 
 
@@ -312,4 +343,5 @@ def _copy_snapshots(source: Path, target: Path) -> None:
                     open(open_file(snapshot / name), "rb") as old,
                     open(open_file(target / snapshot.name / name, new), "wb") as copy,
                 ):
+                    check_holes(snapshot / name, old.fileno())
                     shutil.copyfileobj(old, copy)

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import shutil
+import struct
 from pathlib import Path
 
 import pytest
 
 from raft import Config
-from raft.cli.go_stores import read_bolt, read_go_server
+from raft.cli.go_stores import _fnv, _logs_of_wal, _wal_entry, read_bolt, read_go_server
 from raft.cli.main import main
+from raft.errors import StoreError
 from raft.folder import open_node
 from raft.testing.fsm import RecordingFSM
 
@@ -135,3 +138,57 @@ def test_links_in_a_snapshot_lead_nowhere(tmp_path: Path) -> None:
 
     assert main(["import", str(source), str(tmp_path / "n1")]) == 1
     assert not (tmp_path / "n1").exists()
+
+
+def page(kind: int, elements: list[bytes]) -> bytes:
+    return struct.pack("<QHHI", 0, kind, len(elements), 0) + b"".join(elements)
+
+
+def branch(child: int, times: int) -> bytes:
+    return page(1, [struct.pack("<IIQ", 0, 0, child)] * times)
+
+
+@pytest.mark.parametrize(
+    "pages",
+    [
+        [*(branch(child, 200) for child in range(2, 8)), page(2, [])],
+        [branch(1, 1)],
+        [page(2, [struct.pack("<IIII", 0, 0, 0, 1 << 30)] * 200)],
+    ],
+    ids=["pages are shared", "a page is its own child", "values overlap"],
+)
+def test_a_bolt_file_that_unfolds_is_refused(tmp_path: Path, pages: list[bytes]) -> None:
+    fields = struct.pack("<IIIIQQQQQ", 0xED0CDAED, 2, 4096, 0, 1, 0, 0, 9, 1)  # the root is page 1
+    meta = page(4, []) + fields + struct.pack("<Q", _fnv(fields))
+    (tmp_path / "raft.db").write_bytes(b"".join(each.ljust(4096, b"\0") for each in [meta, *pages]))
+
+    with pytest.raises(StoreError, match="may be damaged: its pages refer to the same bytes"):
+        read_go_server(tmp_path)
+
+
+def test_a_wal_that_names_a_segment_twice_is_refused(tmp_path: Path) -> None:
+    (tmp_path / f"{1:020d}-{0:016x}.wal").touch()
+    segment = {"BaseIndex": 1, "ID": 0, "MinIndex": 1, "MaxIndex": 0}
+
+    with pytest.raises(ValueError, match="is listed twice"):
+        _logs_of_wal(tmp_path, json.dumps({"Segments": [segment] * 2}).encode())
+
+
+def test_an_endless_number_in_a_wal_is_refused() -> None:
+    with pytest.raises(ValueError, match="more than 64 bits"):
+        _wal_entry(b"\xff" * 1000)
+
+
+@pytest.mark.parametrize("name", ["raft.db", "snapshots/1-1-1/state.bin"])
+def test_a_file_that_is_mostly_holes_is_not_read(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str
+) -> None:
+    source = go_folder(tmp_path / "go")
+    (source / "snapshots/1-1-1").mkdir(parents=True)
+    (source / "snapshots/1-1-1/meta.json").touch()
+    (source / name).touch()
+    os.truncate(source / name, 200 << 20)
+
+    assert main(["import", str(source), str(tmp_path / "n1")]) == 1
+
+    assert f"{name} is mostly holes" in capsys.readouterr().err
