@@ -31,6 +31,7 @@ from raft.runtime import THREADS, start_thread
 from raft.shared import tasks
 from raft.shared.checks import check_key
 from raft.shared.table import MARK
+from raft.types import plain
 from raft.values import dump_value
 
 _log = get_logger(__name__)
@@ -285,6 +286,6 @@ def _name_owner() -> bytes:
 def describe_sizes(bytes: int, keys: dict[str, int]) -> str:
     """Return in a line what the parts hold, the largest by name."""
     most = sorted(keys, key=lambda part: -keys[part])[:_NAMED]
-    named = "".join(f", {part}: {keys[part]}" for part in most)
+    named = "".join(f", {plain(str(part))}: {keys[part]}" for part in most)
     more = f", and {len(keys) - len(most)} more" if len(keys) > len(most) else ""
     return f"shared parts: {bytes / 1e6:.1f} MB{named}{more}"
