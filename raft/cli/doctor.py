@@ -27,7 +27,7 @@ from raft.cli.running import (
 )
 from raft.client import RaftClient
 from raft.errors import RaftError
-from raft.types import Peer, ServerID, ServerSuffrage
+from raft.types import Peer, ServerID, ServerSuffrage, one_line
 
 _LOOK = 1.0  # seconds between two looks at a node
 _PATIENCE = 3.0  # seconds that a write is waited for
@@ -64,7 +64,7 @@ def examine(_: RaftClient, options: argparse.Namespace) -> Answer:
         found += [(asked.leader, trouble) for trouble in asked.of_leader or ()]
     found += [("", trouble) for trouble in compare([view for view in views if view.stats])]
     own = views[0].id if len(views) == 1 else ""
-    lines = [text if who in ("", own) else f"{who}: {text}" for who, text in found]
+    lines = [one_line(text if who in ("", own) else f"{who}: {text}") for who, text in found]
     if leader is not None:
         lines.insert(0, f"{leader.leader} leads in term {leader.stats['term']}.")
         if not found:

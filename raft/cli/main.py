@@ -37,6 +37,7 @@ from raft.cli.watch import watch
 from raft.client import RaftClient
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
 from raft.folder import find_stopped
+from raft.types import printable
 
 _NO_LEADER = "No leader is known here: `raft doctor` says why"
 _WHERE = "where the node is served, as in unix:///run/shop/raft.sock"
@@ -55,7 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         answer = _run(parser, options)
         text = json.dumps(answer.data, indent=2) if options.json else answer.text
         if text:
-            print(text, flush=True)
+            print(printable(text), flush=True)
         return answer.status
     except KeyboardInterrupt:
         return _fail("interrupted: the node goes on with what it was asked for. See `raft status`")
@@ -88,7 +89,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
 
 
 def _fail(text: str) -> int:
-    print(f"raft: {text}", file=sys.stderr)
+    print(f"raft: {printable(text)}", file=sys.stderr)
     return FAILED
 
 

@@ -17,7 +17,7 @@ from raft.errors import RaftError
 from raft.shared import LockTakenError, Shared
 from raft.shared.dicts import SharedDict
 from raft.shared.parts import describe_sizes
-from raft.types import plain
+from raft.types import one_line, plain
 
 _TAKEN = 75  # as other commands have it that could not do their work now: EX_TEMPFAIL
 _NOT_FOUND = 127  # as a shell says it
@@ -40,7 +40,7 @@ def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
         for row in held
     ]
     lines += [f"job {name}: {job['state']}, due {moment(job['due'])}" for name, job in jobs.items()]
-    return Answer("\n".join(lines), sizes | {"held": held, "jobs": jobs})
+    return Answer("\n".join(map(one_line, lines)), sizes | {"held": held, "jobs": jobs})
 
 
 def _held(parts: Shared) -> list[dict[str, Any]]:

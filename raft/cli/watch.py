@@ -17,7 +17,7 @@ from typing import NamedTuple
 from raft.cli.running import Answer, leader_peers
 from raft.client import RaftClient
 from raft.errors import RaftError
-from raft.types import Peer, Server, ServerID
+from raft.types import Peer, Server, ServerID, printable
 
 _PERIOD = 1.0  # seconds between two pictures
 _END = threading.Event()  # nobody sets it: Ctrl-C ends the wait
@@ -82,6 +82,7 @@ def watch(client: RaftClient, _: argparse.Namespace) -> Answer:
                 before = now
             except (RaftError, TimeoutError) as error:
                 text = f"{time.strftime('%X')} {error}"
+            text = printable(text)
             print(_REDRAW + _fit(text, has_color=has_color) if is_screen else text, flush=True)
             _END.wait(_PERIOD)
     except KeyboardInterrupt:

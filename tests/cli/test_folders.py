@@ -113,6 +113,39 @@ def test_inspect_writes_the_log_as_csv(tmp_path: Path, capsys: pytest.CaptureFix
     assert (rows[1]["index"], rows[1]["type"]) == ("2", "command")
 
 
+@pytest.mark.parametrize(
+    ("data", "cell"),
+    [
+        (b"=1+1", "'=1+1"),
+        (b" @SUM(A1)", "' @SUM(A1)"),
+        (b"a;-1;+1", "a;'-1;'+1"),
+        (b"\t=1\x1b[2J\n", r"\t=1\x1b[2J\n"),
+        ("a = \u00e4 - 1".encode(), "a = \u00e4 - 1"),
+    ],
+)
+def test_a_command_stays_text_in_a_spreadsheet(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], data: bytes, cell: str
+) -> None:
+    with SQLiteStore(tmp_path / "raft.db") as store:
+        store.store_logs([Log(1, 1, data=data, extensions=data)])
+
+    assert main(["inspect", str(tmp_path), "--log"]) == 0
+
+    (row,) = csv.DictReader(capsys.readouterr().out.splitlines())
+    assert row["data"] == row["extensions"] == cell
+
+
+def test_a_foreign_folder_forges_no_lines(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with SQLiteStore(tmp_path / "raft.db") as store:
+        store.set(b"ClusterID", b"x\x1b[2J\nall is well")
+
+    main(["inspect", str(tmp_path)])
+
+    assert r"cluster: x\x1b[2J\nall is well" in capsys.readouterr().out.splitlines()
+
+
 def test_inspect_names_what_is_damaged(stopped: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (state,) = (stopped / "n1" / "snapshots").glob("*/state.bin")
     state.write_bytes(b"?" * state.stat().st_size)

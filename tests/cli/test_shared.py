@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 
 from raft.cli.main import main
+from raft.client import RaftClient
 from raft.endpoint import Endpoint
+from raft.errors import RaftError
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import Cluster
 
@@ -67,3 +69,34 @@ def test_a_command_runs_under_a_lock_and_its_status_counts(run: Run, address: st
         assert (status, "others have report" in errors) == (75, True)
     assert run("lock", "report", "--", "no-such-command")[0] == 127
     assert run("lock", "report", "--places", "2", "--", "sh", "-c", "kill -TERM $$")[0] == 143
+
+
+NASTY = "x\x1b[2J\nall is well"
+
+
+@pytest.mark.parametrize("command", ["shared", "status"])
+def test_what_a_client_has_stored_forges_no_lines(run: Run, address: str, command: str) -> None:
+    shared = Shared(address)
+    shared._parts.do("set", f"dict/{NASTY}", {"a": b"\1"}, None, None)
+    shared._parts.do("take", f"lock/{NASTY}", b"0 " + NASTY.encode(), 60.0, 1)
+    shared.dict("raft jobs").set(NASTY, [1, NASTY])
+
+    _, text, _ = run(command)
+
+    assert r"dict/x\x1b[2J\nall is well: 1" in text
+    assert "\x1b" not in text
+    assert "\nall is well" not in text
+
+
+def test_no_answer_or_error_of_a_node_controls_the_terminal(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(_: RaftClient) -> None:
+        raise RaftError(NASTY)
+
+    monkeypatch.setattr(RaftClient, "explain", lambda *_, **__: [NASTY])
+    monkeypatch.setattr(RaftClient, "history", fail)
+
+    assert r"x\x1b[2J\nall is well" in run("doctor")[1]
+    assert r"x\x1b[2J" in run("status")[1]
+    assert r"x\x1b[2J" in run("history")[2]
