@@ -12,7 +12,7 @@ from raft.runtime import start_thread
 from raft.waiting import take_out
 
 _MOST_CHANGES = 10_000
-_MOST_BYTES = 16 << 20  # of keys and values
+_MOST_BYTES = 16 << 20  # of parts' names, keys and values
 _PAUSE = 0.002  # seconds: who makes a change has his answer before all others hear of it
 
 HELD = ("lock/", "semaphore/", "queue/")
@@ -48,7 +48,7 @@ class History:
 
     def note(self, part: str, change: DictChange) -> None:
         self._changes.append((part, change))
-        self._bytes += _weigh(change)
+        self._bytes += _weigh(part, change)
 
     def after(self, version: int, part: str, prefix: str) -> list[DictChange] | None:
         """Return the changes after a version, None if not all are known."""
@@ -96,8 +96,8 @@ class History:
                 self._answers.append((future, ["changes", version, told]))
         self._first = self._first or version
         while len(self._changes) > _MOST_CHANGES or self._bytes > _MOST_BYTES:
-            _, oldest = self._changes.popleft()
-            self._bytes -= _weigh(oldest)
+            part, oldest = self._changes.popleft()
+            self._bytes -= _weigh(part, oldest)
             self._since = oldest.version
         if self._answers and not self._is_telling:
             self._is_telling = True
@@ -116,8 +116,8 @@ class History:
                 future.fail(TimeoutError("the state is another one now"))
 
 
-def _weigh(change: DictChange) -> int:
-    return len(change.key) + len(change.value or b"")
+def _weigh(part: str, change: DictChange) -> int:
+    return len(part) + len(change.key) + len(change.value or b"")
 
 
 def _beginnings(key: str, prefixes: dict[str, Any]) -> list[str]:

@@ -242,6 +242,25 @@ def test_a_full_table_refuses_and_changes_nothing(monkeypatch: pytest.MonkeyPatc
     assert machine.ask("sizes") == {"bytes": 0, "keys": {}}
 
 
+@pytest.mark.parametrize(
+    ("part", "key"), [("p", "k" * 1000), ("p" * 1000, "k")], ids=["key", "part"]
+)
+def test_the_names_of_deleted_keys_count_in_the_history(
+    monkeypatch: pytest.MonkeyPatch, part: str, key: str
+) -> None:
+    monkeypatch.setattr("raft.shared.history._MOST_BYTES", 3500)
+    machine = Machine()
+
+    _, version = machine.do("set", part, {key: b"1"}, None, None)
+    machine.do("delete", part, None, None)
+
+    assert machine.ask("watch", part, "", version)[0] == "changes"
+    machine.do("set", part, {key: b"1"}, None, None)
+    machine.do("delete", part, None, None)
+    machine.do("set", part, {key: b"1"}, None, None)
+    assert machine.ask("watch", part, "", version)[0] == "state"
+
+
 def test_a_question_that_nobody_answers_fails_as_it_does_without_the_parts() -> None:
     with pytest.raises(FSMError, match="answers no questions"):
         Table().query(b"own")
