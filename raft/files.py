@@ -206,6 +206,12 @@ def warn_of_others(directory: _Path, *files: _Path) -> None:
             _log.warning("others may read the commands here: chmod 600 path=%s", path)
 
 
+def warn_of_readers(path: _Path, what: str) -> None:
+    """Log if others have access to a file with a key or a secret: they could pass for a server."""
+    if os.stat(path).st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+        _log.warning("others may read the %s: chmod 600 path=%s", what, os.fspath(path))
+
+
 def _is_ours(found: os.stat_result) -> bool:
     """Tell whether nobody but this user and root may change what is there."""
     return found.st_uid in (os.geteuid(), 0)

@@ -16,11 +16,9 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from raft.errors import InvalidConfigError
-from raft.logs import get_logger
+from raft.files import warn_of_readers
 from raft.transport.pem import end_of_list, is_encrypted, mistake_in
 from raft.types import ServerID
-
-logger = get_logger(__name__)
 
 _URI_PREFIX = "raft:server:"
 _MOST_TURNS = 10  # of a handshake with oneself, which takes two
@@ -138,7 +136,7 @@ class MutualTLS:
         """
         read = partial(cls.from_files, certificate, key, authority, password, revoked=revoked)
         made = replace(cls._load(certificate, key, authority, password, revoked), read_again=read)
-        _warn_of_readers(key)
+        warn_of_readers(key, "private key")
         try:
             made.own_certificate()
         except InvalidConfigError as exc:
@@ -239,12 +237,6 @@ def _why_not(certificate: _Path, key: _Path, password: str | None, error: OSErro
     if isinstance(error, ssl.SSLError) and "MISMATCH" in (error.reason or ""):
         return f"{key} does not belong to the first certificate there: put this server's own first"
     return reason_of(error)
-
-
-def _warn_of_readers(key: _Path) -> None:
-    """Warn of a private key that others can read: they can pass for this server."""
-    if os.stat(key).st_mode & 0o077:
-        logger.warning("others may read the private key: chmod 600 path=%s", os.fspath(key))
 
 
 def reason_of(error: OSError) -> str:
