@@ -18,6 +18,7 @@ from typing import Any, BinaryIO
 
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError
+from raft.files import warn_of_readers
 from raft.folder import open_node
 from raft.interfaces import FSM
 from raft.node import Raft
@@ -189,6 +190,7 @@ def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
     secret_file, transport = environment.get("SECRET_FILE", "").strip(), None
     if secret_file:
         secret = Path(secret_file).read_bytes()
+        warn_of_readers(secret_file, "secret")
         transport = TCPTransport(members[name], secret=secret, bind_timeout=30.0)
     folder = environment.get("FOLDER", "").strip() or f"data/{name}"
     return open_node(folder, SharedMachine(), name, members, transport=transport)

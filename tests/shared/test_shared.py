@@ -10,11 +10,19 @@ from pathlib import Path
 
 import pytest
 
+from examples.kv.tour import free_address
 from raft.cli.running import status
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError
-from raft.shared import LockLostError, LockTakenError, Shared, SharedMachine, VersionError
+from raft.shared import (
+    LockLostError,
+    LockTakenError,
+    Shared,
+    SharedMachine,
+    VersionError,
+    make_node,
+)
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds
@@ -232,3 +240,18 @@ def test_a_host_may_have_many_processes_that_write(cluster: Cluster, tmp_path: P
         assert [session for session in sessions if session not in known] == []
         for process in processes:
             process.close()
+
+
+@pytest.mark.parametrize("mode", [0o600, 0o640, 0o644])
+def test_a_secret_that_others_may_read_is_warned_of(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: int
+) -> None:
+    secret = tmp_path / "secret"
+    secret.write_bytes(bytes(range(32)))
+    secret.chmod(mode)
+    files = {"SECRET_FILE": str(secret), "FOLDER": f"{tmp_path}/n1"}
+
+    with make_node({"HOST": "n1", "MEMBERS": f"n1={free_address()}", **files}):
+        is_warned = f"others may read the secret: chmod 600 path={secret}" in caplog.text
+
+    assert is_warned == (mode != 0o600)
