@@ -153,7 +153,8 @@ class _Page:
     ) -> None:
         self._client = client
         self._token = token
-        self._is_operator = is_operator or (lambda _: bool(session.get("is_operator")))
+        self._is_operator = is_operator or self._has_logged_in
+        self._ended: set[object] = set()  # visits; it grows only by what operators do
         self._complaints = defaultdict[str, Throttle](lambda: Throttle(THREADS, _LOG_PERIOD))
 
     # ---- who may do what ----
@@ -172,6 +173,15 @@ class _Page:
             return render_template("page.html", is_operator=False), 401
         self._complain("a stranger")
         return "Only operators may see this.\n", 403
+
+    def _has_logged_in(self, _: Request) -> bool:
+        """Tell whether the cookie is of a visit that goes on: copies of it outlive a logout."""
+        visit = session.get("is_operator")
+        return bool(visit) and visit not in self._ended
+
+    def _end_visit(self) -> None:
+        if visit := session.get("is_operator"):
+            self._ended.add(visit)
 
     def _is_ours(self) -> bool:
         """Tell whether the page itself has sent a form, or a program that says so.
@@ -206,13 +216,15 @@ class _Page:
         """Take the token."""
         given = request.form.get("token", "").encode()
         if self._token and hmac.compare_digest(given, self._token.encode()):
-            session["is_operator"] = True
+            self._end_visit()
+            session["is_operator"] = secrets.token_urlsafe(16)  # names the visit
             return redirect(url_for("show"), 303)
         self._complain("a wrong token")
         return redirect(url_for("show", wrong=1), 303)
 
     def logout(self) -> ResponseReturnValue:
-        """End the visit."""
+        """End the visit, also for copies of its cookie, as long as this process runs."""
+        self._end_visit()
         session.clear()
         return redirect(url_for("show"), 303)
 

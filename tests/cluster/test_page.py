@@ -186,6 +186,24 @@ def test_a_visit_ends_when_the_operator_wants(visitor: FlaskClient) -> None:
     assert visitor.get("/").status_code == 401
 
 
+@pytest.mark.parametrize("logins", [0, 1])
+def test_a_copy_of_the_cookie_ends_with_the_visit(visitor: FlaskClient, logins: int) -> None:
+    thief, colleague = visitor.application.test_client(), visitor.application.test_client()
+    log_in(visitor)
+    log_in(colleague)
+    cookie = visitor.get_cookie("raft_page")
+    assert cookie is not None
+    thief.set_cookie("raft_page", cookie.value)
+    for _ in range(logins):
+        log_in(visitor)
+
+    visitor.post("/logout", headers={"Origin": HOST})
+
+    assert thief.get("/").status_code == 401
+    assert colleague.get("/").status_code == 200
+    assert "leads" in log_in(visitor)
+
+
 def test_a_cookie_over_https_never_goes_over_plain_http(visitor: FlaskClient) -> None:
     origin = {"Origin": "https://localhost"}  # the proxy itself speaks HTTP
     answer = visitor.post("/login", data={"token": TOKEN}, headers=origin)
