@@ -15,6 +15,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from types import FrameType
+from typing import Any
 
 from raft.cli import systemd
 from raft.cli.running import Answer
@@ -30,6 +31,23 @@ _log = logging.getLogger("raft.serve")
 _LOOK = 0.5  # seconds between two looks whether the node has ended by itself
 _SWITCH = 0.0005  # seconds that a thread which computes keeps the others waiting at each step
 _MOST_HEAPS = -8  # M_ARENA_MAX of mallopt(3)
+_MOST_IDLE = 256  # connections to the page that have no request under way
+_MOST_CONNECTIONS = 512  # to the page; `select` takes no descriptor above 1,023
+
+
+class _Sockets(dict[int, Any]):
+    """The sockets of waitress, by descriptor. The oldest idle connection gives way to a new one.
+
+    By itself waitress takes no more connections at its limit. So strangers who connect and say
+    nothing, or a byte now and then, would keep load balancers from `/readyz`.
+    """
+
+    def __setitem__(self, descriptor: int, new: Any) -> None:
+        connections = [each for each in self.values() if hasattr(each, "requests")]
+        idle = [each for each in connections if not (each.requests or each.will_close)]
+        if len(idle) >= _MOST_IDLE:
+            idle[0].will_close = True
+        super().__setitem__(descriptor, new)
 
 
 def web(client: RaftClient, options: argparse.Namespace) -> Answer:
@@ -39,9 +57,12 @@ def web(client: RaftClient, options: argparse.Namespace) -> Answer:
         page, waitress = map(importlib.import_module, ("raft.contrib.web", "waitress"))
     except ImportError as error:
         raise RaftError(f"{error}: pip install 'raft-threads[web]'") from None
+    allow_many_files()
     try:
         server = waitress.create_server(
             page.make_page(client, token=token),
+            map=_Sockets(),
+            connection_limit=_MOST_CONNECTIONS,
             listen=_check_listen(options.listen),
             max_request_body_size=page.MOST_BYTES,
         )

@@ -5,9 +5,13 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -16,13 +20,16 @@ from flask.testing import FlaskClient
 from werkzeug.serving import make_server
 from werkzeug.wrappers import Response
 
+from examples.kv.tour import free_address
 from raft import Config, InvalidConfigError
+from raft.cli.services import allow_many_files
 from raft.client import RaftClient
 from raft.contrib.web import _ACTIONS, MOST_BYTES, make_page
 from raft.endpoint import Endpoint
 from raft.testing.cluster import SCALE, Cluster
+from raft.transport.listening import split_address
 from tests.cluster.browser import PROGRAM, Browser
-from tests.cluster.helpers import apply_count, hand_over
+from tests.cluster.helpers import ANSWER, apply_count, hand_over
 
 TOKEN = "a token of operators"
 HOST = "http://localhost"
@@ -202,6 +209,31 @@ def test_a_copy_of_the_cookie_ends_with_the_visit(visitor: FlaskClient, logins: 
     assert thief.get("/").status_code == 401
     assert colleague.get("/").status_code == 200
     assert "leads" in log_in(visitor)
+
+
+@pytest.mark.parametrize("said", [b"", b"GET /readyz HT"], ids=["silent", "half a request"])
+def test_idle_connections_keep_nobody_from_the_page(
+    client: RaftClient, tmp_path: Path, said: bytes
+) -> None:
+    pytest.importorskip("waitress")
+    allow_many_files()
+    listen, address = free_address(), f"unix://{tmp_path}/raft.sock"
+    command = [sys.executable, "-m", "raft", "web", "--socket", address, "--listen", listen]
+    environment = os.environ | {"RAFT_WEB_TOKEN": TOKEN}
+    with ExitStack() as opened:
+        page = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE)
+        opened.enter_context(page)
+        opened.callback(page.kill)
+        assert page.stdout is not None
+        page.stdout.readline()
+        for _ in range(700):  # more than it takes at a time
+            idle = opened.enter_context(socket.create_connection(split_address(listen), ANSWER))
+            idle.sendall(said)
+
+        asking = opened.enter_context(closing(HTTPConnection(listen, timeout=30.0)))
+        asking.request("GET", "/livez")
+
+        assert asking.getresponse().read() == b"ok\n"
 
 
 def test_a_cookie_over_https_never_goes_over_plain_http(visitor: FlaskClient) -> None:
