@@ -16,6 +16,7 @@ import argparse
 import errno
 import importlib
 import json
+import logging
 import os
 import pydoc
 import sys
@@ -31,7 +32,7 @@ from raft.cli.doctor import examine
 from raft.cli.folders import describe, is_damaged, look_into, recover, write_log
 from raft.cli.manual import show
 from raft.cli.running import DONE, FAILED, Answer, check_served
-from raft.cli.services import import_named, serve, web
+from raft.cli.services import PrintableFormatter, import_named, serve, web
 from raft.cli.shared import lock, shared
 from raft.cli.watch import watch
 from raft.client import RaftClient
@@ -52,6 +53,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if "_ARGCOMPLETE" in os.environ:  # a shell asks how a line may go on
         importlib.import_module("argcomplete").autocomplete(parser)  # it needs an extra
     options = parser.parse_args(arguments)
+    if logging.lastResort is not None:  # it prints warnings while no handler is set up
+        logging.lastResort.setFormatter(PrintableFormatter())
     try:
         answer = _run(parser, options)
         text = json.dumps(answer.data, indent=2) if options.json else answer.text

@@ -24,7 +24,7 @@ from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError, RaftError
 from raft.node import Raft
 from raft.transport.listening import split_address
-from raft.types import RaftState
+from raft.types import RaftState, printable
 
 _log = logging.getLogger("raft.serve")
 
@@ -33,6 +33,14 @@ _SWITCH = 0.0005  # seconds that a thread which computes keeps the others waitin
 _MOST_HEAPS = -8  # M_ARENA_MAX of mallopt(3)
 _MOST_IDLE = 256  # connections to the page that have no request under way
 _MOST_CONNECTIONS = 512  # to the page; `select` takes no descriptor above 1,023
+
+
+class PrintableFormatter(logging.Formatter):
+    """Escapes control characters: a record may quote a foreign file, or a client."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the record as it may go to a terminal."""
+        return printable(super().format(record))
 
 
 class _Sockets(dict[int, Any]):
@@ -87,7 +95,9 @@ def serve(options: argparse.Namespace) -> Answer:
     In a terminal SIGHUP ends it, too, as it comes when that is closed.
     """
     if not logging.getLogger().handlers:
-        logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+        handler = logging.StreamHandler()
+        handler.setFormatter(PrintableFormatter("%(asctime)s %(levelname)s %(message)s"))
+        logging.basicConfig(level=logging.INFO, handlers=[handler])
     _use_one_heap()
     allow_many_files()
     sys.setswitchinterval(_SWITCH)

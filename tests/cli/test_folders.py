@@ -8,6 +8,7 @@ import json
 import shutil
 import socket
 import sqlite3
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -282,3 +283,25 @@ def test_recover_needs_a_server_with_data(
     assert "n1 has no raft.db" in lost
     assert "open_node" in wrong
     assert not (stopped / "n1").exists()
+
+
+LOGGING = """
+import logging, sys
+from raft.cli import main, services
+
+def say(*_):
+    logging.getLogger("raft").warning("cause=%s", "x\\x1b[2J")
+    sys.exit()
+
+main.look_into = services._load = say
+main.main(sys.argv[1:])
+"""
+
+
+@pytest.mark.parametrize("arguments", [["inspect", "n1"], ["serve", "app", "--socket=unix:///s"]])
+def test_the_log_of_a_command_does_not_control_the_terminal(arguments: list[str]) -> None:
+    command = [sys.executable, "-c", LOGGING, *arguments]
+
+    said = subprocess.run(command, input="", capture_output=True, text=True, check=True).stderr
+
+    assert r"cause=x\x1b[2J" in said
