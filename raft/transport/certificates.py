@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import ssl
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -163,8 +164,7 @@ class MutualTLS:
         for context in (server, client):
             context.verify_mode = ssl.CERT_REQUIRED
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            # Else anybody could ask for a key exchange that takes 120 ms of CPU (CVE-2002-20001).
-            context.set_ecdh_curve("prime256v1")
+            _limit_key_exchange(context)
             try:
                 # Without a password OpenSSL would ask for one at the terminal, and wait.
                 context.load_cert_chain(certificate, key, password or "")
@@ -237,6 +237,14 @@ def _why_not(certificate: _Path, key: _Path, password: str | None, error: OSErro
     if isinstance(error, ssl.SSLError) and "MISMATCH" in (error.reason or ""):
         return f"{key} does not belong to the first certificate there: put this server's own first"
     return reason_of(error)
+
+
+def _limit_key_exchange(context: ssl.SSLContext) -> None:
+    """Allow fast groups alone: with others, anybody could use 120 ms of CPU (CVE-2002-20001)."""
+    context.set_ecdh_curve("prime256v1")
+    if hasattr(context, "set_groups"):  # Python 3.15 can allow a post-quantum one as well
+        with suppress(ssl.SSLError):  # OpenSSL has it since 3.5
+            context.set_groups("X25519MLKEM768:prime256v1")
 
 
 def reason_of(error: OSError) -> str:

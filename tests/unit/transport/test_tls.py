@@ -31,6 +31,7 @@ from raft.testing.cluster import wait_for
 from raft.testing.transport_contract import InBackground, Zeros, answer_with, raised_by
 from raft.transport import MutualTLS, TCPTransport, TLSTransport
 from raft.transport.certificates import certificate_ids, server_uri
+from raft.transport.listening import split_address
 from raft.transport.network import NetworkTransport
 from tests.unit.transport.certificates import Authority
 from tests.unit.transport.tools import (
@@ -638,6 +639,26 @@ def test_nobody_can_ask_for_a_slow_key_exchange(make, authority, inbox, group, i
     )
 
     assert (b"Server certificate" in said.stdout) is is_taken
+
+
+@pytest.mark.skipif(
+    not hasattr(ssl.SSLContext, "set_groups") or ssl.OPENSSL_VERSION_INFO < (3, 5),
+    reason="needs Python 3.15 and OpenSSL 3.5",
+)
+@pytest.mark.parametrize(
+    ("offered", "group"), [("", "X25519MLKEM768"), ("prime256v1", "secp256r1")]
+)
+def test_the_key_exchange_is_post_quantum_if_both_sides_can(make, authority, inbox, offered, group):
+    b = serving(make("b"), inbox)
+    context = authority.contexts("a").client
+    if offered:
+        context.set_ecdh_curve(offered)  # as earlier releases do
+
+    with (
+        socket.create_connection(split_address(b.local_addr()), PATIENCE) as sock,
+        context.wrap_socket(sock) as secured,
+    ):
+        assert secured.group() == group
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl program")
