@@ -20,8 +20,9 @@ class StatsdSink:
     """A `MetricsSink` that sends each value in a UDP packet, and never waits; any thread.
 
     Names begin with the node's id and end with what labels say: `node1.raft.replication.lag.node2`.
-    With `tags` both are tags, as Datadog and Telegraf know them: `raft.replication.lag` with
-    `node_id:node1,peer_id:node2`. Names that `METRICS` does not list are ignored.
+    With `tags` both are tags in Datadog's form: `raft.replication.lag` with
+    `node_id:node1,peer_id:node2`. Telegraf reads them with `datadog_extensions = true`. Names that
+    `METRICS` does not list are ignored.
 
     The host's name is looked up once, here.
 
