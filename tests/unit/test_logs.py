@@ -173,21 +173,20 @@ def test_the_last_records_of_a_program_are_written(say):
 
 
 FORK = """
-import ctypes, faulthandler, logging, os, sys, threading
+import ctypes, faulthandler, logging, os
 from raft import logs
 
 class Handler(logging.Handler):
     def handle(self, record):
-        entered.set()
         if os.getpid() == parent:
-            go_on.wait()
+            os.write(into, bytes(MUCH))  # one call says that it is here, and waits
         os.write(1, record.getMessage().encode())
 
-parent, entered, go_on = os.getpid(), threading.Event(), threading.Event()
+parent, (out, into), MUCH = os.getpid(), os.pipe(), 4 << 20
 logging.getLogger("raft").addHandler(Handler())
 log = logs.get_logger("raft")
 log.warning("the parent's, ")
-entered.wait()  # nobody else may want the interpreter during such a fork
+os.read(out, 1)  # nobody else may want the interpreter during such a fork
 child = ctypes.PyDLL(None).fork()
 if child == 0:
     faulthandler.dump_traceback_later(3, exit=True)
@@ -195,7 +194,7 @@ if child == 0:
     logs.flush(2)
     os._exit(0)
 os.waitpid(child, 0)
-go_on.set()
+os.fdopen(out, "rb", closefd=False).read(MUCH - 1)
 """
 
 
