@@ -1,12 +1,13 @@
-"""What visitors of applications with shared parts see while nodes are killed.
+"""What visitors of applications with shared parts see while nodes are killed, and at a restore.
 
     pip install fastapi uvicorn
     python -m tests.processes.visitors --seconds 60
 
 Three hosts have a node each. On the first a Flask application runs under `gunicorn --preload` with
 two forked workers, on the second the same with FastAPI. Nodes are killed in turn and start again a
-second later, and a flag changes all along. Ends with 1 if a visitor got an error, or two visitors
-the same number.
+second later, and a flag changes all along. Then a backup is taken and restored. Ends with 1 if,
+before that, a visitor got an error, or two visitors the same number. A restore takes back what was
+under way, so its errors are only shown.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 import argparse
 import http.client
 import json
+import re
 import subprocess
 import sys
 import tempfile
@@ -22,6 +24,7 @@ import time
 from pathlib import Path
 
 from examples.kv.tour import free_address
+from raft.client import RaftClient
 from raft.shared import Shared
 from tests.processes.hosts import PATIENCE, ROOT, Host, start_hosts
 
@@ -35,8 +38,8 @@ SERVERS = {
 class Visitors:
     """Some threads that ask for one page again and again."""
 
-    def __init__(self, name: str, address: str) -> None:
-        self.name, self.address = name, address
+    def __init__(self, name: str, address: str, log: Path) -> None:
+        self.name, self.address, self._log = name, address, log
         self.counts: list[int] = []
         self.waits: list[float] = []
         self.flags: list[float] = []  # seconds that a change was late
@@ -66,6 +69,21 @@ class Visitors:
         finally:
             connection.close()
 
+    def report(self, trouble: str) -> bool:
+        """Print what visitors saw since the last report; tell whether any of it is wrong."""
+        counts, waits, flags, errors = self.counts, sorted(self.waits), self.flags, self.errors
+        self.counts, self.waits, self.flags, self.errors = [], [], [], []
+        doubled = len(counts) - len(set(counts))
+        print(
+            f"{self.name}, {trouble}: {len(waits)} pages, {len(errors)} errors, {doubled} numbers"
+            f" twice; slowest answer {waits[-1]:.2f} s, half within"
+            f" {1000 * waits[len(waits) // 2]:.0f} ms; a flag was late by {max(flags):.2f} s"
+        )
+        if errors:
+            causes = re.findall(r"\braft\.[\w.]+Error: .*", self._log.read_text())
+            print("  ", *dict.fromkeys([*errors[:20], *causes[-20:]]), sep="\n   ")
+        return bool(doubled or errors)
+
     def _run(self) -> None:
         while not self._is_over.is_set():
             began = time.monotonic()
@@ -93,7 +111,7 @@ def start(host: Host, name: str) -> tuple[subprocess.Popen[bytes], Visitors]:
             stdout=log,
             stderr=log,
         )
-    visitors, until = Visitors(name, address), time.monotonic() + PATIENCE
+    visitors, until = Visitors(name, address, Path(log.name)), time.monotonic() + PATIENCE
     while time.monotonic() < until:
         try:
             visitors.ask()
@@ -122,6 +140,19 @@ def trouble(hosts: list[Host], applications: list[Visitors], seconds: float) -> 
     return kills
 
 
+def restore(host: Host, applications: list[Visitors]) -> None:
+    """Go back by a second; then the flag changes once more, and must reach the workers."""
+    number = max(applications[0].changes) + 1
+    with RaftClient(host.address) as client:
+        client.save_backup(f"{host.folder}/backup.raft")
+        time.sleep(1)
+        client.restore_backup(f"{host.folder}/backup.raft")
+        Shared(client, timeout=PATIENCE).dict("flags").set("number", number)
+    for each in applications:
+        each.changes[number] = time.monotonic()
+    time.sleep(8)  # a lock that the backup has is free after its ttl
+
+
 def main() -> int:
     """Run it, and print what visitors saw."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
@@ -140,26 +171,17 @@ def main() -> int:
             for each in applications:
                 each.start()
             kills = trouble(hosts, applications, seconds)
+            is_wrong = sum(each.report(f"{kills} kills") for each in applications) > 0
+            restore(hosts[2], applications)
             for each in applications:
                 each.stop()
+                each.report("a restore")
         finally:
             for server in servers:
                 server.terminate()
                 server.wait(PATIENCE)
             for host in hosts:
                 host.kill()
-    is_wrong = False
-    for each in applications:
-        doubled = len(each.counts) - len(set(each.counts))
-        is_wrong |= bool(doubled or each.errors)
-        waits = sorted(each.waits)
-        print(
-            f"{each.name}: {len(waits)} pages, {kills} kills, {len(each.errors)} errors, {doubled}"
-            f" numbers twice; slowest answer {waits[-1]:.2f} s, half within"
-            f" {1000 * waits[len(waits) // 2]:.0f} ms; a flag was late by {max(each.flags):.2f} s"
-        )
-        for error in dict.fromkeys(each.errors[:20]):
-            print("  ", error)
     return int(is_wrong)
 
 
