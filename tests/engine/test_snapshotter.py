@@ -257,10 +257,10 @@ def test_a_log_that_grows_fast_does_not_wait_for_the_next_look(state, threshold,
     assert apply_much(view, threshold).indexes() == taken
 
 
-def test_a_snapshot_that_failed_waits_for_the_next_look_though_the_log_grows_fast():
+def test_a_snapshot_that_failed_is_tried_again_when_the_log_has_grown_as_much_again():
     view = Watched(fails=True)
     bench = apply_much(view)
-    assert view.released == 1
+    assert view.released == 2
 
     view.fails = False
     bench.node.runtime.advance(INTERVAL)

@@ -78,6 +78,10 @@ class Snapshotter:
         future.add_done_callback(lambda done: on_done(done.exception()))
         self.request(future)
 
+    def is_asked(self) -> bool:
+        """Tell whether a wish for a snapshot waits for its turn; any thread."""
+        return bool(self._wishes)
+
     def look_again(self) -> None:
         """Wait by the interval as it is now, from now on; any thread."""
         self._reloaded = True
@@ -151,9 +155,10 @@ class Snapshotter:
         """Tell whether so many bytes of the log are too many to wait for the interval.
 
         They are if the newest snapshot has fewer: no more is written for snapshots than for the
-        log. Chance keeps the servers from pausing all at once. After a failure, nothing is hurried.
+        log. Chance keeps the servers from pausing all at once. A failure changes nothing in this:
+        by the next look the log may have filled the disk, and then no snapshot fits.
         """
-        if applied < _LEAST_GROWTH or self.failure:
+        if applied < _LEAST_GROWTH:
             return False
         return applied >= random_timeout(self._runtime, self._least_growth())
 
