@@ -185,6 +185,17 @@ def test_a_snapshot_that_needs_more_does_not_count(writer, entries, reader, lack
     assert machine.position.index == 0
 
 
+def test_sessions_behind_the_line_of_versions_are_named_if_the_restore_fails():
+    class Strict(Shop):
+        def restore(self, reader):
+            raise ValueError("not a state of this shop")
+
+    store, meta = snapshot_of(ExactlyOnce(Shop()), rise(own=2), OPENING)
+
+    with pytest.raises(TooOldError, match=r"the snapshot needs raft\.sessions\.ExactlyOnce$"):
+        StateMachine(Strict(), store, None).restore(meta)
+
+
 def test_a_snapshot_has_only_what_the_state_uses():
     """So a host may go back while another one has not got the new program."""
     store, meta = snapshot_of(SharedMachine(Shop()), command(b"b"))

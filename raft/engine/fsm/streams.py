@@ -13,7 +13,7 @@ from raft.types import SnapshotMeta
 
 BUFFER_BYTES = 64 * 1024  # of a snapshot, read ahead for an FSM that wants little at a time
 
-_BEGIN_BYTES = 64  # of a snapshot, which tell its kind: the first read has them all
+_BEGIN_BYTES = 80  # of a snapshot, which tell its kind: the first read has them all
 _BURST_SECONDS = 0.05  # a rate is kept over this long, so that small reads need no waiting
 _PIECE_SECONDS = 0.25  # of the rate in one read, so that the next reader sees progress
 _REPORT_SECONDS = 10.0  # between two reports on a restore

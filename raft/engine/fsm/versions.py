@@ -216,9 +216,9 @@ def _needed_by(begin: bytes, *, has_failed: bool) -> Versions:
 
     A wrapper of the user's may hide an `ExactlyOnce`. So sessions count only if the try has failed.
     """
-    if begin.startswith(VERSIONS_MARK):
-        return read_versions(BufferedReader(BytesIO(begin)))
-    return Versions(has_failed and begin.startswith(SNAPSHOT_MARK))
+    reader: BufferedReader = BufferedReader(BytesIO(begin))
+    versions = read_versions(reader)
+    return versions._replace(sessions=has_failed and reader.read().startswith(SNAPSHOT_MARK))
 
 
 def _versioned(machines: list[FSM]) -> VersionedFSM | None:
