@@ -17,7 +17,7 @@ import os
 import socketserver
 import sys
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -75,6 +75,8 @@ class Registers:
 
     def __init__(self) -> None:
         self.values: dict[str, str] = {}  # all that a key has had, each after a space
+        self.may_go_on = threading.Event()  # commands and questions hang unless it is set
+        self.may_go_on.set()
 
     def get(self, key: str) -> str | None:
         """Return the value of a key, which is the last that it has had."""
@@ -82,6 +84,7 @@ class Registers:
 
     def apply(self, log: Log) -> bool:
         """Carry out `[key, value]` or `[key, value, expected]`; True unless it was not expected."""
+        self.may_go_on.wait()
         key, value, *expected = json.loads(log.data)
         if expected and self.get(key) != expected[0]:
             return False
@@ -90,6 +93,7 @@ class Registers:
 
     def query(self, question: bytes) -> str | None:
         """Return the value of a key."""
+        self.may_go_on.wait()
         return self.get(question.decode())
 
     def snapshot(self) -> RegistersSnapshot:
@@ -218,6 +222,16 @@ class Member:
 
     def _do_transfer(self) -> None:
         self._node.leadership_transfer().result(CHANGE_SECONDS)
+
+    def _do_hang(self) -> None:
+        """Let the state machine hang at its next command."""
+        self._registers.may_go_on.clear()
+        if self._settings.has_parts:  # no command of the clients gets to the registers
+            with suppress(TimeoutError):
+                self._node.query(b"any", WATCH_SECONDS, is_consistent=False)
+
+    def _do_go_on(self) -> None:
+        self._registers.may_go_on.set()
 
     def _do_hold(self, seconds: float) -> None:
         """Hold the interpreter's lock for less than a second: no other thread runs meanwhile."""

@@ -15,6 +15,7 @@ from tests.torture.servers import Disk, ServerProcess, World
 
 SECOND_FAULT_CHANCE = 0.3
 HEAL_SECONDS = 60.0
+LATE_SECONDS = 3.0  # more than a leader's state machine may be late before it hands over
 ORDER_SECONDS = 60.0  # after which no order has an effect, though its server stood still for long
 
 
@@ -29,6 +30,7 @@ class Nemesis:
         self._pause = threading.Event()
         self._is_out: set[str] = set()  # servers that were removed or demoted
         self._may_come_back: dict[str, float] = {}  # until when, as nobody answered to an `add`
+        self._hanging: set[str] = set()  # servers whose state machine may hang
         damageable = [server for server in world.servers.values() if not server.is_go]
         self._damage = Damage(self._chance.choice(damageable), self._chance)
         self.counts: Counter[str] = Counter()
@@ -61,6 +63,8 @@ class Nemesis:
             (2, self.fail_syncs),
             (1, self.hang_syncs),
             (3, self.damage_log),
+            (2, self.hang_machine),
+            (1, self.hang_all_machines),
         )
 
     def run(self, until: float) -> None:
@@ -95,6 +99,8 @@ class Nemesis:
         for server in self._world.servers.values():
             server.set_disk(Disk.FINE)
             server.resume()
+            if server.id in self._hanging and "ok" in server.ask({"do": "go_on"}):
+                self._hanging.discard(server.id)
         with ThreadPoolExecutor() as pool:
             list(pool.map(self._start, filter(self._should_run, self._world.servers.values())))
 
@@ -182,6 +188,23 @@ class Nemesis:
     def pause_leader(self) -> None:
         """Stop the leader's process for a while: it goes on believing that it leads."""
         self._leader().pause()
+
+    # ---- state machines ----
+
+    def hang_machine(self) -> None:
+        """Let one state machine hang, most often the leader's."""
+        self._hang([self._leader() if self._chance.random() < 0.7 else self._one()])
+
+    def hang_all_machines(self) -> None:
+        """Let all state machines hang."""
+        self._hang(list(self._world.servers.values()))
+
+    def _hang(self, servers: list[ServerProcess]) -> None:
+        for server in servers:
+            if not server.is_go:
+                self._hanging.add(server.id)
+                server.ask({"do": "hang"})
+        self._pause.wait(LATE_SECONDS)
 
     # ---- links ----
 
