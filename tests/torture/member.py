@@ -63,6 +63,7 @@ class Settings:
     has_segments: bool = False  # the log is in a `SegmentLog`
     has_go: bool = False  # there are Go servers (benchmarks/hashicorp): speak as they do
     has_parts: bool = False  # clients use `raft.shared`
+    version: int = 0  # of the registers; those of version 0 are not a `VersionedFSM`
 
     @property
     def address(self) -> str:
@@ -75,6 +76,7 @@ class Registers:
 
     def __init__(self) -> None:
         self.values: dict[str, str] = {}  # all that a key has had, each after a space
+        self.space = " "  # before the next value; its length depends on the version in use
         self.may_go_on = threading.Event()  # commands and questions hang unless it is set
         self.may_go_on.set()
 
@@ -88,7 +90,7 @@ class Registers:
         key, value, *expected = json.loads(log.data)
         if expected and self.get(key) != expected[0]:
             return False
-        self.values[key] = f"{self.values.get(key, '')} {value}"
+        self.values[key] = f"{self.values.get(key, '')}{self.space}{value}"
         return True
 
     def query(self, question: bytes) -> str | None:
@@ -106,6 +108,20 @@ class Registers:
         while piece := reader.read(1 << 20):
             pieces.append(piece)
         self.values = json.loads(b"".join(pieces))
+
+
+def registers_of(known: int) -> Registers:
+    """Return the registers of a program. States differ if two versions apply the same command."""
+    if not known:
+        return Registers()
+
+    class VersionedRegisters(Registers, raft.VersionedFSM):
+        version = known
+
+        def use_version(self, version: int) -> None:
+            self.space = " " * (1 + version % 2)
+
+    return VersionedRegisters()
 
 
 class RegistersSnapshot:
@@ -223,6 +239,9 @@ class Member:
     def _do_transfer(self) -> None:
         self._node.leadership_transfer().result(CHANGE_SECONDS)
 
+    def _do_explain(self) -> str:
+        return " ".join(self._node.explain())
+
     def _do_hang(self) -> None:
         """Let the state machine hang at its next command."""
         self._registers.may_go_on.clear()
@@ -320,7 +339,7 @@ def main(settings: Settings) -> None:
         logs: LogStore = store
         if settings.has_segments:
             logs = opened.enter_context(SegmentLog(folder / "log", store))
-        registers = Registers()
+        registers = registers_of(settings.version)
         snapshots = FileSnapshotStore(folder, retain=2)
         machine = machine_around(registers, settings)
         with (

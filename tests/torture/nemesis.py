@@ -31,6 +31,7 @@ class Nemesis:
         self._is_out: set[str] = set()  # servers that were removed or demoted
         self._may_come_back: dict[str, float] = {}  # until when, as nobody answered to an `add`
         self._hanging: set[str] = set()  # servers whose state machine may hang
+        self._newest = 0  # version of the program
         damageable = [server for server in world.servers.values() if not server.is_go]
         self._damage = Damage(self._chance.choice(damageable), self._chance)
         self.counts: Counter[str] = Counter()
@@ -41,6 +42,8 @@ class Nemesis:
 
     def _faults(self) -> tuple[tuple[int, Callable[[], None]], ...]:
         """Return what may happen, and how often in comparison."""
+        # A voter in Go, or of an early release, would hold every new version back.
+        has_versions = not self._world.has_go and self._world.released is None
         return (
             (3, self.kill_one),
             (3, self.kill_leader),
@@ -65,6 +68,8 @@ class Nemesis:
             (3, self.damage_log),
             (2, self.hang_machine),
             (1, self.hang_all_machines),
+            (3 * has_versions, self.deploy),
+            (2 * has_versions, self.go_back),
         )
 
     def run(self, until: float) -> None:
@@ -101,6 +106,10 @@ class Nemesis:
             server.resume()
             if server.id in self._hanging and "ok" in server.ask({"do": "go_on"}):
                 self._hanging.discard(server.id)
+            if server.version < self._newest and _says_too_old(server):
+                self.counts["too_old"] += 1
+                server.kill()
+                server.version = self._newest
         with ThreadPoolExecutor() as pool:
             list(pool.map(self._start, filter(self._should_run, self._world.servers.values())))
 
@@ -116,6 +125,9 @@ class Nemesis:
 
     def end(self) -> None:
         """Repair everything, and wait until all servers are voters of one cluster again."""
+        for server in self._world.servers.values():
+            if server.version < self._newest:
+                self._install(server, self._newest)
 
         def is_whole() -> bool:
             self.repair()
@@ -205,6 +217,27 @@ class Nemesis:
                 self._hanging.add(server.id)
                 server.ask({"do": "hang"})
         self._pause.wait(LATE_SECONDS)
+
+    def deploy(self) -> None:
+        """Give the newest program to all servers, or all but one; release one if all have it."""
+        servers = list(self._world.servers.values())
+        if all(server.version == self._newest for server in servers):
+            self._newest += 1
+        old = [server for server in servers if server.version < self._newest]
+        self._chance.shuffle(old)
+        for server in old[self._chance.randrange(min(2, len(old))) :]:
+            self._install(server, self._newest)
+
+    def go_back(self) -> None:
+        """Give a server the former program, whether the newest is in use or not."""
+        self._install(self._one(), max(0, self._newest - 1))
+
+    def _install(self, server: ServerProcess, version: int) -> None:
+        server.kill()
+        server.version = version
+        server.note(f"gets the program of version {version}")
+        if server.disk is Disk.FINE:
+            self._start(server)
 
     # ---- links ----
 
@@ -322,6 +355,10 @@ class Nemesis:
         if server.is_go:
             server = self._chance.choice([s for s in self._world.servers.values() if not s.is_go])
         server.set_disk(disk)
+
+
+def _says_too_old(server: ServerProcess) -> bool:
+    return "too old" in server.ask({"do": "explain"}).get("ok", "")
 
 
 def between(some: list[str], others: list[str]) -> list[Pair]:

@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import datetime
 from enum import IntEnum
 from pathlib import Path
@@ -172,7 +172,8 @@ class ServerProcess:
         self.unsure = 0  # orders that may have had an effect or not
         self.status: dict[str, Any] = {}
         self.seen_at = 0.0
-        self._command = [*command, json.dumps(asdict(settings))]
+        self.version = settings.version  # of the program at the next start
+        self._command, self._settings = command, settings
         self._log = self.folder.with_suffix(".log")
         self._switch = self.folder.with_suffix(".disk")
         self._switch.write_bytes(bytes([Disk.FINE]))
@@ -190,9 +191,10 @@ class ServerProcess:
                 return True
             self.kill()
         self.starts += 1
+        settings = replace(self._settings, version=self.version)
         with self._log.open("ab") as log:
             process = subprocess.Popen(
-                self._command,
+                [*self._command, json.dumps(asdict(settings))],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
