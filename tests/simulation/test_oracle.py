@@ -208,3 +208,14 @@ def test_a_read_of_a_restored_state_is_as_new_as_the_restore(world):
 
     assert world.found == []
     assert world.oracle.version(world.fsm) == 9
+
+
+def test_a_command_that_two_versions_apply_is_found(world):
+    world.oracle.applied_by("n1", 5, 1)
+    world.oracle.applied_by("n2", 5, 1)
+    world.oracle.applied_by("n2", 6, 2)
+    assert world.found == []
+
+    world.oracle.applied_by("n1", 6, 1)
+
+    assert world.found == ["oracle: n1 applies 6 by version 1, others by 2"]

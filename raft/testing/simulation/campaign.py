@@ -3,6 +3,7 @@
 python -m raft.testing.simulation --seed 17 --nodes 3 --verbose
 python -m raft.testing.simulation --count 300 --jobs 2
 python -m raft.testing.simulation --count 20 --verify-determinism
+python -m raft.testing.simulation --count 60 --service
 
 Exit status: 0 when all seeds passed, 1 when one failed.
 """
@@ -38,6 +39,7 @@ class Run(NamedTuple):
     seed: int
     nodes: int
     seconds: float
+    service: bool = False
 
 
 class Outcome(NamedTuple):
@@ -57,7 +59,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0 if verify_determinism(given) else 1
     _log_to_stdout(options.verbose)
     seeds = range(options.seed, options.seed + options.count)
-    runs = [Run(seed, options.nodes[seed % len(options.nodes)], options.seconds) for seed in seeds]
+    runs = [
+        Run(seed, options.nodes[seed % len(options.nodes)], options.seconds, options.service)
+        for seed in seeds
+    ]
     began = time.monotonic()
     results, failed = [], 0
     for outcome in _outcomes(runs, options.jobs):
@@ -90,6 +95,11 @@ def _parser() -> argparse.ArgumentParser:
         help="voters at the start; of several, seeds take one in turn",
     )
     parser.add_argument("--seconds", type=float, default=SECONDS, help="virtual seconds of faults")
+    parser.add_argument(
+        "--service",
+        action="store_true",
+        help="add late state machines, small disks, slow backups and different programs",
+    )
     parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds")
     parser.add_argument("--strict", action="store_true", help="fail when too little happens, too")
     parser.add_argument(
@@ -119,7 +129,7 @@ def _outcomes(runs: Sequence[Run], jobs: int) -> Iterator[Outcome]:
 
 def _run(run: Run) -> Outcome:
     try:
-        return Outcome(run, run_seed(*run))
+        return Outcome(run, run_seed(run.seed, run.nodes, run.seconds, service=run.service))
     except SimulationError as error:
         return Outcome(run, None, str(error))
 

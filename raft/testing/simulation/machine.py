@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from raft.codec import dumps, loads
 from raft.errors import RaftError
-from raft.interfaces import FSMSnapshot, SnapshotSink
+from raft.interfaces import FSMSnapshot, SnapshotSink, VersionedFSM
 from raft.messages import SnapshotReader
 from raft.testing.fsm import BatchingRecordingFSM, RecordingFSM
 from raft.types import NO_INDEX, Log
@@ -24,6 +24,7 @@ FATAL_MARK = b"fatal"
 """The mark of a backup that ends each process that restores it."""
 
 _READ_BYTES = 4096
+_DELAY_STEP = 0.1  # seconds between two looks whether a state machine goes on
 # The scenario's commands that the state machine answers with an exception: one in ten.
 _REFUSED = re.compile(rb"[cd]\d+-\d*7")
 
@@ -32,14 +33,22 @@ class CommandRefusedError(Exception):
     """The answer to a command that this state machine takes in, and raises on."""
 
 
-def pack_state(mark: bytes, logs: Sequence[Log]) -> bytes:
-    """Return a state as a snapshot holds it."""
-    return dumps([mark, [[log.index, log.term, log.data] for log in logs]])
+class Program(NamedTuple):
+    """What a server runs."""
+
+    version: int = 0  # of the state machine
+    has_sessions: bool = True  # it is in `ExactlyOnce`, in runs that use sessions
+
+
+def pack_state(mark: bytes, logs: Sequence[Log], ballast: int = 0) -> bytes:
+    """Return a state as a snapshot holds it, with so many bytes more."""
+    state = [mark, [[log.index, log.term, log.data] for log in logs]]
+    return dumps([*state, bytes(ballast)] if ballast else state)
 
 
 def unpack_state(data: bytes) -> tuple[bytes, list[Log]]:
     """Return the mark and the commands of a state."""
-    mark, logs = loads(data)
+    mark, logs, *_ = loads(data)
     return mark, [Log(index, term, data=content) for index, term, content in logs]
 
 
@@ -66,6 +75,17 @@ class MarkedFSM(RecordingFSM):
         self.mark = NO_MARK
         self.end_process: Callable[[], None] = lambda: None
         self._is_durable = False  # commands that it has already may come again
+        self.version_in_use = 0
+        self.ballast = 0  # bytes by which its snapshots are larger
+        self.delay = 0.0  # seconds for each command, view and restore; infinite while it hangs
+        self.sleep: Callable[[float], None] = lambda _: None
+
+    def _take_time(self) -> None:
+        taken = 0.0
+        while taken < self.delay:
+            step = min(_DELAY_STEP, self.delay - taken)
+            self.sleep(step)
+            taken += step
 
     def go_on_from(self, former: MarkedFSM | None) -> None:
         """Keep the state durably, beginning with what the former incarnation has left.
@@ -86,6 +106,7 @@ class MarkedFSM(RecordingFSM):
 
     def apply(self, log: Log) -> int:
         """Record a command."""
+        self._take_time()
         if self._is_durable and log.index <= self.last_index():
             return sum(each.index <= log.index for each in self._logs)
         if log.index <= self.last_index():
@@ -97,10 +118,12 @@ class MarkedFSM(RecordingFSM):
 
     def snapshot(self) -> FSMSnapshot:
         """Return the state as of now."""
-        return MarkedSnapshot(self.mark, list(self._logs))
+        self._take_time()
+        return MarkedSnapshot(self.mark, list(self._logs), self.ballast)
 
     def restore(self, reader: SnapshotReader) -> None:
         """Replace the state by a snapshot's."""
+        self._take_time()
         pieces = []
         while piece := reader.read(_READ_BYTES):
             pieces.append(piece)
@@ -155,16 +178,33 @@ class MarkedBatchingFSM(MarkedFSM, BatchingRecordingFSM):
         return answers
 
 
+class VersionedMarkedFSM(MarkedFSM, VersionedFSM):
+    """The state machine of a program that has a version."""
+
+    version = 1
+
+    def use_version(self, version: int) -> None:
+        """Note by which version the next commands are applied."""
+        if version > self.version:
+            self._on_disorder(f"is to use version {version}, and knows {self.version}")
+        self.version_in_use = version
+
+
+class VersionedBatchingFSM(VersionedMarkedFSM, MarkedBatchingFSM):
+    """The same, which takes commands in batches."""
+
+
 class MarkedSnapshot:
     """A state as of one moment."""
 
-    def __init__(self, mark: bytes, logs: list[Log]) -> None:
+    def __init__(self, mark: bytes, logs: list[Log], ballast: int = 0) -> None:
         self._mark = mark
+        self._ballast = ballast
         self._logs = logs
 
     def persist(self, sink: SnapshotSink) -> None:
         """Write mark and commands, in two pieces."""
-        data = pack_state(self._mark, self._logs)
+        data = pack_state(self._mark, self._logs, self._ballast)
         sink.write(data[: len(data) // 2])
         sink.write(data[len(data) // 2 :])
 

@@ -6,30 +6,36 @@ At the end all is healed that can heal; what is lost for good is rebuilt as an o
 from __future__ import annotations
 
 from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.faults import DiskFaults, Fault, NetworkFaults, ServerFaults
+from raft.testing.simulation.faults import DiskFaults, Fault, Faults, NetworkFaults, ServerFaults
 from raft.testing.simulation.harm import configurations
 from raft.testing.simulation.intruders import Intruders
 from raft.testing.simulation.newcomers import Newcomers
 from raft.testing.simulation.operations import Operations
+from raft.testing.simulation.programs import Programs
 from raft.testing.simulation.runtime import SimulationError
+from raft.testing.simulation.service import ServiceTrials, Troubles
 from raft.testing.simulation.successions import Successions
 from raft.testing.simulation.trials import Trials
 
 _LONGEST_PEACE = 1.0  # seconds between two faults
 _REPAIR_CHANCE = 0.45  # that everything is repaired before the next fault
+_SLOWEST_BACKUP = 3.0  # seconds that one takes to come, in runs about service
 _REBUILD_SECONDS = 60.0  # that healing and rebuilding may take at the end
 
 
 class Nemesis:
     """Draws faults from the seed. Its methods run on a task of the world."""
 
-    def __init__(self, cluster: SimCluster, *, is_forgetful: bool = False) -> None:
+    def __init__(
+        self, cluster: SimCluster, *, is_forgetful: bool = False, is_about_service: bool = False
+    ) -> None:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._operations = Operations(cluster)
         servers = ServerFaults(cluster)
-        trials = Trials(cluster, self._operations, self.repair)
-        self._groups = (
+        trials = Trials(cluster, self._operations, self._repair_all)
+        self._programs: Programs | None = None
+        self._groups: tuple[Faults, ...] = (
             servers,
             NetworkFaults(cluster),
             DiskFaults(cluster, self._operations.is_quiet),
@@ -39,8 +45,21 @@ class Nemesis:
             Intruders(cluster),
             trials,
         )
+        if is_about_service:
+            self._operations.backup_seconds = self._draw_backup_seconds
+            self._programs = Programs(cluster, self._operations, self._repair_all)
+            self._groups = (
+                # These two are repaired before servers are started.
+                Troubles(cluster),
+                self._programs,
+                *self._groups,
+                ServiceTrials(cluster, self._operations, self._repair_all),
+            )
         # How often each fault struck.
         self.counts = {fault.__name__: 0 for group in self._groups for _, fault in group.deck}
+
+    def _draw_backup_seconds(self) -> float:
+        return self._scheduler.pick(2) * _SLOWEST_BACKUP * self._scheduler.chance.random()
 
     @property
     def count(self) -> int:
@@ -81,9 +100,15 @@ class Nemesis:
         for group in self._groups:
             group.repair()
 
+    def _repair_all(self) -> None:
+        """Undo every fault, and give all servers the same program."""
+        if self._programs is not None:
+            self._programs.finish()
+        self.repair()
+
     def end(self) -> None:
         """Repair everything, wait for what operators asked for, and rebuild what is lost."""
-        self.repair()
+        self._repair_all()
         until = self._scheduler.now + _REBUILD_SECONDS
         self._join()
         while not self._is_healed():

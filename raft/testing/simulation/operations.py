@@ -18,7 +18,7 @@ from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.faults import Faults
 from raft.testing.simulation.harm import is_any_lacking, may_forget
 from raft.testing.simulation.machine import FATAL_MARK, pack_state
-from raft.testing.simulation.runtime import SimulationError
+from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.types import Configuration, ServerID, SnapshotMeta
 
 _CALL_SECONDS = 4.0
@@ -29,6 +29,24 @@ _LONGEST_SWAP = 2.0  # seconds that two servers have each other's address
 _LARGEST_LEAP = 40  # indexes by which a snapshot given by a user may be ahead
 
 Action = Callable[[Raft], object]
+
+
+class _SlowBackup(io.BytesIO):
+    """A backup of which the first bytes come at once, and the others after some seconds."""
+
+    def __init__(self, data: bytes, scheduler: Scheduler, seconds: float) -> None:
+        super().__init__(data)
+        self._scheduler = scheduler
+        self._seconds = seconds
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        """Return some bytes."""
+        if self._seconds and self.tell() == 0:
+            return super().read(1)
+        if self._seconds:
+            self._scheduler.sleep(self._seconds)
+            self._seconds = 0.0
+        return super().read(size)
 
 
 class Operations(Faults):
@@ -47,6 +65,7 @@ class Operations(Faults):
         self._stranger: SimServer | None = None
         self._mistaken: dict[ServerID, None] = {}  # members that the stranger was told of
         self.rebuilt = 0
+        self.backup_seconds: Callable[[], float] = lambda: 0.0  # draws how long one takes to come
         self.deck = [
             (6, self.change_membership),
             (2, self.take_snapshot),
@@ -174,9 +193,12 @@ class Operations(Faults):
         return ask is not None
 
     def plan_restore(
-        self, leader: SimServer, *, may_fail: bool = True
+        self, leader: SimServer, *, may_fail: bool = True, seconds: float | None = None
     ) -> Callable[[], None] | None:
-        """Return what has a leader restore some state of before; None when it may not be asked."""
+        """Return what has a leader restore some state of before; None when it may not be asked.
+
+        The backup takes so many `seconds` to come.
+        """
         source = self._targets.one()
         if leader.node is None or source.fsm is None:
             return None
@@ -200,11 +222,15 @@ class Operations(Faults):
         elif flaw == 3:
             data = pack_state(FATAL_MARK, logs)  # too large for the memory of any machine
         meta = SnapshotMeta("by-user", index, 1, Configuration(), 0, len(data))
-        return lambda: self._spawn(lambda: self._restore(leader, mark, meta, data))
+        delay = self.backup_seconds() if seconds is None else seconds
+        return lambda: self._spawn(lambda: self._restore(leader, mark, meta, data, delay))
 
-    def _restore(self, leader: SimServer, mark: bytes, meta: SnapshotMeta, data: bytes) -> None:
+    def _restore(
+        self, leader: SimServer, mark: bytes, meta: SnapshotMeta, data: bytes, delay: float
+    ) -> None:
         oracle, is_spoilt = self._cluster.oracle, data.startswith(b"\xff")
-        outcome = self._ask(leader, lambda node: node.restore(meta, io.BytesIO(data)), 8.0)
+        backup = _SlowBackup(data, self._scheduler, delay)
+        outcome = self._ask(leader, lambda node: node.restore(meta, backup), 8.0 + delay)
         if outcome is None and not is_spoilt:
             oracle.restored(mark)
         elif isinstance(outcome, NotAppliedError | SnapshotError):

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import BinaryIO, NamedTuple
 
+from raft.engine.fsm.versions import read_versions
 from raft.errors import RaftError
 from raft.interfaces import FSMSnapshot
 from raft.sessions import ExactlyOnce
@@ -69,6 +70,8 @@ class Oracle:
         self.is_exactly_once = False
         self._applied: dict[bytes, int] = {}  # every command that some FSM has applied
         self._counts: dict[int, int] = {}  # of the commands in a state, by its newest index
+        self._versions: dict[int, int] = {}  # of the state machine, by the index of a command
+        self.highest_version = 0  # of those
         self._restore_indexes: dict[bytes, int] = {NO_MARK: NO_INDEX}
         self._shown: dict[bytes, None] = {}  # marks that some FSM has taken over
         self._floor = Floor()  # of every read from now on
@@ -88,6 +91,12 @@ class Oracle:
         if log.data in self.commands.refused:
             self._fail(f"oracle: {node} applied {log.data!r}, which was certainly not applied")
 
+    def applied_by(self, node: ServerID, index: int, version: int) -> None:
+        """Note by which version of its program an FSM applies a command."""
+        if (first := self._versions.setdefault(index, version)) != version:
+            self._fail(f"oracle: {node} applies {index} by version {version}, others by {first}")
+        self.highest_version = max(self.highest_version, version)
+
     def _is_restored_between(self, one: int, other: int) -> bool:
         low, high = sorted((one, other))
         return any(low < index < high for index in self._restore_indexes.values())
@@ -99,7 +108,9 @@ class Oracle:
         """
         try:
             inside = _Inside()
-            ExactlyOnce(inside).restore(io.BytesIO(data))  # the table of sessions may come first
+            reader: io.BufferedReader = io.BufferedReader(io.BytesIO(data))
+            read_versions(reader)
+            ExactlyOnce(inside).restore(reader)  # the table of sessions may come first
             mark, _ = unpack_state(inside.data)
         except (ValueError, RaftError):
             return  # a backup that nobody can read: no state goes back to it

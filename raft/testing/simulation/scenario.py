@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import random
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -24,6 +24,7 @@ from raft.testing.simulation.machine import CommandRefusedError, MakeMachine
 from raft.testing.simulation.nemesis import Nemesis
 from raft.testing.simulation.operations import add_voter, transfer_to
 from raft.testing.simulation.runtime import Scheduler, SimulationError
+from raft.testing.simulation.sizes import scale_down, small_mebibytes
 from raft.types import ServerSuffrage
 
 SECONDS = 36.0  # of faults, usually
@@ -108,20 +109,27 @@ def found_by(error: BaseException) -> str:
     return "liveness" if isinstance(error, SimulationError) else "crash"
 
 
-def replay_command(seed: int, nodes: int, seconds: float) -> str:
+def replay_command(seed: int, nodes: int, seconds: float, *, service: bool = False) -> str:
     """Return the command that runs a seed again, bit for bit."""
-    return f"python -m raft.testing.simulation --seed {seed} --nodes {nodes} --seconds {seconds:g}"
+    options = f"--seed {seed} --nodes {nodes} --seconds {seconds:g}"
+    return f"python -m raft.testing.simulation {options}{' --service' if service else ''}"
 
 
 def run_seed(
-    seed: int, nodes: int = 3, seconds: float = SECONDS, machine: MakeMachine | None = None
+    seed: int,
+    nodes: int = 3,
+    seconds: float = SECONDS,
+    machine: MakeMachine | None = None,
+    *,
+    service: bool = False,
 ) -> Result:
     """Run one world; raise `SeedFailedError` when anything in it went wrong.
 
-    `machine` takes the place of the simulation's own state machines.
+    `machine` takes the place of the simulation's own state machines. A run about `service` has the
+    faults and trials of `raft.testing.simulation.service`, too, and is another run of its seed.
     """
     scheduler = Scheduler(seed * 1000 + nodes)
-    scenario = Scenario(scheduler, seed, nodes, seconds)
+    scenario = Scenario(scheduler, seed, nodes, seconds, service=service)
     scenario.cluster.keeps_states = machine is None and seed // 2 % _DURABLE_OF == 2
     if machine is not None:
         scenario.cluster.machines = (machine, machine)
@@ -134,10 +142,11 @@ def run_seed(
     collects = gc.isenabled()
     gc.disable()  # what ends with an object would end at another moment in another process
     try:
-        scheduler.run(scenario.run, limit=_LIMIT)
+        with small_mebibytes() if service else nullcontext():
+            scheduler.run(scenario.run, limit=_LIMIT)
     except Exception as error:
         notes = "\n".join(list(scheduler.trace.notes)[-_NOTES_SHOWN:])
-        command = replay_command(seed, nodes, seconds)
+        command = replay_command(seed, nodes, seconds, service=service)
         raise SeedFailedError(
             f"{notes}\n{type(error).__name__}: {error}\nreplay it with: {command}",
             found_by(error),
@@ -151,18 +160,22 @@ def run_seed(
 class Scenario:
     """One run. Its methods are the bodies of tasks of the world's own process."""
 
-    def __init__(self, scheduler: Scheduler, seed: int, nodes: int, seconds: float) -> None:
+    def __init__(
+        self, scheduler: Scheduler, seed: int, nodes: int, seconds: float, *, service: bool = False
+    ) -> None:
         self._scheduler = scheduler
         self._seed = seed
         self._nodes = nodes
         self._seconds = seconds
-        self._draw = _draw_configuration(scheduler)
+        self._draw = _draw_configuration(scheduler, service=service)
         self.cluster = SimCluster(scheduler, self._draw)
         self.cluster.clock_drift = _LARGEST_DRIFT * scheduler.pick(2)
         if seed // 2 % _LEASES_OF == 2:
             self.cluster.leases = random.Random(seed)  # its own: all other draws stay as they are
         self.oracle = self.cluster.oracle
-        self._nemesis = Nemesis(self.cluster, is_forgetful=seed // 2 % _LEASES_OF == 4)
+        self._nemesis = Nemesis(
+            self.cluster, is_forgetful=seed // 2 % _LEASES_OF == 4, is_about_service=service
+        )
         self.has_operation_ids = False
         self._hint: SimServer | None = None
         self._is_closing = False
@@ -237,6 +250,8 @@ class Scenario:
         """Draw whom a client asks: mostly who is believed to lead; None when nobody runs."""
         # One that is paused gets the request all the same, and answers later.
         servers = [server for server in self.cluster.servers.values() if server.is_up()]
+        if self.has_operation_ids:
+            servers = [server for server in servers if server.program.has_sessions]
         server = self._hint
         is_silent = server is not None and not server.is_running() and self._scheduler.pick(2)
         if servers and (server not in servers or is_silent or self._scheduler.pick(8) == 0):
@@ -445,7 +460,7 @@ class UnknownAnswerError(NodeFailedError):
     """A client got an answer that no client should get."""
 
 
-def _draw_configuration(scheduler: Scheduler) -> Callable[[Config], None]:
+def _draw_configuration(scheduler: Scheduler, *, service: bool = False) -> Callable[[Config], None]:
     """Draw the settings of all servers of a run."""
     chance = scheduler.chance
     threshold = chance.choice((8, 20, 60, _NO_THRESHOLD))
@@ -475,5 +490,7 @@ def _draw_configuration(scheduler: Scheduler) -> Callable[[Config], None]:
         config.priority = chance.randint(0, highest_priority)
         config.disk_stall_timeout = 2.0
         config.commit_stall_timeout = 1.0
+        if service:
+            scale_down(config)
 
     return configure

@@ -94,7 +94,7 @@ class Replicas:
         check: Callable[[Any], None] | None,
         view: View,
     ) -> None:
-        self.make_fsm = lambda: with_newest_rules(make_fsm())
+        self.make_fsm: Callable[[], FSM] = lambda: with_newest_rules(make_fsm())
         self.fault: str | None = None  # the first that was found
         self.snapshots: dict[Place, bytes] = {}
         self._seed = seed
