@@ -12,8 +12,11 @@ from tests.simulation.bugs import (
     logs,
     members,
     reviewed,
+    service,
     snapshots,
 )
+
+OF_SERVICE = service.BUGS  # runs about service look for these, and usual runs for the others
 
 BUGS = (
     *elections.BUGS,
@@ -26,4 +29,5 @@ BUGS = (
     *forwarding.BUGS,
     *leases.BUGS,
     *reviewed.BUGS,
+    *OF_SERVICE,
 )
