@@ -67,6 +67,7 @@ def test_seeds_give_the_same_traces_under_two_hash_seeds():
     assert (code, text) == (0, "4 seeds run twice, 0 of them differ\n")
 
 
+@pytest.mark.timeout(120)  # three whole runs, beside other tests
 def test_a_seed_gives_the_same_trace_whenever_garbage_is_collected(request):
     request.addfinalizer(partial(gc.set_threshold, *gc.get_threshold()))
     lines = set()
