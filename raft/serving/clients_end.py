@@ -47,6 +47,8 @@ def _open_peer(sock: socket.socket) -> int:
     """Return a descriptor of the process that has connected; -1 or `OSError` if there is none."""
     with suppress(OSError):  # since Linux 6.5, also for a process in another container
         return sock.getsockopt(socket.SOL_SOCKET, _SO_PEERPIDFD)
+    if not hasattr(socket, "SO_PEERCRED"):
+        return -1
     said = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     process = ctypes.c_long(_CREDENTIALS.unpack(said)[0])
     return int(ctypes.CDLL(None).syscall(ctypes.c_long(_PIDFD_OPEN), process, ctypes.c_long(0)))
