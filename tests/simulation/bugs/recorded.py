@@ -30,7 +30,7 @@ RECORDED = {
     "leader with a failed disk leads on": (71, "invariant"),
     "commit index kept for what no quorum has": (3, "invariant"),
     "heartbeat of an old leader is answered": (0, "invariant"),
-    "spoiled entries are read": (162, "liveness"),
+    "spoiled entries are read": (1044, "invariant"),
     "damage is forgotten": (3, "invariant"),
     "damage is forgotten by a restart": (150, "liveness"),
     "commit by counting in an old term": (0, "invariant"),
