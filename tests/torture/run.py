@@ -61,7 +61,6 @@ class Round:
 
     def run(self, folder: Path, history: History) -> dict[str, Any]:
         """Torture a cluster; return its figures, and fill the history."""
-        begun = time.monotonic()
         pace = 1.0 if self.timeout else 3.0  # of faults: an election must fit in between
         with World(
             self.kinds,
@@ -73,6 +72,7 @@ class Round:
         ) as world:
             world.begin()
             world.wait_for("a first leader", world.leader, SETTLE_SECONDS)
+            begun = time.monotonic()  # on a busy machine, compiling takes longer than a round
             clients = Clients(world, history, CLIENTS, THOUGHT, self.seed)
             workers = parts.Workers(world, folder, self.seed) if self.has_parts else None
             nemesis = (
@@ -88,7 +88,8 @@ class Round:
                 if workers is not None:
                     workers.end()
             read_everything(world, history)
-            state = world.wait_for("equal states", lambda: _common_state(world), SETTLE_SECONDS)
+            text = world.wait_for("equal states", lambda: _common_state(world), SETTLE_SECONDS)
+            state = json.loads(text)
             if workers is None:
                 wrong = compare(history, state)
             else:
@@ -109,13 +110,12 @@ class Round:
             }
 
 
-def _common_state(world: World) -> dict[str, Any] | None:
-    """Return what all state machines have, byte for byte; None while they differ."""
+def _common_state(world: World) -> str | None:
+    """Return the JSON that all state machines have, byte for byte; None while they differ."""
     states = [server.ask({"do": "state"}).get("ok") for server in world.servers.values()]
     if states[0] is None or any(state != states[0] for state in states):
         return None
-    values: dict[str, Any] = json.loads(states[0][1])
-    return values
+    return str(states[0][1])
 
 
 def compare(history: History, state: dict[str, str]) -> list[str]:
@@ -137,6 +137,8 @@ def compare(history: History, state: dict[str, str]) -> list[str]:
 
 def check(history: History, folder: Path, *, needs_porcupine: bool) -> list[str]:
     """Return what is wrong with a history, by our checker and by Porcupine."""
+    if not history.outcomes["acknowledged"]:
+        raise TortureError("no operation was acknowledged, so this round shows nothing")
     path = folder / "history.jsonl"
     porcupine.save(history.done, path)
     try:

@@ -11,7 +11,8 @@ import pytest
 from raft.testing.linearizability import Kind, Operation
 from tests.released.nodes import unpack
 from tests.torture.clients import History
-from tests.torture.run import compare, kinds, parse_arguments
+from tests.torture.run import check, compare, kinds, parse_arguments
+from tests.torture.servers import TortureError
 from tests.torture.sources import RELEASED, options_for
 
 STATE = {"a": " 1.1 1.2", "b": " 2.1"}
@@ -47,6 +48,11 @@ def test_a_state_that_fits_has_nothing_wrong(history: History) -> None:
 )
 def test_a_state_that_does_not_fit_is_told(history: History, values: str, wrong: str) -> None:
     assert compare(history, STATE | {"a": values}) == [wrong]
+
+
+def test_a_round_in_which_nothing_was_acknowledged_does_not_pass(tmp_path: Path) -> None:
+    with pytest.raises(TortureError, match="shows nothing"):
+        check(History(), tmp_path, needs_porcupine=False)
 
 
 def test_a_mixed_cluster_has_both_kinds_and_the_seed_tells_of_which_one_more() -> None:
