@@ -9,7 +9,7 @@ from typing import Any
 
 import cbor2
 
-from raft.codec import refuse_tag
+from raft.cbor_limits import refuse_tag
 from raft.errors import ProtocolError
 
 

@@ -60,8 +60,9 @@ class ByteBudget:
         return True
 
     def _is_full(self, size: int) -> bool:
-        used = max(self._used + sum(self._changes.items), self._unstored())
-        return 0 < used > self._limit - size and not self._closed
+        room = self._limit - size
+        is_full = 0 < self._used + sum(self._changes.items) > room or 0 < self._unstored() > room
+        return is_full and not self._closed
 
     def release(self, size: int, holder: Holder | None = None) -> None:
         """Give bytes back; a holder's only once."""

@@ -158,7 +158,7 @@ class Program:
         Raises `TooOldError` if the first one needs more.
         """
         for place, log in enumerate(logs):
-            if not log.extensions.startswith(self._marks):
+            if not log.extensions or not log.extensions.startswith(self._marks):
                 continue  # as almost all
             needed = raised_by(log) or Versions(log.extensions.startswith(OPERATION_MARK))
             if not any(needed):

@@ -24,7 +24,8 @@ class Marks:
     def add(self, size: int, index: int) -> None:
         """Note that so many bytes were applied, up to an entry."""
         before, self._bytes = self._bytes, self._bytes + size
-        self._ends.extend([index] * (self._bytes // MIB - before // MIB))
+        if passed := self._bytes // MIB - before // MIB:
+            self._ends.extend([index] * passed)
 
     def before(self, mib: int) -> int:
         """Return the entry behind which there are about so many MiB; 0 if there are fewer."""

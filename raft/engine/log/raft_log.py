@@ -117,7 +117,9 @@ class RaftLog:
 
     def last_index(self) -> int:
         """Return the index of the last entry or of the boundary, whichever is higher."""
-        return self.last().index
+        with self._lock:
+            last, boundary = self._recent.last.index, self._boundary.index
+        return last if last > boundary else boundary
 
     def durable_index(self) -> int:
         """Return the last index that is on disk."""
@@ -472,7 +474,8 @@ class RecentEntries:
             self.first = first
         self._logs.update(enumerate(logs, first))
         self.last = EntryID(logs[-1].term, last)
-        self._latest = _Run(first, last, tuple(logs), total_size(logs))
+        logs = tuple(logs)
+        self._latest = _Run(first, last, logs, total_size(logs))
         self.bytes += self._latest.size
 
     def shrink(self, max_bytes: int, durable_index: int) -> None:

@@ -7,7 +7,7 @@ from typing import NamedTuple, cast
 
 from raft.engine.replication.heartbeat import Links
 from raft.errors import PipelineNotSupportedError, TransportError
-from raft.interfaces import AppendPipeline, PromptPipeline
+from raft.interfaces import AppendPipeline, PromptPipeline, WithProgress
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from raft.types import Server
 
@@ -37,6 +37,7 @@ class Window:
         self.sent_at = now  # when the latest request was taken on
         self._least = self._size = size  # requests without an answer that there may be
         self._is_prompt = isinstance(pipeline, PromptPipeline)  # looked at once: it takes long
+        self.acknowledged = pipeline.acknowledged if isinstance(pipeline, WithProgress) else int
 
     def has_room(self) -> bool:
         """Tell whether the next request may leave."""

@@ -52,8 +52,7 @@ class Due:
 
     def moments(self) -> list[float]:
         """Return when to look again."""
-        wanted = self._wanted()
-        if wanted is None:
+        if not self._machines or (wanted := self._wanted()) is None:
             return []
         return [self._core.runtime.monotonic() + max(self._left(wanted), _LEAST_PAUSE)]
 
