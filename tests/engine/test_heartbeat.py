@@ -4,11 +4,11 @@ from itertools import pairwise
 
 import pytest
 
-from raft.engine.inbox_messages import BeatAnswered, NewerTermSeen
+from raft.engine.inbox_messages import BeatAnswered, NewerTermSeen, PeerMet
 from raft.engine.plausible import FURTHEST_AHEAD
 from raft.engine.replication.heartbeat import Heartbeats, Links
 from raft.errors import PeerUnreachableError
-from raft.messages import AppendEntriesResponse
+from raft.messages import AppendEntriesResponse, RPCHeader
 from raft.observer import FailedHeartbeatObservation, ResumedHeartbeatObservation
 from raft.testing.script import ScriptedNode, header
 from raft.types import Server
@@ -255,7 +255,7 @@ def test_a_peer_whose_entries_were_answered_meanwhile_does_not_start_over(bench)
     bench.next_beat()
     bench.fail()
     bench.runtime.advance(0.001)
-    bench.heart.touch(header("n2"))
+    bench.heart.touch(header("n2"), bench.runtime.now)
 
     bench.next_beat()
     bench.answer()
@@ -316,3 +316,19 @@ def test_the_shortest_round_trip_of_late_tells_how_far_the_peer_is():
 
     assert seen[:3] == pytest.approx([0.2, 0.1, 0.11], abs=0.002)
     assert seen[-1] == pytest.approx(0.2)
+
+
+def test_a_late_answer_does_not_say_which_directory_gets_a_vote():
+    """Found by the simulation: the server was emptied after its demotion, and never counted."""
+    bench = Bench()
+    old, new = (RPCHeader("n2", "n2:1", incarnation=each) for each in ("old", "new"))
+    asked_at = bench.runtime.now
+    bench.heart.touch(old, asked_at)
+    bench.posted.clear()
+    bench.runtime.advance(0.01)
+
+    bench.heart.meet_again()
+    bench.heart.touch(old, asked_at)
+    bench.heart.touch(new, bench.runtime.now)
+
+    assert bench.posted == [PeerMet(TERM, "n2", "new")]
