@@ -7,6 +7,10 @@ Each side begins with a mark, 32 random bytes, and which of its secrets it uses.
 bytes of both and the secret come two keys, one for each direction. Then follow records: length,
 data, and a MAC over both and the record's number. So a record that was changed, left out, repeated
 or sent back ends the connection.
+
+White space around a secret and its lines does not count, because editors and copying change it. But
+2236290 knows only the exact bytes. So the side that dials names both forms: the exact one as every
+release expects it, and the trimmed one in the last eight of its random bytes.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ from raft.types import ServerID
 SHORTEST_SECRET = 32  # bytes: what is sent lets anybody try guesses, as fast as they can
 
 _HEADS = (b"", codecs.BOM_UTF8)
-_ENDS = (b"", b"\n", b"\r\n")  # of a file that holds a secret as text
+_ENDS = (b"", b"\n", b"\r\n")  # of a file: earlier releases dial with it as it is
 _MARK = SECRET_MARK
 _NONCE_BYTES = 32
 _NAME_BYTES = 8  # that tell which of several secrets is meant
@@ -41,7 +45,7 @@ _LONGEST_RECORD = 64 * 1024  # bytes of data
 def check_secrets(secret: bytes | Sequence[bytes]) -> tuple[bytes, ...]:
     """Return the secrets that count, the one to dial with first.
 
-    Editors and copying change the ends of text files, so each secret counts with any of them.
+    Each also counts trimmed, and with the usual ends of text files.
 
     Raises:
         InvalidConfigError: one is too short, or there is none.
@@ -59,7 +63,13 @@ def check_secrets(secret: bytes | Sequence[bytes]) -> tuple[bytes, ...]:
         )
     texts = [each.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n") for each in secrets]
     variants = [head + text + end for text in texts for head in _HEADS for end in _ENDS]
-    return tuple(dict.fromkeys([*secrets, *variants]))
+    return tuple(dict.fromkeys([*secrets, *variants, *map(_trimmed, secrets)]))
+
+
+def _trimmed(secret: bytes) -> bytes:
+    """Return a secret without blank lines, and without white space around its lines."""
+    lines = (line.strip() for line in secret.removeprefix(codecs.BOM_UTF8).splitlines())
+    return b"\n".join(filter(None, lines))
 
 
 def _digest(key: bytes, data: bytes) -> bytes:
@@ -106,21 +116,24 @@ class SecretStream(CodedStream):
             self._leave()
 
     def _agree(self, deadline: Deadline) -> None:
-        secret = self._secrets[0]
         mine = self._runtime.random_bytes(_NONCE_BYTES)
+        secrets = self._secrets
         if not self._inbound:
-            self._send_raw(_MARK + mine + _name(secret, mine), deadline)
+            secrets = exact, trimmed = secrets[0], _trimmed(secrets[0])
+            mine = mine[:-_NAME_BYTES] + _name(trimmed, mine[:-_NAME_BYTES])
+            self._send_raw(_MARK + mine + _name(exact, mine), deadline)
         theirs, name = self._receive_hello(deadline)
-        known = [each for each in self._secrets if _name(each, theirs) == name]
+        known = [each for each in secrets if _name(each, theirs) == name]
         if self._inbound:
+            start, name = theirs[:-_NAME_BYTES], theirs[-_NAME_BYTES:]
+            known = known or [each for each in secrets if _name(each, start) == name]
             # One that knows none is told so, and gets nothing by which it could guess.
             answer = _name(known[0], mine) if known else bytes(_NAME_BYTES)
             self._send_raw(_MARK + mine + answer, deadline)
-        if not known or not (self._inbound or known[0] == secret):
+        if not known:
             raise ProtocolError(f"{self.peer} uses another secret: give all servers the same")
-        secret = known[0]
         nonces = theirs + mine if self._inbound else mine + theirs
-        session = _digest(secret, nonces)
+        session = _digest(known[0], nonces)
         dialing, dialed = _digest(session, b"from who dials"), _digest(session, b"to who dials")
         self._send_key, self._receive_key = (
             (dialed, dialing) if self._inbound else (dialing, dialed)

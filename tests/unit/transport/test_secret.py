@@ -53,6 +53,10 @@ def call(one, other):
         (TEXT + b"\n", TEXT),
         (TEXT, TEXT + b"\r\n"),
         (b"\xef\xbb\xbf" + TEXT + b"\r\n", TEXT + b"\n"),
+        (TEXT + b"\n\n", TEXT + b"\n"),
+        (TEXT + b"\n", b"\n" + TEXT + b"\n\n"),
+        (b"\n  " + TEXT + b" \r\n\r\n", (OLD, TEXT + b"\t\n")),
+        (TEXT + b"\r\n" + TEXT + b"\r\n", TEXT + b"\n" + TEXT),
     ],
 )
 def test_who_knows_the_secret_comes_in(make, dialing, dialed):
@@ -63,11 +67,21 @@ def test_who_knows_the_secret_comes_in(make, dialing, dialed):
     assert call(make("a", dialing), make("b", dialed)) == RESPONSE
 
 
+def test_a_server_that_knows_only_the_exact_bytes_is_reached(make):
+    """So it is with 2236290, beside which a cluster is upgraded."""
+    secret = TEXT + b"\n\n"
+    earlier = make("b", secret)
+    earlier._layer._secrets = (secret,)
+
+    assert call(make("a", secret), earlier) == RESPONSE
+
+
 @pytest.mark.parametrize(
     ("dialing", "dialed", "reason", "complaint"),
     [
         (OLD, NEW, "uses another secret", "uses another secret"),
         ((OLD, NEW), NEW, "uses another secret", "uses another secret"),
+        (TEXT + b"\n" + NEW, TEXT, "uses another secret", "uses another secret"),
         (None, NEW, "only one end uses a secret", "uses no secret, and this side does"),
         (NEW, None, "only one end uses a secret", "uses a secret, and this side does not"),
     ],
