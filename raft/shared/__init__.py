@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from raft.client import RaftClient
-from raft.errors import InvalidConfigError
 from raft.files import warn_of_readers
 from raft.folder import open_node
 from raft.interfaces import FSM
@@ -26,6 +25,7 @@ from raft.sessions import ExactlyOnce
 from raft.shared.aio import AsyncShared
 from raft.shared.checks import part_of
 from raft.shared.dicts import Counter, Entry, SharedDict, VersionError
+from raft.shared.environment import read_members
 from raft.shared.history import DictChange
 from raft.shared.jobs import Job, Runner, Turn
 from raft.shared.locks import Lock, LockLostError, LockTakenError
@@ -180,13 +180,8 @@ def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
     than one machine SECRET_FILE names a file that is the same everywhere. FOLDER is where the data
     is, `data/<HOST>` by default.
     """
-    name, listed = environment.get("HOST", "").strip(), environment.get("MEMBERS", "")
-    pairs = [each.strip().partition("=") for each in listed.split(",") if each.strip()]
-    members = {server_id.strip(): address.strip() for server_id, _, address in pairs}
-    if name not in members or not all(members.values()):
-        raise InvalidConfigError(
-            f"MEMBERS is {listed!r}: give NAME=HOST:PORT,NAME=HOST:PORT, and HOST, {name!r}, in it"
-        )
+    name = environment.get("HOST", "").strip()
+    members = read_members(environment.get("MEMBERS", ""), name)
     secret_file, transport = environment.get("SECRET_FILE", "").strip(), None
     if secret_file:
         secret = Path(secret_file).read_bytes()
