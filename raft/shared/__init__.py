@@ -13,11 +13,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any, BinaryIO
 
 from raft.client import RaftClient
-from raft.files import warn_of_readers
 from raft.folder import open_node
 from raft.interfaces import FSM
 from raft.node import Raft
@@ -25,7 +23,7 @@ from raft.sessions import ExactlyOnce
 from raft.shared.aio import AsyncShared
 from raft.shared.checks import part_of
 from raft.shared.dicts import Counter, Entry, SharedDict, VersionError
-from raft.shared.environment import read_members
+from raft.shared.environment import read_members, read_secrets
 from raft.shared.history import DictChange
 from raft.shared.jobs import Job, Runner, Turn
 from raft.shared.locks import Lock, LockLostError, LockTakenError
@@ -177,15 +175,13 @@ def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
     """Start a node for shared parts, for `raft serve raft.shared:make_node`.
 
     HOST is its name, and MEMBERS has all of them, as in n1=10.0.0.1:7000,n2=10.0.0.2:7000. On more
-    than one machine SECRET_FILE names a file that is the same everywhere. FOLDER is where the data
-    is, `data/<HOST>` by default.
+    than one machine SECRET_FILE names a file that is the same everywhere; while the secret is
+    replaced it names two, as in old,new. FOLDER is where the data is, `data/<HOST>` by default.
     """
     name = environment.get("HOST", "").strip()
     members = read_members(environment.get("MEMBERS", ""), name)
     secret_file, transport = environment.get("SECRET_FILE", "").strip(), None
     if secret_file:
-        secret = Path(secret_file).read_bytes()
-        warn_of_readers(secret_file, "secret")
-        transport = TCPTransport(members[name], secret=secret, bind_timeout=30.0)
+        transport = TCPTransport(members[name], secret=read_secrets(secret_file), bind_timeout=30.0)
     folder = environment.get("FOLDER", "").strip() or f"data/{name}"
     return open_node(folder, SharedMachine(), name, members, transport=transport)

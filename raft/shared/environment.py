@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 from raft.errors import InvalidConfigError
+from raft.files import warn_of_readers
 from raft.types import ServerAddress, ServerID
 
 
@@ -22,6 +26,18 @@ def read_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
             f"MEMBERS is {listed!r}: give NAME=HOST:PORT,NAME=HOST:PORT, and HOST, {own!r}, in it"
         )
     return members
+
+
+def read_secrets(listed: str) -> list[bytes]:
+    """Return what files hold whose names have commas between them, the one to dial with first.
+
+    Lines of one file cannot stand for several secrets: a long or a binary one has line ends.
+    """
+    secrets = []
+    for path in [listed] if os.path.exists(listed) else _split(listed):
+        secrets.append(Path(path).read_bytes())
+        warn_of_readers(path, "secret")
+    return secrets
 
 
 def _split(listed: str) -> list[str]:
