@@ -12,17 +12,20 @@ import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 from urllib.parse import quote, unquote
 
 from raft.errors import InvalidConfigError
 from raft.files import warn_of_readers
-from raft.transport.pem import end_of_list, is_encrypted, mistake_in
+from raft.transport.pem import end_of_list, is_encrypted, mistake_in, start_of
 from raft.types import ServerID
 
 _URI_PREFIX = "raft:server:"
 _MOST_TURNS = 10  # of a handshake with oneself, which takes two
+_EARLY = "not yet valid"  # as OpenSSL says it of certificates and of lists
+_MOMENT = "%Y-%m-%d %H:%M:%S UTC"
 _NO_TLS = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "UNKNOWN_PROTOCOL")
 
 _Path = str | os.PathLike[str]
@@ -141,8 +144,11 @@ class MutualTLS:
         try:
             made.own_certificate()
         except InvalidConfigError as exc:
-            where = f"certificate {certificate} with authority {authority}"
-            raise InvalidConfigError(f"{where}: {exc}") from exc
+            text = f"certificate {certificate} with authority {authority}: {exc}"
+            files = certificate, authority, *([] if revoked is None else [revoked])
+            if _EARLY in str(exc) and (start := start_of(*files)):
+                text += f". These files are valid from {start:{_MOMENT}}"
+            raise InvalidConfigError(text) from exc
         return made
 
     @classmethod
@@ -214,7 +220,12 @@ class MutualTLS:
             return client.getpeercert() or {}
         except ssl.SSLError as exc:
             why = getattr(exc, "verify_message", None) or reason_of(exc)
-            if "CRL has expired" in why:
+            if _EARLY in why:
+                why += (
+                    f". The clock of this host says {datetime.now(UTC):{_MOMENT}}: correct it, or"
+                    " that of the machine with the authority"
+                )
+            elif "CRL has expired" in why:
                 why += ". Renew the list of revoked certificates"
             elif "CRL" in why:
                 why += (

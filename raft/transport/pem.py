@@ -1,4 +1,4 @@
-"""What files in PEM format hold: mistakes in them, and when a list of revoked ones ends."""
+"""What files in PEM format hold: mistakes in them, and when they begin and end to be valid."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 _LISTS = re.compile(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", re.DOTALL)
+_SIGNED = re.compile(rb"-----BEGIN (CERTIFICATE|X509 CRL)-----(.*?)-----END \1-----", re.DOTALL)
 _TIMES = {0x17: "%y%m%d%H%M%SZ", 0x18: "%Y%m%d%H%M%SZ"}  # the tags of ASN.1's two kinds
 _SEQUENCE = b"\x30"  # with which a certificate or key begins in DER format
 
@@ -42,7 +43,21 @@ def is_encrypted(key: _Path) -> bool:
     return b"ENCRYPTED" in Path(key).read_bytes()
 
 
-# ---- lists of revoked certificates ----
+# ---- times ----
+
+
+def start_of(*paths: _Path) -> datetime | None:
+    """Return from when all certificates and lists in files are valid, which OpenSSL has read."""
+    starts = []
+    for path in paths:
+        for kind, encoded in _SIGNED.findall(Path(path).read_bytes()):
+            _, signed = next(_parts(base64.b64decode(encoded)))
+            fields = list(_parts(next(_parts(signed))[1]))
+            if kind == b"CERTIFICATE":  # its times follow the algorithm and the issuer (RFC 5280)
+                fields = list(_parts([value for tag, value in fields if tag == _SEQUENCE[0]][2]))
+            tag, since = next((tag, value) for tag, value in fields if tag in _TIMES)
+            starts.append(datetime.strptime(since.decode(), _TIMES[tag]).replace(tzinfo=UTC))
+    return max(starts, default=None)
 
 
 def end_of_list(path: _Path) -> float | None:

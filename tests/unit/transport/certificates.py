@@ -75,14 +75,14 @@ class Authority:
         """
         return MutualTLS._load(*self.issue(*ids, **options), (trust or self).file, None)
 
-    def revoke(self, certificate, days=30):
+    def revoke(self, certificate, days=30, early=False):
         """Return the file of a list in which this certificate is the only one."""
         number = x509.load_pem_x509_certificate(certificate.read_bytes()).serial_number
         revoked = x509.RevokedCertificateBuilder().serial_number(number).revocation_date(_NOW)
         made = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(_name(self._name))
-            .last_update(_EARLIER)
+            .last_update(_NOW + _DAY if early else _EARLIER)
             .next_update(_NOW + days * _DAY)
             .add_revoked_certificate(revoked.build())
             .sign(self._key, hashes.SHA256())

@@ -12,6 +12,7 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -610,6 +611,21 @@ def test_a_list_of_revoked_certificates_that_does_not_serve_is_named(authority, 
     ]:
         with pytest.raises(InvalidConfigError, match=told):
             MutualTLS.from_files(*files, authority.file, revoked=revoked)
+
+
+@pytest.mark.parametrize("early", ["certificate", "list"])
+def test_files_that_are_not_valid_yet_name_both_times(authority, early):
+    """A host whose clock was late was told that the list is of another authority."""
+    files = authority.issue("a", early=early == "certificate")
+    revoked = authority.revoke(authority.issue("c")[0], early=early == "list")
+
+    with pytest.raises(InvalidConfigError, match="not yet valid") as raised:
+        MutualTLS.from_files(*files, authority.file, revoked=revoked)
+
+    said = re.search(r"this host says (.*?) UTC.* valid from (.*?) UTC$", str(raised.value))
+    now, start = map(datetime.fromisoformat, said.groups())
+    assert round((start - now) / timedelta(days=1)) == 1
+    assert "another authority" not in str(raised.value)
 
 
 def test_a_server_that_was_revoked_gets_no_more_by_a_pipeline_that_was_open(make, inbox):
