@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, BinaryIO
 
@@ -23,14 +24,13 @@ from raft.sessions import ExactlyOnce
 from raft.shared.aio import AsyncShared
 from raft.shared.checks import part_of
 from raft.shared.dicts import Counter, Entry, SharedDict, VersionError
-from raft.shared.environment import read_members, read_secrets
+from raft.shared.environment import open_transport, prepare_metrics, read_members
 from raft.shared.history import DictChange
 from raft.shared.jobs import Job, Runner, Turn
 from raft.shared.locks import Lock, LockLostError, LockTakenError
 from raft.shared.parts import Parts
 from raft.shared.queues import LeaseLostError, Queue, RateLimit, Work
 from raft.shared.table import SharedFullError, Table
-from raft.transport import TCPTransport
 
 __all__ = [
     "Counter",
@@ -176,12 +176,18 @@ def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
 
     HOST is its name, and MEMBERS has all of them, as in n1=10.0.0.1:7000,n2=10.0.0.2:7000. On more
     than one machine SECRET_FILE names a file that is the same everywhere; while the secret is
-    replaced it names two, as in old,new. FOLDER is where the data is, `data/<HOST>` by default.
+    replaced it names two, as in old,new. Or RAFT_TLS names a folder with certificates. FOLDER is
+    where the data is, `data/<HOST>` by default. RAFT_LISTEN is the address to listen at, if others
+    dial another one. At RAFT_METRICS Prometheus finds the metrics.
     """
     name = environment.get("HOST", "").strip()
     members = read_members(environment.get("MEMBERS", ""), name)
-    secret_file, transport = environment.get("SECRET_FILE", "").strip(), None
-    if secret_file:
-        transport = TCPTransport(members[name], secret=read_secrets(secret_file), bind_timeout=30.0)
     folder = environment.get("FOLDER", "").strip() or f"data/{name}"
-    return open_node(folder, SharedMachine(), name, members, transport=transport)
+    config, serve_metrics = prepare_metrics(environment, name)
+    transport = open_transport(environment, members[name])
+    node = open_node(folder, SharedMachine(), name, members, config=config, transport=transport)
+    with ExitStack() as failed:
+        failed.enter_context(node)
+        serve_metrics()  # only now: `open_node` has waited for the process before this one
+        failed.pop_all()
+    return node

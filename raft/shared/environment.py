@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import importlib
 import os
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from raft.config import Config
 from raft.errors import InvalidConfigError
 from raft.files import warn_of_readers
+from raft.transport import MutualTLS, TCPTransport, TLSTransport
+from raft.transport.listening import split_address
 from raft.types import ServerAddress, ServerID
+
+_WAIT = 30.0  # seconds for the process before this one to give up the address
 
 
 def read_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
@@ -28,7 +35,50 @@ def read_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
     return members
 
 
-def read_secrets(listed: str) -> list[bytes]:
+def open_transport(
+    environment: Mapping[str, str], address: ServerAddress
+) -> TCPTransport | TLSTransport | None:
+    """Return the transport of the server that others dial at `address`, None for a plain one."""
+    secret_file, tls = (environment.get(name, "").strip() for name in ("SECRET_FILE", "RAFT_TLS"))
+    listen = _read_address(environment, "RAFT_LISTEN")
+    where = (listen, address) if listen else (address, None)
+    if secret_file and tls:
+        raise InvalidConfigError("SECRET_FILE and RAFT_TLS are both set: keep one, on all servers")
+    if tls:
+        return TLSTransport(*where, ssl_context=_read_certificates(Path(tls)), bind_timeout=_WAIT)
+    if secret_file or listen:
+        secret = _read_secrets(secret_file) if secret_file else None
+        return TCPTransport(*where, secret=secret, bind_timeout=_WAIT)
+    return None
+
+
+def prepare_metrics(
+    environment: Mapping[str, str], own: ServerID
+) -> tuple[Config | None, Callable[[], None]]:
+    """Return the settings of a node, and what serves its metrics until the process ends."""
+    address = _read_address(environment, "RAFT_METRICS")
+    if not address:
+        return None, lambda: None
+    try:
+        ours, theirs = map(importlib.import_module, ("raft.prometheus", "prometheus_client"))
+    except ImportError as error:
+        raise InvalidConfigError(
+            f"RAFT_METRICS is set: {error}: pip install 'raft-threads[prometheus]'"
+        ) from None
+    sink, (host, port) = ours.PrometheusSink(own), split_address(address)
+
+    def serve() -> None:
+        try:
+            theirs.start_http_server(port, addr=host, registry=sink.registry)
+        except OSError as error:
+            raise InvalidConfigError(
+                f"RAFT_METRICS: cannot listen at {address}: {error}. Give a free address"
+            ) from error
+
+    return Config(local_id=own, metrics=sink), serve
+
+
+def _read_secrets(listed: str) -> list[bytes]:
     """Return what files hold whose names have commas between them, the one to dial with first.
 
     Lines of one file cannot stand for several secrets: a long or a binary one has line ends.
@@ -38,6 +88,27 @@ def read_secrets(listed: str) -> list[bytes]:
         secrets.append(Path(path).read_bytes())
         warn_of_readers(path, "secret")
     return secrets
+
+
+def _read_certificates(folder: Path) -> MutualTLS:
+    """Return the contexts of a folder as `raft.cli.certificates` makes one for each server."""
+    files = folder / "server.crt", folder / "server.key", folder / "authority.crt"
+    if missing := [path.name for path in files if not path.exists()]:
+        raise InvalidConfigError(
+            f"RAFT_TLS is {folder}, which lacks {', '.join(missing)}: see `raft help transports`"
+        )
+    revoked = folder / "revoked.crl"
+    return MutualTLS.from_files(*files, revoked=revoked if os.path.lexists(revoked) else None)
+
+
+def _read_address(environment: Mapping[str, str], name: str) -> str:
+    address = environment.get(name, "").strip()
+    try:
+        if not address or all(split_address(address)):
+            return address
+    except ValueError:
+        pass
+    raise InvalidConfigError(f"{name} is {address!r}: give HOST:PORT, as in 0.0.0.0:7000")
 
 
 def _split(listed: str) -> list[str]:
