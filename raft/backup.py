@@ -7,6 +7,7 @@ The file is a plain zip archive, not compressed, of `state.bin` and `meta.json`,
 from __future__ import annotations
 
 import errno
+import fcntl
 import io
 import os
 import zipfile
@@ -14,7 +15,6 @@ import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
-from glob import escape
 from pathlib import Path
 from typing import IO
 
@@ -35,7 +35,9 @@ from raft.types import SnapshotMeta
 __all__ = ["open_backup", "restore_backup", "save_backup", "write_backup"]
 
 _META, _STATE = "meta.json", "state.bin"
-_LONGEST_BACKUP = 86400.0  # seconds
+_UNFINISHED = f"*.{'[0-9a-f]' * 16}.tmp"
+_LONGEST_PAUSE = 600.0  # seconds in which a backup writes nothing; earlier releases take no lock
+_NAME_AT = 30  # where an archive has the name of its first file
 _BLOCK = 1 << 18  # bytes copied at a time
 _BOUNDED = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)  # reading n bytes unfolds no more of these
 _LONGEST_TABLE = 64 * 1024  # bytes; a backup has two files
@@ -156,11 +158,24 @@ def _check_name(path: Path) -> None:
 
 
 def _remove_leftovers(final: Path) -> None:
-    """Remove what backups to this name have left that were killed long ago."""
-    for left in final.parent.glob(f"{escape(final.name)}.{'[0-9a-f]' * 16}.tmp"):
-        with suppress(OSError):
-            if THREADS.wall_time_ns() / 1e9 - left.stat().st_mtime > _LONGEST_BACKUP:
+    """Remove what killed backups have left in the folder: as a rule each has another name."""
+    for left in final.parent.glob(_UNFINISHED):
+        with suppress(OSError), open(open_file(left, is_ours=True), "rb") as file:
+            age = THREADS.wall_time_ns() / 1e9 - os.fstat(file.fileno()).st_mtime
+            start = file.read(_NAME_AT + len(_STATE))  # other programs have such names, too
+            is_backup = start.startswith(b"PK") and start[_NAME_AT:] == _STATE.encode()
+            has_this_name = left.name.rsplit(".", 2)[0] == final.name
+            if (is_backup or has_this_name) and age > _LONGEST_PAUSE and _lock(file):
                 left.unlink()
+
+
+def _lock(file: IO[bytes]) -> bool:
+    """Lock an unfinished backup until it is closed; False if its writer still has it."""
+    try:
+        fcntl.flock(file, (fcntl.LOCK_EX if file.writable() else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)  # some network drives have no locks
+    return True
 
 
 def _sync_name(folder: Path) -> None:
@@ -176,8 +191,10 @@ def _write(meta: SnapshotMeta, reader: SnapshotReader, path: Path) -> SnapshotMe
     source = CheckedReader(reader, meta) if meta.checksum else reader
     crc = size = 0
     with open(open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL), "w+b") as file:
+        _lock(file)
         with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
             with archive.open(_STATE, "w", force_zip64=True) as content:
+                file.flush()  # by this beginning a leftover is known
                 while block := source.read(_BLOCK):
                     content.write(block)
                     crc = crc64(block, crc)

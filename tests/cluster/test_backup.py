@@ -54,6 +54,11 @@ def backup(tmp_path: Path) -> Path:
     return tmp_path / "backup"
 
 
+def copy(backup: Path, target: Path) -> None:
+    with open_backup(backup) as (meta, reader):
+        write_backup(meta, reader, target)
+
+
 def test_a_backup_is_an_archive_that_other_programs_read(backup: Path) -> None:
     with zipfile.ZipFile(backup) as archive:
         assert archive.testzip() is None
@@ -159,7 +164,7 @@ def test_only_backups_are_replaced_and_no_other_archives(backup: Path) -> None:
         assert archive.namelist() == ["word/document.xml"]
 
 
-def test_what_a_killed_backup_has_left_goes_one_day(backup: Path) -> None:
+def test_what_a_killed_backup_has_left_goes_after_a_while(backup: Path) -> None:
     old, new, other = (
         backup.with_name(f"{name}.tmp")
         for name in (f"backup.{'0' * 16}", f"backup.{'1' * 16}", "backup.mine")
@@ -173,6 +178,36 @@ def test_what_a_killed_backup_has_left_goes_one_day(backup: Path) -> None:
         write_backup(meta, io.BytesIO(reader.read()), backup)
 
     assert sorted(backup.parent.iterdir()) == sorted([backup, new, other])
+
+
+def test_leftovers_of_other_names_go_but_no_files_of_other_programs(backup: Path) -> None:
+    """Backups by cron have the hour in their names, so no name comes again."""
+    killed, foreign = (backup.with_name(f"{name}.{'0' * 16}.tmp") for name in ("monday", "notes"))
+    killed.write_bytes(backup.read_bytes()[:100])
+    with zipfile.ZipFile(foreign, "w") as archive:
+        archive.writestr("word/document.xml", "years of work")
+    for path in (killed, foreign):
+        os.utime(path, (0, 0))
+
+    copy(backup, backup)
+
+    assert sorted(backup.parent.iterdir()) == [backup, foreign]
+
+
+def test_a_backup_that_is_only_slow_is_no_leftover(backup: Path) -> None:
+    with open_backup(backup) as (meta, reader):
+        content = reader.read()
+
+    class Slow(io.BytesIO):
+        def read(self, size: int | None = -1, /) -> bytes:
+            (unfinished,) = backup.parent.glob("*.tmp")
+            os.utime(unfinished, (0, 0))
+            copy(backup, backup)
+            return super().read(size)
+
+    write_backup(meta, Slow(content), backup.with_name("slow"))
+
+    assert sorted(os.listdir(backup.parent)) == ["backup", "slow"]
 
 
 def test_a_share_that_cannot_make_names_durable_takes_backups(
