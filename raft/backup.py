@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import IO
 
 from raft.errors import NothingNewToSnapshotError, SnapshotCorruptError, SnapshotError
-from raft.files import open_file, sync, sync_directory
+from raft.files import check_owner, open_file, sync, sync_directory
 from raft.messages import SnapshotReader
 from raft.node import Raft
 from raft.runtime import THREADS
@@ -37,6 +37,7 @@ __all__ = ["open_backup", "restore_backup", "save_backup", "write_backup"]
 _META, _STATE = "meta.json", "state.bin"
 _UNFINISHED = f"*.{'[0-9a-f]' * 16}.tmp"
 _LONGEST_PAUSE = 600.0  # seconds in which a backup writes nothing; earlier releases take no lock
+_MOST_LINKS = 40  # as Linux has it
 _NAME_AT = 30  # where an archive has the name of its first file
 _BLOCK = 1 << 18  # bytes copied at a time
 _BOUNDED = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)  # reading n bytes unfolds no more of these
@@ -74,21 +75,23 @@ def write_backup(
 ) -> SnapshotMeta:
     """Write what `SnapshotFuture.open` or `SnapshotStore.open` returned to one file.
 
-    Returns the metadata with the size and the checksum of what was written.
+    Returns the metadata with the size and the checksum of what was written. A link of this user or
+    of root stays, and the file that it leads to is written.
 
     Raises:
         SnapshotCorruptError: what was read does not match `meta.checksum`.
-        SnapshotError: the file could not be written, or is there and is not a backup. Then it is as
-            it was.
+        SnapshotError: the file could not be written, or is there and is neither empty nor a backup.
+            Then it is as it was.
     """
-    final = Path(path)
-    with _explained(f"cannot write the backup {final}"):
-        _check_name(final)
+    failure = f"cannot write the backup {os.fspath(path)}"
+    with _explained(failure):
+        final = follow_own_links(Path(path))
+        _check_name(Path(path), final)
         _remove_leftovers(final)
     chance = THREADS.random_bytes(8).hex()  # another backup may be written to the same path
     unfinished = final.with_name(f"{final.name}.{chance}.tmp")
     try:
-        with _explained(f"cannot write the backup {final}"):
+        with _explained(failure):
             written = _write(meta, reader, unfinished)
             os.replace(unfinished, final)
             _sync_name(final.parent)
@@ -144,14 +147,34 @@ def restore_backup(
         return meta
 
 
-def _check_name(path: Path) -> None:
-    """Raise `SnapshotError` if a file would be lost that is not a backup."""
-    if path.is_symlink() or not path.exists():
+def names_of(path: Path) -> Iterator[Path]:
+    """Yield a name, and as long as that is a link, the name that it leads to."""
+    for _ in range(_MOST_LINKS):
+        yield path
+        if not path.is_symlink():
+            return
+        path = path.parent / path.readlink()
+    raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), os.fspath(path))
+
+
+def follow_own_links(path: Path) -> Path:
+    """Return where a name leads. `OSError` at another user's link, which could lead anywhere."""
+    *links, final = names_of(path)
+    for link in links:
+        check_owner(link)
+    return final
+
+
+def _check_name(path: Path, final: Path) -> None:
+    """Raise `SnapshotError` if something would be lost that is not a backup."""
+    if not path.exists():
         return
     names: list[str] = []
     with suppress(zipfile.BadZipFile, OSError):
-        if path.is_file():
-            with zipfile.ZipFile(path) as archive:
+        if final.is_file():
+            if not final.stat().st_size:  # as `mktemp` makes it
+                return
+            with zipfile.ZipFile(final) as archive:
                 names = archive.namelist()
     if not {_META, _STATE} <= set(names):
         raise SnapshotError(f"{path} is there, and is not a backup: choose another name")

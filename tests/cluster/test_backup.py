@@ -164,6 +164,59 @@ def test_only_backups_are_replaced_and_no_other_archives(backup: Path) -> None:
         assert archive.namelist() == ["word/document.xml"]
 
 
+def test_an_empty_file_is_replaced(backup: Path) -> None:
+    """As in `raft backup $(mktemp)`."""
+    empty = backup.with_name("empty")
+    empty.touch()
+
+    copy(backup, empty)
+
+    with open_backup(empty) as (meta, _):
+        assert meta.size
+
+
+@pytest.mark.parametrize("is_there", [False, True])
+def test_a_link_stays_and_its_file_is_written(backup: Path, is_there: bool) -> None:
+    far, link, latest = (backup.parent / name for name in ("disk/monday", "link", "latest"))
+    far.parent.mkdir()
+    if is_there:
+        far.touch()
+    link.symlink_to("disk/monday")
+    latest.symlink_to(link)
+
+    copy(backup, latest)
+
+    assert (latest.readlink(), link.readlink()) == (link, Path("disk/monday"))
+    with open_backup(far) as (meta, _):
+        assert meta.size
+
+
+@pytest.mark.parametrize("target", ["notes", "fifo", ".", "link"])
+def test_a_link_to_anything_else_is_refused(backup: Path, target: str) -> None:
+    notes, link = backup.with_name("notes"), backup.with_name("link")
+    notes.write_text("mine")
+    os.mkfifo(backup.with_name("fifo"))
+    link.symlink_to(target)
+
+    with pytest.raises(SnapshotError, match=r"is not a backup|symbolic links"):
+        copy(backup, link)
+
+    assert (link.readlink(), notes.read_text()) == (Path(target), "mine")
+    assert sorted(os.listdir(backup.parent)) == ["backup", "fifo", "link", "notes"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+def test_the_link_of_another_user_is_not_followed(backup: Path) -> None:
+    link = backup.with_name("link")
+    link.symlink_to("elsewhere")
+    os.lchown(link, 12345, -1)
+
+    with pytest.raises(SnapshotError, match="belongs to user 12345"):
+        copy(backup, link)
+
+    assert not backup.with_name("elsewhere").exists()
+
+
 def test_what_a_killed_backup_has_left_goes_after_a_while(backup: Path) -> None:
     old, new, other = (
         backup.with_name(f"{name}.tmp")
