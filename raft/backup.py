@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import IO
+from typing import IO, BinaryIO, cast
 
 from raft.errors import NothingNewToSnapshotError, SnapshotCorruptError, SnapshotError
 from raft.files import check_owner, open_file, sync, sync_directory
@@ -43,12 +43,16 @@ _BLOCK = 1 << 18  # bytes copied at a time
 _BOUNDED = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)  # reading n bytes unfolds no more of these
 _LONGEST_TABLE = 64 * 1024  # bytes; a backup has two files
 
+Place = str | os.PathLike[str] | BinaryIO
+"""Where a backup is: the name of a file, or a file that is open for bytes, and stays so."""
 
-def save_backup(node: Raft, path: str | os.PathLike[str]) -> SnapshotMeta:
+
+def save_backup(node: Raft, path: Place) -> SnapshotMeta:
     """Have a node take a snapshot, and write it to one file; return what it covers.
 
     Blocks until the file is durable. Any node may be asked; a follower's snapshot may lack what the
     leader has just committed. The file takes the place of another one only when it is complete.
+    To an open file, which may be a pipe, the backup is only written and flushed.
 
     Raises:
         NothingNewToSnapshotError: the state machine has no state yet.
@@ -70,9 +74,7 @@ def open_state(node: Raft) -> tuple[SnapshotMeta, SnapshotReader]:
     return replace(meta, cluster_id=node.cluster_id() or ""), reader
 
 
-def write_backup(
-    meta: SnapshotMeta, reader: SnapshotReader, path: str | os.PathLike[str]
-) -> SnapshotMeta:
+def write_backup(meta: SnapshotMeta, reader: SnapshotReader, path: Place) -> SnapshotMeta:
     """Write what `SnapshotFuture.open` or `SnapshotStore.open` returned to one file.
 
     Returns the metadata with the size and the checksum of what was written. A link of this user or
@@ -83,6 +85,9 @@ def write_backup(
         SnapshotError: the file could not be written, or is there and is neither empty nor a backup.
             Then it is as it was.
     """
+    if not isinstance(path, str | os.PathLike):
+        with _explained("cannot write the backup"):
+            return _write(meta, reader, cast(BinaryIO, _Onward(path)))
     failure = f"cannot write the backup {os.fspath(path)}"
     with _explained(failure):
         final = follow_own_links(Path(path))
@@ -92,7 +97,10 @@ def write_backup(
     unfinished = final.with_name(f"{final.name}.{chance}.tmp")
     try:
         with _explained(failure):
-            written = _write(meta, reader, unfinished)
+            with open(open_file(unfinished, os.O_RDWR | os.O_CREAT | os.O_EXCL), "w+b") as file:
+                _lock(file)
+                written = _write(meta, reader, file)
+                sync(file.fileno())
             os.replace(unfinished, final)
             _sync_name(final.parent)
     finally:
@@ -102,30 +110,39 @@ def write_backup(
 
 
 @contextmanager
-def open_backup(path: str | os.PathLike[str]) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
+def open_backup(path: Place) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
     """Open a backup for `with`: its metadata, and a reader of its content, checked as a whole.
+
+    It is read twice, so an open file must be able to seek.
 
     Raises:
         SnapshotCorruptError: the content is not what was written.
         SnapshotError: there is no such file, it cannot be read, or it is not a backup.
     """
-    name = os.fspath(path)
+    is_named = isinstance(path, str | bytes | os.PathLike)
+    name = f"the backup {os.fsdecode(cast(str, path))}" if is_named else "the backup"
     with ExitStack() as stack:
-        with _explained(f"cannot read the backup {name}"):
-            file = _Archive(io.FileIO(open_file(os.path.realpath(path))))
-            archive = stack.enter_context(zipfile.ZipFile(stack.enter_context(file)))
+        with _explained(f"cannot read {name}"):
+            if isinstance(path, str | bytes | os.PathLike):
+                file = stack.enter_context(_Archive(io.FileIO(open_file(os.path.realpath(path)))))
+            elif path.seekable():
+                file = _Archive(cast(io.RawIOBase, path))
+                stack.callback(file.detach)
+            else:
+                raise SnapshotError("cannot read a backup from a pipe: copy it to a file first")
+            archive = stack.enter_context(zipfile.ZipFile(file))
             file.is_open = True
             if (
                 archive.getinfo(_STATE).compress_type != zipfile.ZIP_STORED
                 or archive.getinfo(_META).compress_type not in _BOUNDED
             ):
                 raise SnapshotCorruptError(  # a few bytes may unfold to terabytes
-                    f"the backup {name} is compressed: unpack it, and pack it with `zip -0`"
+                    f"{name} is compressed: unpack it, and pack it with `zip -0`"
                 )
             with archive.open(_META) as packed:  # a small archive may hold a very large one
                 meta, crc = decode_metadata(packed.read(MOST_METADATA))
             if crc is None:
-                raise SnapshotCorruptError(f"the backup {name} is not complete")
+                raise SnapshotCorruptError(f"{name} is not complete")
             meta = with_checksum(meta, crc)
             with archive.open(_STATE) as content:
                 checked = CheckedReader(content, meta)
@@ -135,9 +152,7 @@ def open_backup(path: str | os.PathLike[str]) -> Iterator[tuple[SnapshotMeta, Sn
         yield meta, content
 
 
-def restore_backup(
-    node: Raft, path: str | os.PathLike[str], timeout: float | None = None
-) -> SnapshotMeta:
+def restore_backup(node: Raft, path: Place, timeout: float | None = None) -> SnapshotMeta:
     """Replace the state of the whole cluster by a backup, on the leader; see `Raft.restore`.
 
     Returns what the backup covers. Raises what `open_backup` and `Raft.restore` do.
@@ -210,27 +225,27 @@ def _sync_name(folder: Path) -> None:
             raise
 
 
-def _write(meta: SnapshotMeta, reader: SnapshotReader, path: Path) -> SnapshotMeta:
+def _write(meta: SnapshotMeta, reader: SnapshotReader, file: IO[bytes]) -> SnapshotMeta:
     source = CheckedReader(reader, meta) if meta.checksum else reader
     crc = size = 0
-    with open(open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL), "w+b") as file:
-        _lock(file)
-        with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
-            with archive.open(_STATE, "w", force_zip64=True) as content:
-                file.flush()  # by this beginning a leftover is known
-                while block := source.read(_BLOCK):
-                    content.write(block)
-                    crc = crc64(block, crc)
-                    size += len(block)
-            written = with_checksum(meta, crc, size)
-            archive.writestr(_META, encode_metadata(written, crc))
-        _sync_file(file)
+    with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
+        with archive.open(_STATE, "w", force_zip64=True) as content:
+            file.flush()  # by this beginning a leftover is known
+            while block := source.read(_BLOCK):
+                content.write(block)
+                crc = crc64(block, crc)
+                size += len(block)
+        written = with_checksum(meta, crc, size)
+        archive.writestr(_META, encode_metadata(written, crc))  # last: without it nothing is whole
+    file.flush()
     return written
 
 
-def _sync_file(file: IO[bytes]) -> None:
-    file.flush()
-    sync(file.fileno())
+class _Onward:
+    """A file that `zipfile` cannot seek in: one opened by `>>` or by `gzip` only pretends to."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self.write, self.flush = file.write, file.flush
 
 
 class _Archive(io.BufferedReader):

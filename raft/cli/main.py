@@ -21,17 +21,16 @@ import os
 import pydoc
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raft.backup import open_backup
-from raft.cli import running
+from raft.cli import pipes, running
+from raft.cli.backups import backup, inspect_backup, restore
 from raft.cli.doctor import examine
 from raft.cli.folders import describe, is_damaged, look_into, recover, write_log
 from raft.cli.manual import show
-from raft.cli.running import DONE, FAILED, Answer, check_served
+from raft.cli.running import DONE, FAILED, Answer, UsageError, check_served
 from raft.cli.services import PrintableFormatter, import_named, serve, web
 from raft.cli.shared import lock, shared
 from raft.cli.watch import watch
@@ -61,6 +60,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if text:
             print(printable(text), flush=True)
         return answer.status
+    except UsageError as error:
+        parser.error(printable(str(error)))
     except KeyboardInterrupt:
         return _fail("interrupted: the node goes on with what it was asked for. See `raft status`")
     except BrokenPipeError:  # as in `raft status | head -1`
@@ -203,9 +204,9 @@ def _add_state(add: _Add) -> None:
     config.add_argument("settings", nargs="*", type=running.read_setting, metavar="NAME=VALUE")
     add("compare", running.compare, has_json=True)
     add("snapshot", running.snapshot, has_json=True)
-    add("backup", running.backup, has_json=True).add_argument("file")
-    back = add("restore", running.restore)
-    back.add_argument("file")
+    add("backup", backup, has_json=True).add_argument("file", help="or - for standard output")
+    back = add("restore", restore)
+    back.add_argument("file", help="or - for standard input")
     text = "also if it is of another cluster, or what is there cannot be kept"
     back.add_argument("--yes", action="store_true", help=text)
 
@@ -227,7 +228,7 @@ def _add_shared(add: _Add) -> None:
 
 def _add_stopped(add: _Add) -> None:
     look = add("inspect", _inspect, has_json=True, where="")
-    look.add_argument("folder", type=Path, help="of a stopped server, or a backup")
+    look.add_argument("folder", help="of a stopped server, or a backup; - for standard input")
     text = "the entries of its log instead, as CSV: for a spreadsheet, or a search"
     look.add_argument("--log", "--csv", action="store_true", help=text)
     take = add("import", _import_go, where="")
@@ -244,14 +245,13 @@ def _add_stopped(add: _Add) -> None:
 
 def _inspect(options: argparse.Namespace) -> Answer:
     """Check and show what a stopped server has in its folder, or what a backup has."""
-    if options.folder.is_file():
-        with open_backup(options.folder) as (meta, _):
-            found = asdict(meta) | {"configuration": str(meta.configuration)}
-            return Answer(f"a whole backup: {running.describe_state(meta)}", found)
+    folder = Path(options.folder)
+    if pipes.is_input(options.folder) or folder.is_file():
+        return inspect_backup(options.folder)
     if options.log:
-        write_log(options.folder, sys.stdout)
+        write_log(folder, sys.stdout)
         return Answer("")
-    found = look_into(options.folder)
+    found = look_into(folder)
     return Answer(describe(found), found, FAILED if is_damaged(found) else DONE)
 
 

@@ -11,10 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, fields
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
-from raft.backup import open_backup
 from raft.client import RaftClient
 from raft.config import ReloadableConfig
 from raft.engine.lifecycle.advice import advise
@@ -26,11 +24,10 @@ from raft.errors import (
     NothingNewToSnapshotError,
     RaftError,
     ResultTimeoutError,
-    SnapshotError,
 )
 from raft.shared import Shared
 from raft.shared.parts import describe_sizes
-from raft.types import Peer, Server, ServerSuffrage, SnapshotMeta, WriteTimes, plain
+from raft.types import Peer, Server, ServerSuffrage, WriteTimes
 
 DONE, FAILED, NO_LEADER, TROUBLE = 0, 1, 3, 4
 """Exit statuses. Scripts rely on them, so they never change. 2 stands for wrong arguments."""
@@ -49,6 +46,10 @@ class Answer(NamedTuple):
     text: str
     data: dict[str, Any] = {}  # noqa: RUF012 - nobody changes it
     status: int = DONE
+
+
+class UsageError(Exception):
+    """Arguments do not go together, or one would have no effect: exit status 2."""
 
 
 def check_served(client: RaftClient) -> None:
@@ -376,50 +377,3 @@ def snapshot(client: RaftClient, _: argparse.Namespace) -> Answer:
     except NothingNewToSnapshotError:
         return Answer("nothing was applied since the last snapshot", {"snapshot": None})
     return Answer(f"took snapshot {made}", {"snapshot": made})
-
-
-def backup(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Write the state to a file; any server can do it."""
-    index = client.save_backup(options.file)
-    text = f"{options.file} has the state up to entry {index}"
-    if client.leader_with_id()[1]:
-        return Answer(text, {"index": index})
-    doubt = "No leader is known here, so the cluster may have more: see `raft doctor`"
-    return Answer(f"{text}. {doubt}", {"index": index}, NO_LEADER)
-
-
-def restore(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Replace the state of all servers by a backup."""
-    with open_backup(options.file) as (new, _):
-        pass  # it is whole
-    old = client.describe_state()
-    text = f"{options.file} has {describe_state(new)}"
-    if old is not None:
-        text += f". It takes the place of {describe_state(old)}"
-        if new.cluster_id and old.cluster_id not in ("", new.cluster_id) and not options.yes:
-            raise RaftError(f"{text}. That is another cluster: if it is meant, add --yes")
-        kept = Path(options.file).with_name(f"before-{old.id}.raft")
-        text += f"\n{_keep_state(client, str(kept), is_needed=not options.yes)}"
-    client.restore_backup(options.file)
-    return Answer(f"all servers have the state of {options.file}\n{text}")
-
-
-def _keep_state(client: RaftClient, path: str, *, is_needed: bool) -> str:
-    """Write what a restore replaces to a file, and say so."""
-    try:
-        client.save_backup(path)
-    except SnapshotError as error:
-        if is_needed:
-            raise RaftError(
-                f"what is there cannot be kept: {error}. If it may go, add --yes"
-            ) from None
-        return f"what was there is not kept: {error}"
-    return f"what was there is in {path}: if this was wrong, restore that"
-
-
-def describe_state(state: SnapshotMeta) -> str:
-    """Return where a state comes from, when it was taken, and how large it is."""
-    cluster = f" of cluster {plain(state.cluster_id)}" if state.cluster_id else ""
-    stamp = state.id.rpartition("-")[2]  # milliseconds
-    at = f", of {moment(int(stamp) / 1000)}" if stamp.isdecimal() and len(stamp) < 15 else ""
-    return f"{state.size:,} bytes{cluster}, up to entry {state.index}{at}"

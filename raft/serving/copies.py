@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from io import BytesIO
 from typing import Any, cast
 
-from raft.backup import open_backup, open_state, write_backup
+from raft.backup import Place, open_backup, open_state, write_backup
 from raft.errors import LogNotFoundError, NotAppliedError, RaftError, SnapshotError
 from raft.messages import SnapshotReader
 from raft.node import Raft
@@ -232,7 +232,7 @@ class _Reader:
             self._ask("read_state", self._number, 0)
 
 
-def fetch_state(ask: Ask, path: str) -> int:
+def fetch_state(ask: Ask, path: Place) -> int:
     """Write the state of a node to a backup file; return the index of its last entry."""
     number, packed = ask("open_state")
     reader: SnapshotReader = _Reader(ask, number)
@@ -242,7 +242,7 @@ def fetch_state(ask: Ask, path: str) -> int:
         reader.close()
 
 
-def send_state(ask: Ask, path: str) -> int:
+def send_state(ask: Ask, path: Place) -> int:
     """Replace the state of all servers by a backup file; return the index of its last entry."""
     with open_backup(path) as (meta, reader):
         number, offset = ask("begin_restore", _pack(meta)), 0

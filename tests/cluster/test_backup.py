@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gzip
 import io
 import os
 import tracemalloc
@@ -31,6 +32,30 @@ def test_what_was_saved_can_be_restored_in_another_cluster(tmp_path: Path) -> No
         assert (restored, restored.checksum) == (saved, saved.checksum)
         assert cluster.assert_same_state() == [b"command-%d" % n for n in range(5)]
     assert [file.name for file in tmp_path.iterdir()] == ["monday.raft"]
+
+
+def test_a_backup_goes_into_an_open_file_and_comes_from_one(tmp_path: Path) -> None:
+    with Cluster(1) as cluster:
+        leader = cluster.leader()
+        apply_count(leader, 2)
+        with gzip.open(tmp_path / "monday.gz", "wb") as file:
+            saved = save_backup(leader.node, file)
+        apply_count(leader, 2, b"tuesday")
+
+        with gzip.open(tmp_path / "monday.gz") as file:
+            assert restore_backup(leader.node, file, ANSWER) == saved
+            assert not file.closed
+
+        assert cluster.assert_same_state() == [b"command-0", b"command-1"]
+
+
+def test_what_a_failed_backup_has_put_into_an_open_file_is_no_backup(backup: Path) -> None:
+    file = io.BytesIO()
+    with open_backup(backup) as (meta, reader), pytest.raises(SnapshotCorruptError):
+        write_backup(meta, io.BytesIO(reader.read()[:-1]), file)
+
+    with pytest.raises(SnapshotCorruptError, match="not a whole backup"):
+        open_backup(file).__enter__()
 
 
 def test_a_follower_gives_a_backup_and_takes_none(tmp_path: Path) -> None:

@@ -1,0 +1,81 @@
+"""`raft backup` and `raft restore`, and what `raft inspect` says of a backup."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from dataclasses import asdict
+from pathlib import Path
+
+from raft.backup import open_backup
+from raft.cli import pipes
+from raft.cli.running import DONE, NO_LEADER, Answer, UsageError, moment
+from raft.client import RaftClient
+from raft.errors import RaftError, SnapshotError
+from raft.types import SnapshotMeta, plain
+
+_DOUBT = "No leader is known here, so the cluster may have more: see `raft doctor`"
+
+
+def backup(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Write the state to a file; any server can do it."""
+    is_output = pipes.is_output(options.file)
+    if is_output and options.json:
+        raise UsageError("the backup goes to standard output, so --json cannot: leave it out")
+    with pipes.to_write(options.file) as place:
+        index = client.save_backup(place)
+    status = DONE if client.leader_with_id()[1] else NO_LEADER
+    if is_output:
+        if status != DONE:
+            print(f"raft: the backup has the state up to entry {index}. {_DOUBT}", file=sys.stderr)
+        return Answer("", status=status)
+    text = f"{options.file} has the state up to entry {index}"
+    return Answer(text if status == DONE else f"{text}. {_DOUBT}", {"index": index}, status)
+
+
+def restore(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Replace the state of all servers by a backup."""
+    with pipes.to_read(options.file) as place:
+        is_named = isinstance(place, str)
+        name = options.file if is_named else "the backup"
+        with open_backup(place) as (new, _):
+            pass  # it is whole
+        old = client.describe_state()
+        text = f"{name} has {describe_state(new)}"
+        if old is not None:
+            text += f". It takes the place of {describe_state(old)}"
+            if new.cluster_id and old.cluster_id not in ("", new.cluster_id) and not options.yes:
+                raise RaftError(f"{text}. That is another cluster: if it is meant, add --yes")
+            folder = Path(options.file).parent if is_named else Path.cwd()
+            kept = str(folder / f"before-{old.id}.raft")
+            text += f"\n{_keep_state(client, kept, is_needed=not options.yes)}"
+        client.restore_backup(place)
+    return Answer(f"all servers have the state of {name}\n{text}")
+
+
+def inspect_backup(name: str) -> Answer:
+    """Check all of a backup, and say what it has."""
+    with pipes.to_read(name) as place, open_backup(place) as (meta, _):
+        found = asdict(meta) | {"configuration": str(meta.configuration)}
+        return Answer(f"a whole backup: {describe_state(meta)}", found)
+
+
+def _keep_state(client: RaftClient, path: str, *, is_needed: bool) -> str:
+    """Write what a restore replaces to a file, and say so."""
+    try:
+        client.save_backup(path)
+    except SnapshotError as error:
+        if is_needed:
+            raise RaftError(
+                f"what is there cannot be kept: {error}. If it may go, add --yes"
+            ) from None
+        return f"what was there is not kept: {error}"
+    return f"what was there is in {path}: if this was wrong, restore that"
+
+
+def describe_state(state: SnapshotMeta) -> str:
+    """Return where a state comes from, when it was taken, and how large it is."""
+    cluster = f" of cluster {plain(state.cluster_id)}" if state.cluster_id else ""
+    stamp = state.id.rpartition("-")[2]  # milliseconds
+    at = f", of {moment(int(stamp) / 1000)}" if stamp.isdecimal() and len(stamp) < 15 else ""
+    return f"{state.size:,} bytes{cluster}, up to entry {state.index}{at}"

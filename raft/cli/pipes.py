@@ -1,0 +1,113 @@
+"""Names of files as a shell user means them: `-`, `/dev/stdout`, `>(gzip)`, and named pipes."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from raft.backup import follow_own_links, names_of
+from raft.errors import RaftError
+from raft.files import check_owner, sync
+
+_INPUT, _OUTPUT = 0, 1
+_ARCHIVE = b"PK"  # with which a backup begins
+
+
+def is_output(name: str) -> bool:
+    """Tell whether a name stands for standard output, where nothing else may be printed then."""
+    descriptor = _descriptor(name, _OUTPUT)
+    return descriptor is not None and os.path.sameopenfile(descriptor, _OUTPUT)
+
+
+def is_input(name: str) -> bool:
+    """Tell whether a name stands for bytes that come in, and not for a place on a disk."""
+    return _descriptor(name, _INPUT) is not None or Path(name).is_fifo()
+
+
+@contextmanager
+def to_write(name: str) -> Iterator[str | BinaryIO]:
+    """Open what takes a backup as it comes. The name of an ordinary file stays a name."""
+    descriptor, path = _descriptor(name, _OUTPUT), Path(name)
+    if descriptor is not None:
+        descriptor = os.dup(descriptor)
+    elif path.is_fifo() or path.is_char_device():
+        path = follow_own_links(path)
+        check_owner(path)  # else another user could read the state
+        descriptor = os.open(path, os.O_WRONLY | os.O_NOCTTY | os.O_NOFOLLOW)
+    else:
+        yield name
+        return
+    file = open(descriptor, "wb")  # noqa: SIM115 - after a failure, closing fails once more
+    try:
+        if file.isatty():
+            raise RaftError("a backup is not for a terminal: give a file, or add `| gzip > FILE`")
+        yield file
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            sync(descriptor)
+    except BaseException:
+        with suppress(OSError):
+            file.close()
+        raise
+    file.close()
+
+
+@contextmanager
+def to_read(name: str) -> Iterator[str | BinaryIO]:
+    """Open a backup that comes in, to be read several times. That of a file stays a name."""
+    if not is_input(name):
+        yield name
+        return
+    descriptor = _descriptor(name, _INPUT)
+    with ExitStack() as opened:
+        file = opened.enter_context(open(name if descriptor is None else os.dup(descriptor), "rb"))
+        if file.isatty():
+            raise RaftError("a backup does not come from a terminal: give a file, or a pipe")
+        start = file.read(len(_ARCHIVE))
+        if start != _ARCHIVE:
+            raise RaftError(
+                "what comes in is not a backup. If it is compressed, unpack it: `zcat FILE | ...`"
+                if start
+                else "nothing comes in: look at the command before the pipe"
+            )
+        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            yield file
+        else:
+            yield _keep(start, file, opened)
+
+
+def _keep(start: bytes, rest: BinaryIO, opened: ExitStack) -> BinaryIO:
+    """Put all that comes in into a file without a name: it is checked before it counts."""
+    try:
+        with tempfile.TemporaryFile() as kept:
+            kept.write(start)
+            shutil.copyfileobj(rest, kept)
+            kept.flush()
+            return opened.enter_context(open(os.dup(kept.fileno()), "rb"))
+    except OSError as error:
+        raise RaftError(
+            f"the backup cannot be kept in {tempfile.gettempdir()} to be checked: {error}. Set"
+            " TMPDIR to a folder with room"
+        ) from error
+
+
+def _descriptor(name: str, standard: int) -> int | None:
+    """Return which file that the shell has opened a name stands for, None if it is no such name."""
+    folder = os.path.realpath("/dev/fd")
+    numbers = (
+        int(each.name)
+        for each in names_of(Path(name))
+        if each.name.isdecimal() and os.path.realpath(each.parent) == folder
+    )
+    descriptor = standard if name == "-" else next(numbers, None)
+    if descriptor is None:
+        return None
+    with suppress(OSError, OverflowError):
+        if os.get_inheritable(descriptor):  # else it is one of ours, as the socket to the node
+            return descriptor
+    raise RaftError(f"{name} is not open: redirect it in the shell, or give a file")
