@@ -6,6 +6,7 @@ import argparse
 import sys
 from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
 from raft.backup import open_backup
 from raft.cli import pipes
@@ -42,26 +43,32 @@ def restore(client: RaftClient, options: argparse.Namespace) -> Answer:
             pass  # it is whole
         old = client.describe_state()
         text = f"{name} has {describe_state(new)}"
+        kept = None
         if old is not None:
             text += f". It takes the place of {describe_state(old)}"
             if new.cluster_id and old.cluster_id not in ("", new.cluster_id) and not options.yes:
                 raise RaftError(f"{text}. That is another cluster: if it is meant, add --yes")
             folder = Path(options.file).parent if is_named else Path.cwd()
-            kept = str(folder / f"before-{old.id}.raft")
-            text += f"\n{_keep_state(client, kept, is_needed=not options.yes)}"
+            path = str(folder / f"before-{old.id}.raft")
+            kept, said = _keep_state(client, path, is_needed=not options.yes)
+            text += f"\n{said}"
         client.restore_backup(place)
-    return Answer(f"all servers have the state of {name}\n{text}")
+    data = {"backup": _plain(new), "replaced": old and _plain(old), "kept": kept}
+    return Answer(f"all servers have the state of {name}\n{text}", data)
 
 
 def inspect_backup(name: str) -> Answer:
     """Check all of a backup, and say what it has."""
     with pipes.to_read(name) as place, open_backup(place) as (meta, _):
-        found = asdict(meta) | {"configuration": str(meta.configuration)}
-        return Answer(f"a whole backup: {describe_state(meta)}", found)
+        return Answer(f"a whole backup: {describe_state(meta)}", _plain(meta))
 
 
-def _keep_state(client: RaftClient, path: str, *, is_needed: bool) -> str:
-    """Write what a restore replaces to a file, and say so."""
+def _plain(meta: SnapshotMeta) -> dict[str, Any]:
+    return asdict(meta) | {"configuration": str(meta.configuration)}
+
+
+def _keep_state(client: RaftClient, path: str, *, is_needed: bool) -> tuple[str | None, str]:
+    """Write what a restore replaces to a file; return its name if that worked, and a sentence."""
     try:
         client.save_backup(path)
     except SnapshotError as error:
@@ -69,8 +76,8 @@ def _keep_state(client: RaftClient, path: str, *, is_needed: bool) -> str:
             raise RaftError(
                 f"what is there cannot be kept: {error}. If it may go, add --yes"
             ) from None
-        return f"what was there is not kept: {error}"
-    return f"what was there is in {path}: if this was wrong, restore that"
+        return None, f"what was there is not kept: {error}"
+    return path, f"what was there is in {path}: if this was wrong, restore that"
 
 
 def describe_state(state: SnapshotMeta) -> str:

@@ -28,9 +28,9 @@ from typing import Any
 from raft.cli import pipes, running
 from raft.cli.backups import backup, inspect_backup, restore
 from raft.cli.doctor import examine
-from raft.cli.folders import describe, is_damaged, look_into, recover, write_log
+from raft.cli.folders import describe, is_damaged, look_into, recover, write_log, write_log_as_json
 from raft.cli.manual import show
-from raft.cli.running import DONE, FAILED, Answer, UsageError, check_served
+from raft.cli.running import DONE, FAILED, Answer, UsageError, check_served, for_json
 from raft.cli.services import PrintableFormatter, import_named, serve, web
 from raft.cli.shared import lock, shared
 from raft.cli.watch import watch
@@ -56,9 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         logging.lastResort.setFormatter(PrintableFormatter())
     try:
         answer = _run(parser, options)
-        text = json.dumps(answer.data, indent=2) if options.json else answer.text
-        if text:
-            print(printable(text), flush=True)
+        _print(answer, options)
         return answer.status
     except UsageError as error:
         parser.error(printable(str(error)))
@@ -92,6 +90,15 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
         return run(client, options)
 
 
+def _print(answer: Answer, options: argparse.Namespace) -> None:
+    if options.json:
+        text = "" if answer.data is None else json.dumps(for_json(answer.data), indent=2)
+    else:
+        text = answer.text
+    if text:
+        print(printable(text), flush=True)
+
+
 def _fail(text: str) -> int:
     print(f"raft: {printable(text)}", file=sys.stderr)
     return FAILED
@@ -115,7 +122,6 @@ def _add(
     name: str,
     run: Callable[..., Answer],
     *,
-    has_json: bool = False,
     where: str = _WHERE,
 ) -> argparse.ArgumentParser:
     """Add a command. Its help is what the docstring of `run` begins with.
@@ -126,8 +132,7 @@ def _add(
     text = text[:1].lower() + text[1:]
     one: argparse.ArgumentParser = commands.add_parser(name, help=text, description=text)
     one.set_defaults(run=run)
-    if has_json:
-        one.add_argument("--json", action="store_true", help="for programs")
+    one.add_argument("--json", action="store_true", help="print JSON, for programs")
     if where:
         _add_socket(one, where)
     return one
@@ -167,12 +172,12 @@ def _parser() -> argparse.ArgumentParser:
 def _add_service(add: _Add) -> None:
     service = add("serve", serve)
     service.add_argument("node", help="MODULE:NAME of a function that starts and returns a node")
-    add("status", running.status, has_json=True)
-    add("ping", running.ping, has_json=True)
-    add("history", running.history, has_json=True)
+    add("status", running.status)
+    add("ping", running.ping)
+    add("history", running.history)
     add("watch", watch)
     several = f"{_WHERE}; if given more than once, the answers are compared"
-    add("doctor", examine, has_json=True, where=several)
+    add("doctor", examine, where=several)
     text = "HOST:PORT, %(default)s by default"
     add("web", web).add_argument("--listen", default="127.0.0.1:8080", help=text)
 
@@ -193,18 +198,18 @@ def _add_members(add: _Add) -> None:
     moved.add_argument("--yes", action="store_true", help=text)
     add("demote", running.demote).add_argument("id")
     add("remove", running.remove).add_argument("id")
-    transfer = add("transfer", running.transfer, has_json=True)
+    transfer = add("transfer", running.transfer)
     transfer.add_argument("id", nargs="?", default="", help="of the next leader; any by default")
 
 
 def _add_state(add: _Add) -> None:
-    config = add("config", running.config, has_json=True)
+    config = add("config", running.config)
     text = "set-all changes the settings of all servers"
     config.add_argument("action", choices=("get", "set", "set-all"), help=text)
     config.add_argument("settings", nargs="*", type=running.read_setting, metavar="NAME=VALUE")
-    add("compare", running.compare, has_json=True)
-    add("snapshot", running.snapshot, has_json=True)
-    add("backup", backup, has_json=True).add_argument("file", help="or - for standard output")
+    add("compare", running.compare)
+    add("snapshot", running.snapshot)
+    add("backup", backup).add_argument("file", help="or - for standard output")
     back = add("restore", restore)
     back.add_argument("file", help="or - for standard input")
     text = "also if it is of another cluster, or what is there cannot be kept"
@@ -212,11 +217,11 @@ def _add_state(add: _Add) -> None:
 
 
 def _add_shared(add: _Add) -> None:
-    look = add("shared", shared, has_json=True)
+    look = add("shared", shared)
     look.add_argument("part", nargs="?", default="", help="a dict to show, as dict/flags")
     look.add_argument("prefix", nargs="?", default="", help="which its keys begin with")
     look.add_argument("--free", metavar="LOCK", default="", help="let others have lock/NAME")
-    under = add("lock", lock, has_json=True)
+    under = add("lock", lock)
     under.add_argument("name")
     under.add_argument("--places", type=int, default=1, help="how many commands may run at a time")
     text = "seconds, no limit by default; status 75 if others have the lock for longer"
@@ -227,9 +232,9 @@ def _add_shared(add: _Add) -> None:
 
 
 def _add_stopped(add: _Add) -> None:
-    look = add("inspect", _inspect, has_json=True, where="")
+    look = add("inspect", _inspect, where="")
     look.add_argument("folder", help="of a stopped server, or a backup; - for standard input")
-    text = "the entries of its log instead, as CSV: for a spreadsheet, or a search"
+    text = "the entries of its log instead, as CSV; with --json one object a line"
     look.add_argument("--log", "--csv", action="store_true", help=text)
     take = add("import", _import_go, where="")
     take.add_argument("source", type=Path, help="its folder, with raft.db or a raft-wal")
@@ -249,7 +254,7 @@ def _inspect(options: argparse.Namespace) -> Answer:
     if pipes.is_input(options.folder) or folder.is_file():
         return inspect_backup(options.folder)
     if options.log:
-        write_log(folder, sys.stdout)
+        (write_log_as_json if options.json else write_log)(folder, sys.stdout)
         return Answer("")
     found = look_into(folder)
     return Answer(describe(found), found, FAILED if is_damaged(found) else DONE)
@@ -257,8 +262,10 @@ def _inspect(options: argparse.Namespace) -> Answer:
 
 def _help(options: argparse.Namespace) -> Answer:
     """Show a page of the manual, or what its headings name."""
-    pydoc.pager(show(options.topic))
-    return Answer("")
+    text = show(options.topic)
+    if not options.json:
+        pydoc.pager(text)
+    return Answer("", {"text": text})
 
 
 def _import_go(options: argparse.Namespace) -> Answer:
@@ -268,7 +275,8 @@ def _import_go(options: argparse.Namespace) -> Answer:
     except ImportError as error:
         raise RaftError(f"{error}: pip install 'raft-threads[hashicorp]'") from None
     go_stores.take_over(options.source, options.folder)
-    return Answer(describe(look_into(options.folder)))
+    found = look_into(options.folder)
+    return Answer(describe(found), found)
 
 
 def _recover(options: argparse.Namespace) -> Answer:
@@ -285,7 +293,7 @@ def _recover(options: argparse.Namespace) -> Answer:
             f"{options.node} has raised {type(error).__name__}: {error}. Run this as the service"
             " runs: in its working directory, as its user, and with its environment variables"
         ) from error
-    return Answer(recover(stopped, is_sure=options.yes))
+    return recover(stopped, is_sure=options.yes)
 
 
 if __name__ == "__main__":

@@ -7,9 +7,10 @@ import dataclasses
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, fields
+from datetime import date
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -44,12 +45,28 @@ class Answer(NamedTuple):
     """What a command prints: for people, or for programs that want JSON. And its exit status."""
 
     text: str
-    data: dict[str, Any] = {}  # noqa: RUF012 - nobody changes it
+    data: dict[str, Any] | None = None  # None if the command has printed it all
     status: int = DONE
 
 
 class UsageError(Exception):
     """Arguments do not go together, or one would have no effect: exit status 2."""
+
+
+def for_json(value: Any) -> Any:
+    """Return plain data as JSON can have it: bytes as {"hex": ...}, and dates and keys as text."""
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if isinstance(value, bytes):
+        return {"hex": value.hex()}
+    if isinstance(value, Mapping):
+        return {
+            key.hex() if isinstance(key, bytes) else key: for_json(each)
+            for key, each in value.items()
+        }
+    if isinstance(value, list | tuple | set | frozenset):
+        return [for_json(each) for each in value]
+    return value.isoformat() if isinstance(value, date) else str(value)
 
 
 def check_served(client: RaftClient) -> None:
@@ -151,13 +168,15 @@ def _plain(peer: Peer) -> dict[str, Any]:
 def add(client: RaftClient, options: argparse.Namespace) -> Answer:
     """Give a new server a vote, once it has the log."""
     check_free(client, options.id, options.address)
+    data = {"id": options.id, "address": options.address}
     if not options.nonvoter:
         _give_vote(client, options.id, options.address)
-        return Answer(f"{options.id} has a vote")
+        return Answer(f"{options.id} has a vote", data | {"suffrage": "voter"})
     if client.get_configuration().has_vote(options.id):
         raise RaftError(f"{options.id} has a vote already: take it by `raft demote {options.id}`")
     client.add_nonvoter(options.id, options.address, timeout=_CHANGE_SECONDS)
-    return Answer(f"{options.id} gets every command, and has no vote")
+    text = f"{options.id} gets every command, and has no vote"
+    return Answer(text, data | {"suffrage": "nonvoter"})
 
 
 def check_free(client: RaftClient, server_id: str, address: str) -> None:
@@ -233,17 +252,19 @@ def replace(client: RaftClient, options: argparse.Namespace) -> Answer:
         raise RaftError(f"{old} is at {taken.address}: remove it first, and add {new} then")
     if members.server(new) != Server(new, options.address):
         check_free(client, new, options.address)
-        _say(f"{new} gets the log. Then it gets a vote")
+        _say(options, f"{new} gets the log. Then it gets a vote")
         _give_vote(client, new, options.address)
-        _say(f"{new} has a vote. Now {old} is removed")
+        _say(options, f"{new} has a vote. Now {old} is removed")
     if members.server(old) is not None:
         check_majority(client, old)
         client.remove_server(old, timeout=_CHANGE_SECONDS)
-    return Answer(f"{new} has the place of {old}: now stop {old}, and its web server")
+    text = f"{new} has the place of {old}: now stop {old}, and its web server"
+    return Answer(text, {"id": new, "address": options.address, "removed": old})
 
 
-def _say(text: str) -> None:
-    print(text, flush=True)
+def _say(options: argparse.Namespace, text: str) -> None:
+    if not options.json:
+        print(text, flush=True)
 
 
 def move(client: RaftClient, options: argparse.Namespace) -> Answer:
@@ -280,21 +301,22 @@ def move(client: RaftClient, options: argparse.Namespace) -> Answer:
             f"{server_id} has the address {address} now, and does not answer there: {error}. Start"
             " it, or correct the address by the same command"
         )
-    return Answer(f"{server_id} is at {address}")
+    return Answer(f"{server_id} is at {address}", {"id": server_id, "address": address})
 
 
 def demote(client: RaftClient, options: argparse.Namespace) -> Answer:
     """Take a server's vote."""
     check_majority(client, options.id)
     client.demote_voter(options.id, timeout=_CHANGE_SECONDS)
-    return Answer(f"{options.id} has no vote")
+    return Answer(f"{options.id} has no vote", {"id": options.id, "suffrage": "nonvoter"})
 
 
 def remove(client: RaftClient, options: argparse.Namespace) -> Answer:
     """Remove a server from the cluster."""
     check_majority(client, options.id)
     client.remove_server(options.id, timeout=_CHANGE_SECONDS)
-    return Answer(f"{options.id} is removed: now stop it, and its web server")
+    text = f"{options.id} is removed: now stop it, and its web server"
+    return Answer(text, {"removed": options.id})
 
 
 def check_majority(client: RaftClient, leaver: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import ctypes
 import importlib
+import json
 import logging
 import os
 import resource
@@ -18,7 +19,7 @@ from types import FrameType
 from typing import Any
 
 from raft.cli import systemd
-from raft.cli.running import Answer
+from raft.cli.running import Answer, UsageError
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError, RaftError
@@ -41,6 +42,15 @@ class PrintableFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as it may go to a terminal."""
         return printable(super().format(record))
+
+
+class _JSONFormatter(logging.Formatter):
+    """Makes one line of each record, for programs that collect logs."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the record as an object; its message ends with the traceback, if it has one."""
+        found = {"at": record.created, "level": record.levelname, "logger": record.name}
+        return json.dumps(found | {"message": super().format(record)})
 
 
 class _Sockets(dict[int, Any]):
@@ -83,7 +93,8 @@ def web(client: RaftClient, options: argparse.Namespace) -> Answer:
         raise RaftError(
             f"cannot listen at {options.listen}: {error}. Give a free address: --listen HOST:PORT"
         ) from error
-    print(f"http://{options.listen}", flush=True)
+    url = f"http://{options.listen}"
+    print(json.dumps({"url": url}) if options.json else url, flush=True)
     server.run()
     return Answer("ended")
 
@@ -94,10 +105,7 @@ def serve(options: argparse.Namespace) -> Answer:
     A signal ends it, and it hands leadership over first. SIGHUP has it read its certificates again.
     In a terminal SIGHUP ends it, too, as it comes when that is closed.
     """
-    if not logging.getLogger().handlers:
-        handler = logging.StreamHandler()
-        handler.setFormatter(PrintableFormatter("%(asctime)s %(levelname)s %(message)s"))
-        logging.basicConfig(level=logging.INFO, handlers=[handler])
+    _start_log(as_json=options.json)
     _use_one_heap()
     allow_many_files()
     sys.setswitchinterval(_SWITCH)
@@ -130,6 +138,17 @@ def serve(options: argparse.Namespace) -> Answer:
         if node.failure is not None:
             raise RaftError(f"the node has ended: {node.failure}")
     return Answer("")
+
+
+def _start_log(*, as_json: bool) -> None:
+    """Log to standard error, unless the program has said where, as Django's settings may."""
+    if not logging.getLogger().handlers:
+        handler = logging.StreamHandler()
+        for_people = PrintableFormatter("%(asctime)s %(levelname)s %(message)s")
+        handler.setFormatter(_JSONFormatter() if as_json else for_people)
+        logging.basicConfig(level=logging.INFO, handlers=[handler])
+    elif as_json:
+        raise UsageError("this program has set up its own logging: choose the format there")
 
 
 def _reload(node: Raft) -> None:

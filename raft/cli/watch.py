@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import shutil
 import sys
@@ -66,9 +67,11 @@ class Sight(NamedTuple):
         return max(0, count) / (self.at - before.at)
 
 
-def watch(client: RaftClient, _: argparse.Namespace) -> Answer:
+def watch(client: RaftClient, options: argparse.Namespace) -> Answer:
     """Show the cluster again every second, until Ctrl-C."""
     is_screen = sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb"
+    is_screen &= not options.json
+    show = _as_json if options.json else line
     has_color = is_screen and not os.environ.get("NO_COLOR")
     before: Sight | None = None
     text = ""
@@ -78,10 +81,12 @@ def watch(client: RaftClient, _: argparse.Namespace) -> Answer:
         while True:
             try:
                 now = Sight.of(client, before)
-                text = "\n".join(table(now, before)) if is_screen else line(now, before)
+                text = "\n".join(table(now, before)) if is_screen else show(now, before)
                 before = now
             except (RaftError, TimeoutError) as error:
                 text = f"{time.strftime('%X')} {error}"
+                if options.json:
+                    text = json.dumps({"at": time.time(), "error": str(error)})
             text = printable(text)
             print(_REDRAW + _fit(text, has_color=has_color) if is_screen else text, flush=True)
             _END.wait(_PERIOD)
@@ -101,6 +106,20 @@ def line(now: Sight, before: Sight | None) -> str:
         f"{f' write={now.writes[-1] * 1000:.1f}ms' if now.writes else ''}"
         f" troubles={len(now.troubles)}{' lag' if lags else ''}{lags}"
     )
+
+
+def _as_json(now: Sight, before: Sight | None) -> str:
+    found = {
+        "at": time.time(),
+        "leader": now.leader or None,
+        "term": int(now.stats["term"]),
+        "commit_index": int(now.stats["commit_index"]),
+        "rate": now.rate(before),
+        "write": now.writes[-1] if now.own else None,
+        "troubles": now.troubles,
+        "lag": {peer.id: peer.lag for peer in now.peers.values() if peer.lag is not None},
+    }
+    return json.dumps(found)
 
 
 def table(now: Sight, before: Sight | None) -> Iterator[str]:

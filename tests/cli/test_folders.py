@@ -113,6 +113,11 @@ def test_inspect_writes_the_log_as_csv(tmp_path: Path, capsys: pytest.CaptureFix
     assert [row["data"] for row in rows] == ['one, "two"', r"\xff00"]
     assert (rows[1]["index"], rows[1]["type"]) == ("2", "command")
 
+    assert main(["inspect", str(tmp_path), "--log", "--json"]) == 0
+
+    rows = list(map(json.loads, capsys.readouterr().out.splitlines()))
+    assert [row["data"] for row in rows] == ['one, "two"', {"hex": "ff00"}]
+
 
 @pytest.mark.parametrize(
     ("data", "cell"),
@@ -203,6 +208,9 @@ def test_a_survivor_goes_on_alone_and_takes_the_others_in_again(
     advice = capsys.readouterr().out
     assert "other members: n2, n3" in advice
     assert "Nothing was changed yet" in advice
+    assert main(["recover", app, "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert (found["id"], found["recovered"], len(found["members"])) == ("n1", False, 3)
     assert contents(stopped / "n1") == before
 
     assert main(["recover", app, "--yes"]) == 0
@@ -305,3 +313,13 @@ def test_the_log_of_a_command_does_not_control_the_terminal(arguments: list[str]
     said = subprocess.run(command, input="", capture_output=True, text=True, check=True).stderr
 
     assert r"cause=x\x1b[2J" in said
+
+
+def test_a_service_logs_json_if_that_is_wanted() -> None:
+    command = [sys.executable, "-c", LOGGING, "serve", "app", "--socket=unix:///s", "--json"]
+
+    said = subprocess.run(command, input="", capture_output=True, text=True, check=True).stderr
+
+    found = json.loads(said)
+    assert (found["level"], found["logger"]) == ("WARNING", "raft")
+    assert found["message"] == "cause=x\x1b[2J"

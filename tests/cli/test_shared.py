@@ -6,6 +6,8 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -58,6 +60,16 @@ def test_an_operator_sees_who_has_a_lock_and_frees_it(run: Run, address: str) ->
     assert run("shared", "dict/flags")[1] == "dark\\n: True\n"
     assert run("shared", "--free", "dict/flags")[0] == 1
     assert run("shared", "queue/mails")[0] == 1
+
+
+def test_all_values_of_a_dict_can_be_shown_as_json(run: Run, address: str) -> None:
+    value = [b"\xff", datetime(2026, 1, 2, tzinfo=UTC), Decimal("1.10"), {3}, {b"\1": None, 2: 0.5}]
+    Shared(address).dict("all").set("kinds", value)
+
+    assert json.loads(run("shared", "dict/all", "--json")[1]) == {
+        "kinds": [{"hex": "ff"}, "2026-01-02T00:00:00+00:00", "1.10", [3], {"01": None, "2": 0.5}]
+    }
+    assert json.loads(run("shared", "dict/empty", "--json")[1]) == {}
 
 
 def test_a_command_runs_under_a_lock_and_its_status_counts(run: Run, address: str) -> None:
