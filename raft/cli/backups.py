@@ -54,7 +54,8 @@ def restore(client: RaftClient, options: argparse.Namespace) -> Answer:
             text += f"\n{said}"
         client.restore_backup(place)
     data = {"backup": _plain(new), "replaced": old and _plain(old), "kept": kept}
-    return Answer(f"all servers have the state of {name}\n{text}", data)
+    text = f"all servers have the state of {name}\n{text}"
+    return Answer(text, data, has_doubt=old is not None and kept is None)
 
 
 def inspect_backup(name: str) -> Answer:

@@ -91,6 +91,8 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
 
 
 def _print(answer: Answer, options: argparse.Namespace) -> None:
+    if options.quiet and answer.status == DONE and not answer.has_doubt:
+        return
     if options.json:
         text = "" if answer.data is None else json.dumps(for_json(answer.data), indent=2)
     else:
@@ -133,6 +135,8 @@ def _add(
     one: argparse.ArgumentParser = commands.add_parser(name, help=text, description=text)
     one.set_defaults(run=run)
     one.add_argument("--json", action="store_true", help="print JSON, for programs")
+    if run not in (serve, watch, web, shared, running.history, _recover, _help):
+        one.add_argument("-q", "--quiet", action="store_true", help="print nothing if all is well")
     if where:
         _add_socket(one, where)
     return one
@@ -161,7 +165,7 @@ def _parser() -> argparse.ArgumentParser:
     version = importlib.import_module("raft").__version__
     parser.add_argument("--version", action="version", version=f"raft-threads {version}")
     _add_socket(parser, _WHERE)
-    parser.set_defaults(json=False, sockets=[])
+    parser.set_defaults(json=False, quiet=False, sockets=[])
     add = partial(_add, parser.add_subparsers(required=True, metavar="COMMAND"))
     for add_some in (_add_service, _add_members, _add_state, _add_shared, _add_stopped):
         add_some(add)

@@ -47,6 +47,7 @@ class Answer(NamedTuple):
     text: str
     data: dict[str, Any] | None = None  # None if the command has printed it all
     status: int = DONE
+    has_doubt: bool = False  # is it to be printed with --quiet, also if it is done?
 
 
 class UsageError(Exception):
@@ -122,7 +123,7 @@ def status(client: RaftClient, _: argparse.Namespace) -> Answer:
             data |= {"shared": dict(sizes)}
             lines.append(describe_sizes(**sizes))
     text = "\n".join([*lines, *troubles, *(f"  {peer}" for peer in peers)])
-    return Answer(text, data, DONE if leader else NO_LEADER)
+    return Answer(text, data, DONE if leader else NO_LEADER, has_doubt=bool(troubles))
 
 
 def history(client: RaftClient, _: argparse.Namespace) -> Answer:
@@ -170,7 +171,7 @@ def add(client: RaftClient, options: argparse.Namespace) -> Answer:
     check_free(client, options.id, options.address)
     data = {"id": options.id, "address": options.address}
     if not options.nonvoter:
-        _give_vote(client, options.id, options.address)
+        _give_vote(client, options.id, options)
         return Answer(f"{options.id} has a vote", data | {"suffrage": "voter"})
     if client.get_configuration().has_vote(options.id):
         raise RaftError(f"{options.id} has a vote already: take it by `raft demote {options.id}`")
@@ -200,17 +201,17 @@ def _present_address(client: RaftClient, server_id: str) -> str:
     return (living | {leader: address}).get(server_id, "")
 
 
-def _give_vote(client: RaftClient, server_id: str, address: str) -> None:
+def _give_vote(client: RaftClient, server_id: str, options: argparse.Namespace) -> None:
     """Have a server catch up and get a vote, also if an interrupted command has begun with that."""
     is_over = threading.Event()
-    if sys.stderr.isatty():
+    if sys.stderr.isatty() and not options.quiet:
         show = partial(_show_progress, client, server_id, is_over)
         threading.Thread(target=show, daemon=True).start()
     try:
         while not is_over.is_set():
             try:
                 # Without a limit: the leader gives up a server that is silent, or too slow.
-                client.add_voter(server_id, address, catch_up=True)
+                client.add_voter(server_id, options.address, catch_up=True)
                 is_over.set()
             except CatchUpInProgressError:
                 is_over.wait(_PAUSE)
@@ -253,7 +254,7 @@ def replace(client: RaftClient, options: argparse.Namespace) -> Answer:
     if members.server(new) != Server(new, options.address):
         check_free(client, new, options.address)
         _say(options, f"{new} gets the log. Then it gets a vote")
-        _give_vote(client, new, options.address)
+        _give_vote(client, new, options)
         _say(options, f"{new} has a vote. Now {old} is removed")
     if members.server(old) is not None:
         check_majority(client, old)
@@ -263,7 +264,7 @@ def replace(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def _say(options: argparse.Namespace, text: str) -> None:
-    if not options.json:
+    if not (options.json or options.quiet):
         print(text, flush=True)
 
 
@@ -355,7 +356,8 @@ def compare(client: RaftClient, _: argparse.Namespace) -> Answer:
     lines += [f"{i} has not answered" for i in found.silent]
     if not lines:
         lines = [f"all servers have the same state after entry {found.index}"]
-    return Answer("\n".join(lines), found._asdict(), TROUBLE if found.different else DONE)
+    status = TROUBLE if found.different else DONE
+    return Answer("\n".join(lines), found._asdict(), status, has_doubt=bool(found.silent))
 
 
 # ---- settings ----

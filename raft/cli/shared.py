@@ -122,7 +122,8 @@ def lock(client: RaftClient, options: argparse.Namespace) -> Answer:
             return Answer("", {"status": status, "token": turn.token}, status)
     except LockTakenError:
         text = f"others have {options.name}, for {time.monotonic() - began:.0f} s now"
-        print(f"raft: {text}: `raft shared` says who", file=sys.stderr)
+        if not options.quiet:  # as a rule cron starts the same on all hosts, and one gets it
+            print(f"raft: {text}: `raft shared` says who", file=sys.stderr)
         return Answer("", {"status": _TAKEN}, _TAKEN)
 
 

@@ -79,6 +79,7 @@ def test_a_command_runs_under_a_lock_and_its_status_counts(run: Run, address: st
     with Shared(address).lock("report"):
         status, _, errors = run("lock", "report", "--wait", "0", "--", "true")
         assert (status, "others have report" in errors) == (75, True)
+        assert run("lock", "report", "--wait", "0", "--quiet", "--", "true") == (75, "", "")
     assert run("lock", "report", "--", "no-such-command")[0] == 127
     assert run("lock", "report", "--places", "2", "--", "sh", "-c", "kill -TERM $$")[0] == 143
 
