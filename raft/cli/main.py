@@ -79,6 +79,8 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
     options.sockets = options.sockets or [os.environ.get("RAFT_SOCKET", "")]
     for address in options.sockets:
         _check_socket(parser, address)
+    if len(set(options.sockets)) > 1 and run is not examine:
+        parser.error("give one --socket: only `raft doctor` asks several nodes")
     if run is serve:
         return serve(options)
     with RaftClient(options.sockets[-1]) as client:
@@ -224,7 +226,7 @@ def _add_shared(add: _Add) -> None:
     look = add("shared", shared)
     look.add_argument("part", nargs="?", default="", help="a dict to show, as dict/flags")
     look.add_argument("prefix", nargs="?", default="", help="which its keys begin with")
-    look.add_argument("--free", metavar="LOCK", default="", help="let others have lock/NAME")
+    look.add_argument("--free", metavar="LOCK", help="let others have lock/NAME")
     under = add("lock", lock)
     under.add_argument("name")
     under.add_argument("--places", type=int, default=1, help="how many commands may run at a time")
@@ -256,8 +258,12 @@ def _inspect(options: argparse.Namespace) -> Answer:
     """Check and show what a stopped server has in its folder, or what a backup has."""
     folder = Path(options.folder)
     if pipes.is_input(options.folder) or folder.is_file():
+        if options.log:
+            raise UsageError("a backup has no log: leave --log out, or give the folder of a server")
         return inspect_backup(options.folder)
     if options.log:
+        if options.quiet:
+            raise UsageError("--log prints the entries, and --quiet nothing: give one of them")
         (write_log_as_json if options.json else write_log)(folder, sys.stdout)
         return Answer("")
     found = look_into(folder)

@@ -379,6 +379,9 @@ def read_setting(text: str) -> tuple[str, float]:
 def config(client: RaftClient, options: argparse.Namespace) -> Answer:
     """Show or change settings of this node, until it restarts."""
     changes, refusals = dict(options.settings), {}
+    for name, value in options.settings:
+        if str(value) != str(changes[name]):  # nan is not equal to itself
+            raise UsageError(f"{name} is given as {value} and as {changes[name]}: keep one")
     if options.action == "get" and changes:
         raise RaftError("`raft config get` changes nothing: say `raft config set`")
     if options.action == "set-all":

@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from raft.cli.running import Answer, moment
+from raft.cli.running import Answer, UsageError, moment
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.shared import LockTakenError, Shared
@@ -28,7 +28,9 @@ _LOCKS = ("lock/", "semaphore/")
 def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
     """Show who has which lock, when jobs ran last, or what a dict has."""
     parts = Shared(client)
-    if options.free:
+    if options.free is not None:
+        if options.part:
+            raise UsageError(f"--free takes one lock, so {options.part} is too much: leave it out")
         return _free(parts, options.free)
     if options.part:
         return _show(parts, options.part, options.prefix)
