@@ -17,10 +17,11 @@ from typing import Any, NamedTuple
 from raft.client import RaftClient
 from raft.config import ReloadableConfig
 from raft.engine.lifecycle.advice import advise
+from raft.errands import find_member
 from raft.errors import (
     CatchUpError,
     CatchUpInProgressError,
-    NoSuchServerError,
+    InvalidConfigurationError,
     NotAppliedError,
     NothingNewToSnapshotError,
     RaftError,
@@ -271,9 +272,7 @@ def _say(options: argparse.Namespace, text: str) -> None:
 def move(client: RaftClient, options: argparse.Namespace) -> Answer:
     """Tell all that a server has another address."""
     server_id, address = options.id, options.address
-    server = client.get_configuration().server(server_id)
-    if server is None:
-        raise NoSuchServerError(f"no member has the id {server_id}: see `raft status`")
+    server = find_member(client.get_configuration(), server_id)
     if not options.yes and not wait_for(
         lambda: _present_address(client, server_id) in ("", address), _START_SECONDS
     ):
@@ -326,7 +325,12 @@ def check_majority(client: RaftClient, leaver: str) -> None:
     Only the leader knows.
     """
     peers = {peer.id: peer for peer in leader_peers(client)}
-    voters = [server.id for server in client.get_configuration().voters() if server.id != leaver]
+    members = client.get_configuration()
+    voters = [server.id for server in members.voters() if server.id != leaver]
+    if not voters and members.has_vote(leaver):
+        raise InvalidConfigurationError(
+            f"{leaver} is the only voter, and a cluster needs one: `raft add` another server first"
+        )
     missing = [
         server_id
         for server_id in voters

@@ -101,7 +101,7 @@ def test_an_operator_sees_and_changes_the_cluster(services: dict[str, Host]) -> 
 
     assert run("status").startswith(f"{leader}: Leader in term ")
     assert f"  {other}@" in run("status")
-    assert "no member has the id n9" in run("transfer", "n9")
+    assert "there is no server 'n9': the members are" in run("transfer", "n9")
     assert services[other].command("demote", other) == f"{other} has no vote\n"  # by the leader
     address = re.search(rf"{other}@(\S+):NONVOTER", run("status"))
     assert address is not None
