@@ -1,7 +1,7 @@
-"""A private authority for one cluster: `python -m raft.cli.certificates --help`.
+"""A private authority for one cluster: `raft certificates`, or `python -m raft.cli.certificates`.
 
-    python -m raft.cli.certificates create ~/authority
-    python -m raft.cli.certificates issue ~/authority n1 n2 n3
+    raft certificates create ~/authority
+    raft certificates issue ~/authority n1 n2 n3
 
 Each server gets a folder of its own, `~/authority/servers/n1`, with the three files that
 `MutualTLS.from_files` wants. `issue` again renews a certificate, with the same key. `revoke` puts
@@ -21,6 +21,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.parse import quote
 
+from raft.cli.certificate_arguments import add_actions
+from raft.cli.running import Answer
 from raft.errors import InvalidConfigError, RaftError
 from raft.files import make_directories, open_file, sync, sync_directory, warn_of_others
 from raft.transport.certificates import certificate_ids, server_uri
@@ -224,60 +226,54 @@ def _read_certificate(path: Path) -> x509.Certificate:
 # ---- the program ----
 
 
-def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+def run(options: argparse.Namespace) -> Answer:
+    """Do what the arguments of `add_actions` say."""
+    folder = options.folder
+    if options.command == "create":
+        Authority.create(folder, options.name, options.days)
+        return Answer(f"made {folder}: next, `issue {folder} ID...`", {"folder": str(folder)})
+    authority = Authority(folder)
+    if options.command == "issue":
+        made = {each: str(authority.issue(each, options.days)) for each in options.ids}
+        lines = [f"{i}: copy {path} to the server, and to nobody else" for i, path in made.items()]
+        return Answer("\n".join(lines), {"folders": made})
+    if options.command == "revoke":
+        path = authority.revoke(options.ids, options.days)
+        end = datetime.now(UTC) + timedelta(days=options.days)
+        text = (
+            f"copy {path} to all servers, and reload (MutualTLS.from_files(revoked=...))\n"
+            f"it ends on {end:%Y-%m-%d}, and then no server accepts another: renew it before that\n"
+            f"by `revoke {folder}`"
+        )
+        return Answer(text, {"file": str(path), "ends_at": end.timestamp()})
+    return _list(authority)
+
+
+def _list(authority: Authority) -> Answer:
+    revoked, lines, rows = authority.revoked(), [], []
+    for server_id, certificate in authority.issued():
+        number, end = certificate.serial_number, certificate.not_valid_after_utc
+        state = "revoked" if number in revoked else f"{(end - datetime.now(UTC)).days} days left"
+        lines.append(f"{server_id}  {number:x}  {state}")
+        row = {"id": server_id, "serial": f"{number:x}", "ends_at": end.timestamp()}
+        rows.append(row | {"revoked": number in revoked})
+    return Answer("\n".join(lines), {"certificates": rows})
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run it as `python -m raft.cli.certificates`; return the exit status."""
     parser = argparse.ArgumentParser(
         prog="python -m raft.cli.certificates",
         description="Make a private authority for one cluster, and certificates for its servers.",
     )
-    commands = parser.add_subparsers(dest="command", required=True)
-
-    def command(name: str, text: str, days: int, days_text: str) -> argparse.ArgumentParser:
-        made = commands.add_parser(name, help=text, description=text)
-        made.add_argument("folder", type=Path, help="of the authority; keep it from the servers")
-        made.add_argument("--days", type=int, default=days, help=f"{days_text} (default {days})")
-        return made
-
-    created = command("create", "make an authority", 3650, "how long it is valid")
-    created.add_argument("--name", default="raft cluster", help="how people know the authority")
-    issued = command("issue", "make or renew certificates", 365, "how long they are valid")
-    revoked = command("revoke", "list certificates that count no more", 90, "until a new list")
-    issued.add_argument(
-        "ids", nargs="+", metavar="ID", help="the server's id, as in Config.local_id"
-    )
-    revoked.add_argument("ids", nargs="*", metavar="ID", help="nobody: only renew the list")
-    listed = commands.add_parser("list", help="show what was issued, and how long it is valid")
-    listed.add_argument("folder", type=Path)
-    return parser.parse_args(arguments)
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the program; return its exit status."""
-    options = _parse(arguments)
+    add_actions(parser)
     try:
-        if options.command == "create":
-            Authority.create(options.folder, options.name, options.days)
-            print(f"made {options.folder}: next, `issue {options.folder} ID...`")
-            return 0
-        authority = Authority(options.folder)
-        if options.command == "issue":
-            for server_id in options.ids:
-                folder = authority.issue(server_id, options.days)
-                print(f"{server_id}: copy {folder} to the server, and to nobody else")
-        elif options.command == "revoke":
-            path = authority.revoke(options.ids, options.days)
-            end = f"{datetime.now(UTC) + timedelta(days=options.days):%Y-%m-%d}"
-            print(f"copy {path} to all servers, and reload (MutualTLS.from_files(revoked=...))")
-            print(f"it ends on {end}, and then no server accepts another: renew it before that")
-            print(f"by `revoke {options.folder}`")
-        else:
-            revoked = authority.revoked()
-            for server_id, certificate in authority.issued():
-                days = (certificate.not_valid_after_utc - datetime.now(UTC)).days
-                state = "revoked" if certificate.serial_number in revoked else f"{days} days left"
-                print(f"{server_id}  {certificate.serial_number:x}  {state}")
+        text = run(parser.parse_args(arguments)).text
     except (RaftError, OSError, ValueError) as error:
         print(f"failed: {error}", file=sys.stderr)
         return 1
+    if text:
+        print(text)
     return 0
 
 

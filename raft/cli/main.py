@@ -27,6 +27,7 @@ from typing import Any
 
 from raft.cli import pipes, running
 from raft.cli.backups import backup, inspect_backup, restore
+from raft.cli.certificate_arguments import add_actions
 from raft.cli.doctor import examine
 from raft.cli.folders import describe, is_damaged, look_into, recover, write_log, write_log_as_json
 from raft.cli.manual import show
@@ -74,7 +75,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer:
     run: Callable[..., Answer] = options.run
-    if run in (_inspect, _import_go, _recover, _help):
+    if run in (_inspect, _import_go, _recover, _certificates, _help):
         return run(options)
     options.sockets = options.sockets or [os.environ.get("RAFT_SOCKET", "")]
     for address in options.sockets:
@@ -136,12 +137,19 @@ def _add(
     text = text[:1].lower() + text[1:]
     one: argparse.ArgumentParser = commands.add_parser(name, help=text, description=text)
     one.set_defaults(run=run)
-    one.add_argument("--json", action="store_true", help="print JSON, for programs")
-    if run not in (serve, watch, web, shared, running.history, _recover, _help):
-        one.add_argument("-q", "--quiet", action="store_true", help="print nothing if all is well")
+    _add_output(
+        one, has_quiet=run not in (serve, watch, web, shared, running.history, _recover, _help)
+    )
     if where:
         _add_socket(one, where)
     return one
+
+
+def _add_output(parser: argparse.ArgumentParser, *, has_quiet: bool, default: Any = False) -> None:
+    add = partial(parser.add_argument, action="store_true", default=default)
+    add("--json", help="print JSON, for programs")
+    if has_quiet:
+        add("-q", "--quiet", help="print nothing if all is well")
 
 
 def _add_socket(parser: argparse.ArgumentParser, text: str) -> None:
@@ -171,6 +179,8 @@ def _parser() -> argparse.ArgumentParser:
     add = partial(_add, parser.add_subparsers(required=True, metavar="COMMAND"))
     for add_some in (_add_service, _add_members, _add_state, _add_shared, _add_stopped):
         add_some(add)
+    for action in add_actions(add("certificates", _certificates, where="")):
+        _add_output(action, has_quiet=True, default=argparse.SUPPRESS)  # else as given before it
     add("help", _help, where="").add_argument("topic", nargs="*", help="a page, or words")
     return parser
 
@@ -276,6 +286,15 @@ def _help(options: argparse.Namespace) -> Answer:
     if not options.json:
         pydoc.pager(text)
     return Answer("", {"text": text})
+
+
+def _certificates(options: argparse.Namespace) -> Answer:
+    """Make a private certificate authority, and certificates for the servers."""
+    run: Callable[..., Answer] = importlib.import_module("raft.cli.certificates").run  # an extra
+    try:
+        return run(options)
+    except ValueError as error:
+        raise RaftError(str(error)) from error
 
 
 def _import_go(options: argparse.Namespace) -> Answer:

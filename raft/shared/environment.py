@@ -91,7 +91,7 @@ def _read_secrets(listed: str) -> list[bytes]:
 
 
 def _read_certificates(folder: Path) -> MutualTLS:
-    """Return the contexts of a folder as `raft.cli.certificates` makes one for each server."""
+    """Return the contexts of a folder as `raft certificates` makes one for each server."""
     files = folder / "server.crt", folder / "server.key", folder / "authority.crt"
     if missing := [path.name for path in files if not path.exists()]:
         raise InvalidConfigError(

@@ -1,5 +1,6 @@
 """The private authority: what it makes is accepted, and what it revokes is not."""
 
+import json
 import os
 import ssl
 import subprocess
@@ -9,6 +10,7 @@ from contextlib import closing
 import pytest
 
 from raft.cli.certificates import main
+from raft.cli.main import main as raft
 from raft.errors import InvalidConfigError, TransportError
 from raft.testing.transport_contract import raised_by
 from raft.transport import MutualTLS, TLSTransport
@@ -44,6 +46,22 @@ def ask(folder, revoked=None):
 
 def test_servers_with_its_certificates_talk(folder):
     assert ask(folder) == RESPONSE
+
+
+def test_it_is_a_command_of_raft_with_answers_for_scripts(tmp_path, capsys):
+    folder = tmp_path / "authority"
+
+    def run(action, *rest):
+        assert raft(["certificates", action, str(folder), *rest, "--json"]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    assert raft(["certificates", "--quiet", "create", str(folder)]) == 0
+    assert run("issue", "a", "b", "c")["folders"]["a"] == str(folder / "servers/a")
+    assert ask(folder, run("revoke", "c")["file"]) == RESPONSE
+    found = {each["id"]: each["revoked"] for each in run("list")["certificates"]}
+    assert found == {"a": False, "b": False, "c": True}
+    assert raft(["certificates", "issue", str(folder), ""]) == 1
+    assert capsys.readouterr().err.startswith("raft: server id is empty")
 
 
 def test_everything_it_makes_is_its_owners_alone(folder):
