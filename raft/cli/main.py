@@ -20,7 +20,7 @@ import logging
 import os
 import pydoc
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -181,7 +181,9 @@ def _parser() -> argparse.ArgumentParser:
         add_some(add)
     for action in add_actions(add("certificates", _certificates, where="")):
         _add_output(action, has_quiet=True, default=argparse.SUPPRESS)  # else as given before it
-    add("help", _help, where="").add_argument("topic", nargs="*", help="a page, or words")
+    add("help", _help, where="").add_argument(
+        "topic", nargs="*", help="a command, a page, or words"
+    )
     return parser
 
 
@@ -281,11 +283,21 @@ def _inspect(options: argparse.Namespace) -> Answer:
 
 
 def _help(options: argparse.Namespace) -> Answer:
-    """Show a page of the manual, or what its headings name."""
-    text = show(options.topic)
+    """Show a command, a page of the manual, or what its headings name."""
+    text = show(options.topic, dict(_usages(_parser())))
     if not options.json:
-        pydoc.pager(text)
+        pydoc.pager(f"{text.rstrip()}\n")
     return Answer("", {"text": text})
+
+
+def _usages(parser: argparse.ArgumentParser, before: str = "") -> Iterator[tuple[str, str]]:
+    """Yield each command as it is typed, `config set` too, and what its `--help` prints."""
+    for argument in parser._actions:
+        for word in argument.choices or ():
+            one = argument.choices[word] if isinstance(argument.choices, dict) else parser
+            yield f"{before}{word}", one.format_help()
+            if one is not parser:
+                yield from _usages(one, f"{before}{word} ")
 
 
 def _certificates(options: argparse.Namespace) -> Answer:

@@ -3,13 +3,38 @@
 from __future__ import annotations
 
 import re
+import textwrap
+from collections.abc import Mapping
 from importlib.metadata import PackageNotFoundError, files
+from itertools import pairwise
 from pathlib import Path
 
 from raft.errors import RaftError
 
 _PACKAGE = "raft-threads"
-_HEADING = re.compile(r"^#{1,3} .*$", re.MULTILINE)
+_HEADING = re.compile(r"^```.*?^```|^(?P<heading>#{1,3}) ", re.MULTILINE | re.DOTALL)
+_LINK = re.compile(r"\[([^]]*)\]\([^)]*\)")
+
+SECTIONS = {
+    "serve": ("servers", "A service of its own"),
+    "status": ("operating", "Reading `raft status`"),
+    "doctor": ("operating", "When something is wrong"),
+    "web": ("operating", "A page"),
+    "add": ("operating", "Adding a server"),
+    "replace": ("operating", "Replacing a lost server"),
+    "move": ("operating", "Moving a server"),
+    "remove": ("operating", "Removing a server"),
+    "transfer": ("operating", "Restarts and new versions"),
+    "config": ("operating", "Changing settings for good"),
+    "compare": ("state-machines", "When one replica raises alone"),
+    "backup": ("operating", "Backups"),
+    "restore": ("operating", "Backups"),
+    "lock": ("shared", "Locks"),
+    "import": ("interop", "Moving a cluster from Go to Python, or back"),
+    "recover": ("operating", "When a majority is lost"),
+    "certificates": ("transports", "The life of a certificate"),
+}
+"""Page and heading of what explains a command."""
 
 
 def find_pages() -> dict[str, Path]:
@@ -31,31 +56,63 @@ def _has_our_sources(root: Path) -> bool:
     return setup.is_file() and f"name = {_PACKAGE}".encode() in setup.read_bytes()
 
 
-def show(words: list[str]) -> str:
-    """Return a page, the sections whose headings have these words, or a list of all pages."""
-    pages = {topic: path.read_text() for topic, path in find_pages().items()}
+def show(words: list[str], commands: Mapping[str, str]) -> str:
+    """Return a command's help, a page, the sections whose headings have these words, or a list.
+
+    `commands` has what `--help` prints for each.
+    """
+    pages = {topic: path.read_text(encoding="utf-8") for topic, path in find_pages().items()}
+    wanted = " ".join(words).strip()
+    typed = wanted.removeprefix("raft ")
+    if typed in commands:
+        return _show_command(typed.partition(" ")[0], commands[typed], pages)
     if not pages:
         raise RaftError("the manual is not installed: it is in docs/ of the sources")
-    wanted = " ".join(words)
     if not wanted:
         titles = (f"  {topic:16}{text.partition(chr(10))[0][2:]}" for topic, text in pages.items())
-        return "\n".join(["raft help TOPIC shows a page, or what its headings name:", *titles])
+        names = ", ".join(name for name in commands if " " not in name)
+        return "\n".join(
+            [
+                "raft help TOPIC shows a page, or what its headings name:",
+                *titles,
+                "\nraft help COMMAND shows a command:",
+                textwrap.fill(names, initial_indent="  ", subsequent_indent="  "),
+            ]
+        )
     if wanted in pages:
         return pages[wanted]
-    found = [
-        f"[{topic}] {section}"
-        for topic, text in pages.items()
-        for section in _sections(text)
-        if wanted.lower() in section.partition("\n")[0].lower()
-    ]
-    if found:
+    pattern = re.escape(wanted)
+    if found := _find(rf"(?<!\w){pattern}(?!\w)", pages) or _find(pattern, pages):
         return "\n\n".join(found)
     if there := [topic for topic, text in pages.items() if wanted.lower() in text.lower()]:
         raise RaftError(f"no heading names {wanted!r}; these pages do: {', '.join(there)}")
     raise RaftError(f"the manual does not name {wanted!r}. Its pages are {', '.join(pages)}")
 
 
+def _show_command(name: str, usage: str, pages: Mapping[str, str]) -> str:
+    """Return the arguments of a command, its examples, and what the manual says about its use."""
+    rows = re.findall(rf"^\| `(raft {name}\b[^`]*)` \| (.*) \|$", pages.get("operating", ""), re.M)
+    examples = [f"  {line}\n      " + _LINK.sub(r"\1", text) for line, text in rows]
+    parts = [usage.rstrip(), *(["\n".join(["examples:", *examples])] if examples else [])]
+    if name in pages:
+        parts.append(pages[name])
+    if name in SECTIONS:
+        topic, heading = SECTIONS[name]
+        parts += _find(rf"^#+ {re.escape(heading)}$", {topic: pages.get(topic, "")})
+    return "\n\n".join(parts)
+
+
+def _find(pattern: str, pages: Mapping[str, str]) -> list[str]:
+    """Return the sections whose headings match."""
+    return [
+        f"[{topic}] {section}"
+        for topic, text in pages.items()
+        for section in _sections(text)
+        if re.search(pattern, section.partition("\n")[0], re.IGNORECASE)
+    ]
+
+
 def _sections(text: str) -> list[str]:
-    """Return what stands under each heading, up to the next."""
-    starts = [match.start() for match in _HEADING.finditer(text)]
-    return [text[start:end].strip() for start, end in zip(starts, [*starts[1:], None], strict=True)]
+    """Return what stands under each heading, up to the next. A comment in a program is none."""
+    starts = [match.start() for match in _HEADING.finditer(text) if match["heading"]]
+    return [text[start:end].strip() for start, end in pairwise([*starts, None])]

@@ -5,14 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from raft.cli.manual import find_pages, show
+from raft.cli.main import _parser, _usages, main
+from raft.cli.manual import SECTIONS, find_pages, show
 from raft.errors import RaftError
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_every_page_is_listed_with_its_title():
-    listed = show([])
+    listed = show([], {})
 
     assert "stores" in find_pages()
     for topic, path in find_pages().items():
@@ -20,11 +21,13 @@ def test_every_page_is_listed_with_its_title():
 
 
 def test_a_page_is_shown_by_its_name():
-    assert show(["stores"]) == (ROOT / "docs/stores.md").read_text()
+    assert show(["stores"], {}) == (ROOT / "docs/stores.md").read_text()
 
 
 def test_a_section_is_found_by_words_of_its_heading():
-    assert show(["majority", "is", "lost"]).startswith("[operating] ## When a majority is lost\n")
+    assert show(["majority", "is", "lost"], {}).startswith(
+        "[operating] ## When a majority is lost\n"
+    )
 
 
 @pytest.mark.parametrize(
@@ -32,7 +35,45 @@ def test_a_section_is_found_by_words_of_its_heading():
 )
 def test_what_no_heading_names_leads_on(words, answer):
     with pytest.raises(RaftError, match=answer):
-        show([words])
+        show([words], {})
+
+
+def test_whole_words_of_headings_come_first():
+    assert "] ## Counters" in show(["count"], {})  # no heading has the whole word
+    assert show(["go"], {}).startswith("[interop] # Go and Python")
+    assert "Changing settings for good" not in show(["go"], {})
+
+
+def test_a_comment_in_a_program_does_not_end_a_section():
+    assert "ExecStart=" in show(["a service of its own"], {})
+
+
+def test_each_command_has_its_arguments_an_example_and_its_section():
+    usages = dict(_usages(_parser()))
+
+    for name in usages.keys() - {"help"}:
+        text, command = show(name.split(), usages), name.split()[0]
+        assert text.startswith(f"usage: raft {command} ")
+        assert f"\nexamples:\n  raft {command}" in text
+        if command in SECTIONS:
+            assert re.search(r"^\[{}\] #+ {}$".format(*SECTIONS[command]), text, re.MULTILINE), name
+    assert SECTIONS.keys() < usages.keys()
+    assert {"config set-all", "certificates issue"} < usages.keys()
+
+
+def test_a_command_that_is_a_page_too_shows_both(capsys):
+    assert main(["help", "shared"]) == 0
+
+    text = capsys.readouterr().out
+    assert text.startswith("usage: raft shared ")
+    assert (ROOT / "docs/shared.md").read_text() in text
+
+
+def test_a_command_has_help_without_the_manual(capsys, monkeypatch):
+    monkeypatch.setattr("raft.cli.manual.find_pages", dict)
+
+    assert main(["help", "raft", "remove"]) == 0
+    assert capsys.readouterr().out.startswith("usage: raft remove ")
 
 
 def test_what_messages_refer_to_is_there():
