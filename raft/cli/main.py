@@ -28,6 +28,7 @@ from typing import Any
 from raft.cli import pipes, running
 from raft.cli.backups import backup, inspect_backup, restore
 from raft.cli.certificate_arguments import add_actions
+from raft.cli.completion import complete
 from raft.cli.doctor import examine
 from raft.cli.folders import describe, is_damaged, look_into, recover, write_log, write_log_as_json
 from raft.cli.manual import show
@@ -51,7 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     parser = _parser()
     if "_ARGCOMPLETE" in os.environ:  # a shell asks how a line may go on
-        importlib.import_module("argcomplete").autocomplete(parser)  # it needs an extra
+        complete(parser)
     options = parser.parse_args(arguments)
     if logging.lastResort is not None:  # it prints warnings while no handler is set up
         logging.lastResort.setFormatter(PrintableFormatter())

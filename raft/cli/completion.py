@@ -1,0 +1,115 @@
+"""What the Tab key offers: servers, settings, topics and shared parts, and files only for files."""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import os
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import fields
+from typing import Any
+
+from raft.cli.manual import find_pages
+from raft.client import RaftClient
+from raft.config import ReloadableConfig
+from raft.errors import RaftError
+from raft.shared import Shared
+from raft.types import Server, ServerSuffrage
+
+_PATIENCE = 1.0  # seconds that a key may wait for the node
+
+_Offer = Callable[[argparse.Namespace], Iterable[str]]
+
+
+def complete(parser: argparse.ArgumentParser) -> None:
+    """Tell a shell how its line may go on, and end the process."""
+    argcomplete = importlib.import_module("argcomplete")  # it needs an extra
+    files = argcomplete.completers.FilesCompleter()
+    offers: dict[tuple[str, str], _Offer] = {
+        ("add", "id"): lambda options: _ids(_members(options), has_vote=False),
+        ("add", "address"): _address,
+        ("replace", "old"): _voters,
+        ("move", "id"): _all_ids,
+        ("demote", "id"): _voters,
+        ("remove", "id"): _all_ids,
+        ("transfer", "id"): _voters,
+        ("config", "settings"): _settings,
+        ("shared", "part"): lambda options: _parts(options, "dict/", "counter/"),
+        ("shared", "free"): lambda options: _parts(options, "lock/", "semaphore/"),
+        ("help", "topic"): lambda _: [*_commands(parser), *find_pages()],
+    }
+
+    def prepare(name: str, command: argparse.ArgumentParser) -> None:
+        argument: Any
+        for argument in command._actions:
+            if argument.dest in ("file", "folder", "source"):
+                argument.completer = files
+            elif (name, argument.dest) in offers:
+                argument.completer = _printable(offers[name, argument.dest])
+        for each in _commands(command).items():
+            prepare(*each)
+
+    prepare("", parser)
+    argcomplete.autocomplete(parser, always_complete_options=False, default_completer=_nothing)
+
+
+def _commands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+    return next((each.choices for each in parser._actions if isinstance(each.choices, dict)), {})
+
+
+def _nothing(**_: object) -> list[str]:
+    return []
+
+
+def _printable(offer: _Offer) -> Callable[..., list[str]]:
+    """Return a completer. Without a node it offers nothing, and never an escape sequence."""
+
+    def completer(*, parsed_args: argparse.Namespace, **_: object) -> list[str]:
+        try:
+            return [word for word in offer(parsed_args) if word.isprintable()]
+        except (RaftError, OSError):
+            return []
+
+    return completer
+
+
+def _connect(options: argparse.Namespace) -> RaftClient:
+    """Return a client of a node that has just answered."""
+    client = RaftClient((options.sockets or [os.environ.get("RAFT_SOCKET", "")])[-1])
+    client.is_ready(_PATIENCE)
+    return client
+
+
+def _members(options: argparse.Namespace) -> Collection[Server]:
+    with _connect(options) as client:
+        return client.get_configuration().servers
+
+
+def _ids(members: Collection[Server], *, has_vote: bool) -> list[str]:
+    return [each.id for each in members if (each.suffrage is ServerSuffrage.VOTER) == has_vote]
+
+
+def _all_ids(options: argparse.Namespace) -> list[str]:
+    return [each.id for each in _members(options)]
+
+
+def _voters(options: argparse.Namespace) -> list[str]:
+    return _ids(_members(options), has_vote=True)
+
+
+def _address(options: argparse.Namespace) -> list[str]:
+    return [each.address for each in _members(options) if each.id == options.id]
+
+
+def _settings(options: argparse.Namespace) -> list[str]:
+    if options.action == "get":
+        return []
+    return [f"{each.name}=" for each in fields(ReloadableConfig)]
+
+
+def _parts(options: argparse.Namespace, *kinds: str) -> list[str]:
+    with _connect(options) as client:
+        if "shared" not in client.stats():
+            return []
+        names = Shared(client, timeout=_PATIENCE).sizes()["keys"]
+        return [name for name in names if name.startswith(kinds)]
