@@ -5,22 +5,29 @@ from __future__ import annotations
 import csv
 import importlib
 import json
+import re
 import shutil
 import socket
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from examples.kv.tour import free_address
-from raft import Config, Log, Raft
+from raft import Config, Log, Raft, RaftState
+from raft.asking import Heard
 from raft.cli.main import main
 from raft.folder import open_node
+from raft.futures import IndexFuture
+from raft.messages import KnownVoters, RequestPreVoteResponse, RPCHeader
+from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
+from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
 from tests.raftsqlite.spoil import spoil
 
@@ -236,6 +243,80 @@ def test_nothing_is_recovered_beside_a_majority_that_lives(
 
     assert "no majority is lost: n2 of n1, n2, n3 answer" in capsys.readouterr().err
     assert contents(stopped / "n1") == before
+
+
+def test_a_host_that_was_replaced_while_it_was_off_is_told_so_and_not_recovered(
+    app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Nobody is left whom its log names. Its MEMBERS is today's."""
+    today = {"n1": members["n1"], "n4": free_address()}
+    (stopped / "program.py").write_text(APP.format(folder=str(stopped / "n1"), members=today))
+    before = contents(stopped / "n1")
+    with start(stopped, "n4", today) as new:
+        with start(stopped, "n2", members) as n2, start(stopped, "n3", members) as n3:
+            for change in (
+                lambda leader: leader.add_voter("n4", today["n4"], timeout=ANSWER, catch_up=True),
+                *(partial(Raft.remove_server, server_id=name) for name in ("n1", "n2", "n3")),
+            ):
+                wait_for(partial(have_leader_do, change, n2, n3, new), ANSWER)
+        new.call(b"c", ANSWER)
+
+        assert main(["recover", app, "--yes"]) == 1
+        assert "n4 knows later members, with the voters n4" in capsys.readouterr().err
+        assert contents(stopped / "n1") == before
+
+        with start(stopped, "n1", today) as old:
+            wait_for(lambda: "`raft recover`" in " ".join(Raft.explain(old)), ANSWER)
+            wait_for(lambda: "So n1 was removed" in old.explain()[0], ANSWER)
+            assert f"`raft add n1 {today['n1']}` on the host of n4" in old.explain()[0]
+            assert not re.search("recover|start its service", " ".join(old.explain()))
+
+            new.add_voter("n1", today["n1"], timeout=ANSWER, catch_up=True).result(ANSWER)
+            assert "gone on" not in " ".join(old.explain())
+
+
+def test_a_voter_that_knows_no_other_member_of_today_is_sent_to_one(
+    stopped: Path, members: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    heard = Heard({"n4": KnownVoters(90, ("n1", "n4")), "n5": KnownVoters(99, ("n1", "n5"))})
+    monkeypatch.setattr("raft.folder.ask_everybody", lambda *_: heard)
+
+    with start(stopped, "n1", members) as old:
+        wait_for(lambda: "`raft recover`" in " ".join(Raft.explain(old)), ANSWER)
+        wait_for(lambda: "Run `raft doctor` on the host of n5" in old.explain()[0], ANSWER)
+
+        assert "recover" not in " ".join(old.explain())
+
+
+def have_leader_do(change: Callable[[Raft], IndexFuture], *nodes: Raft) -> bool:
+    leaders = [node for node in nodes if node.state() is RaftState.LEADER]
+    return bool(leaders) and change(leaders[0]).exception(ANSWER) is None
+
+
+def test_nothing_is_recovered_beside_a_server_that_was(
+    app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    with (stopped / "program.py").open("a") as program:
+        other = f"open_node({str(stopped / 'n2')!r}, RecordingFSM(), 'n2', {members!r})"
+        program.write(f"\ndef make_other():\n    return {other}\n")
+    assert main(["recover", app.replace("make_node", "make_other"), "--yes"]) == 0
+
+    with start(stopped, "n2", members):
+        assert main(["recover", app, "--yes"]) == 1
+
+    assert f"n2 at {members['n2']} belongs to another cluster" in capsys.readouterr().err
+
+
+def test_nothing_is_recovered_while_a_server_knows_a_leader(
+    app: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The one that answers has no vote, and the voters cannot be reached from here."""
+    answer = RequestPreVoteResponse(RPCHeader("n2"), 5, reason="leader n3 is known")
+    monkeypatch.setattr(TCPTransport, "request_pre_vote", lambda *_: answer)
+
+    assert main(["recover", app, "--yes"]) == 1
+
+    assert "no majority is lost: n2 knows a leader" in capsys.readouterr().err
 
 
 def test_servers_that_lost_their_data_are_no_majority(
