@@ -22,6 +22,7 @@ from examples.kv.tour import free_address
 from raft import Config, Log, Raft, RaftState
 from raft.asking import Heard
 from raft.cli.main import main
+from raft.endpoint import Endpoint
 from raft.folder import open_node
 from raft.futures import IndexFuture
 from raft.messages import KnownVoters, RequestPreVoteResponse, RPCHeader
@@ -317,6 +318,21 @@ def test_nothing_is_recovered_while_a_server_knows_a_leader(
     assert main(["recover", app, "--yes"]) == 1
 
     assert "no majority is lost: n2 knows a leader" in capsys.readouterr().err
+
+
+def test_a_lone_server_at_a_new_address_says_how_the_cluster_learns_it(
+    tmp_path: Path, members: dict[str, str]
+) -> None:
+    """It leads all the same. But servers that it adds would look for it at the old one."""
+    with start(tmp_path, "n1", {"n1": free_address()}) as node:
+        node.call(b"a", ANSWER)
+
+    with start(tmp_path, "n1", members) as node, Endpoint(node, f"unix://{tmp_path}/s"):
+        node.call(b"b", ANSWER)
+        assert f"Say `raft move n1 {members['n1']}`" in node.explain()[0]
+
+        assert main(["move", "n1", members["n1"], "--socket", f"unix://{tmp_path}/s"]) == 0
+        assert "raft move" not in " ".join(node.explain())
 
 
 def test_servers_that_lost_their_data_are_no_majority(
