@@ -56,6 +56,13 @@ def test_each_name_is_exported(exported: set[str], name: str) -> None:
     assert found - exported == set()
 
 
+def test_the_dashboard_shows_one_cluster_at_a_time() -> None:
+    variables = json.loads((FOLDER / "grafana.json").read_text())["templating"]["list"]
+
+    assert {each["name"]: each["query"] for each in variables}["job"].endswith("(raft_term, job)")
+    assert set(re.findall(r"\braft_\w+(\{.*?\})?", " ".join(queries()))) == {'{job="$job"}'}
+
+
 @needs_promtool
 def test_the_alerts_fire_when_they_should() -> None:
     promtool("test", "rules", FOLDER / "alerts_test.yml")
