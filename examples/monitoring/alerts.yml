@@ -3,11 +3,18 @@ groups:
   - name: raft
     rules:
       - alert: RaftNoLeader
-        expr: raft_leader_known == 0
+        expr: max by (job) (raft_leader_known) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node_id }} knows no leader, so no command works there. `raft status` says why."
+          summary: "Cluster {{ $labels.job }} has no leader, so no command works. `raft doctor` says why."
+
+      - alert: RaftServerWithoutLeader  # it is cut off, waits for `raft add`, or was removed and still runs
+        expr: raft_leader_known == 0 and on (job) raft_leader_known == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} knows no leader, so no command works there. `raft doctor` on its host says why."
 
       - alert: RaftServerDown  # `raft serve` ends when its node halts; a web server with a node inside goes on
         expr: up{job="raft"} == 0 or raft_halted_total > 0
@@ -29,12 +36,40 @@ groups:
         annotations:
           summary: "{{ $labels.peer_id }} does not answer the leader, or lacks many entries."
 
-      - alert: RaftDiskNearlyFull  # the leader refuses commands below 16 MiB (low_water_bytes)
-        expr: raft_store_room_bytes < 2e9
+      - alert: RaftDiskNearlyFull  # the leader refuses commands below 16 MiB (low_water_bytes); a small disk is fine while it does not fill
+        expr: >
+          raft_store_room_bytes < 1e8
+          or raft_store_room_bytes < 2e9 and predict_linear(raft_store_room_bytes[6h], 86400) < 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} has {{ $value | humanize1024 }}B left on its disk. Make room."
+
+      - alert: RaftSlowCommits
+        expr: histogram_quantile(0.99, sum by (job, le) (rate(raft_commit_time_seconds_bucket[5m]))) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "In cluster {{ $labels.job }} one commit in a hundred takes more than a second. `raft ping` says where."
+
+      # These counters appear with their first event, which `increase` would miss. Each alert lasts an hour.
+      - alert: RaftSnapshotFailed
+        expr: raft_snapshot_failed_total unless raft_snapshot_failed_total == raft_snapshot_failed_total offset 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} could not take a snapshot, so its log grows. `raft doctor` says why."
+
+      - alert: RaftVoterLostData
+        expr: raft_voter_replaced_total unless raft_voter_replaced_total == raft_voter_replaced_total offset 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} has met a voter that lost its data, and does not count its vote. `raft doctor` names it."
+
+      - alert: RaftStatesDiffer
+        expr: raft_replica_diverged_total unless raft_replica_diverged_total == raft_replica_diverged_total offset 1h
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.peer_id }} has another state than the others. `raft doctor` says what to do."
 
       - alert: RaftCertificateEnds
         expr: raft_certificate_seconds_left < 14 * 86400

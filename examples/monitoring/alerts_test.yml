@@ -13,6 +13,10 @@ tests:
       - {series: 'raft_term{job="raft", instance="a", node_id="n1"}', values: 1x5 2x1 3x1 4x11}
       - {series: 'raft_store_room_bytes{job="raft", instance="a", node_id="n1"}', values: 5000000000x20}
       - {series: 'raft_certificate_seconds_left{job="raft", instance="a", node_id="n1"}', values: 2000000x20}
+      - {series: 'raft_store_room_bytes{job="raft", instance="small", node_id="n2"}', values: 500000000x20}
+      - {series: 'raft_commit_time_seconds_bucket{job="raft", instance="a", node_id="n1", le="0.1"}', values: 0+60x20}
+      - {series: 'raft_commit_time_seconds_bucket{job="raft", instance="a", node_id="n1", le="+Inf"}', values: 0+60x20}
+      - {series: 'raft_snapshot_failed_total{job="raft", instance="a", node_id="n1"}', values: 1x70}
     alert_rule_test:
       - {eval_time: 15m, alertname: RaftNoLeader, exp_alerts: []}
       - {eval_time: 15m, alertname: RaftServerDown, exp_alerts: []}
@@ -20,6 +24,24 @@ tests:
       - {eval_time: 15m, alertname: RaftPeerBehind, exp_alerts: []}
       - {eval_time: 15m, alertname: RaftDiskNearlyFull, exp_alerts: []}
       - {eval_time: 15m, alertname: RaftCertificateEnds, exp_alerts: []}
+      - {eval_time: 15m, alertname: RaftServerWithoutLeader, exp_alerts: []}
+      - {eval_time: 15m, alertname: RaftSlowCommits, exp_alerts: []}
+      - {eval_time: 15m, alertname: RaftVoterLostData, exp_alerts: []}
+      - {eval_time: 15m, alertname: RaftStatesDiffer, exp_alerts: []}
+      - {eval_time: 65m, alertname: RaftSnapshotFailed, exp_alerts: []}
+
+  - name: one server knows no leader, and the cluster works
+    interval: 1m
+    input_series:
+      - {series: 'raft_leader_known{job="raft", instance="a", node_id="n1"}', values: 1x20}
+      - {series: 'raft_leader_known{job="raft", instance="d", node_id="n4"}', values: 0x20}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: RaftNoLeader, exp_alerts: []}
+      - eval_time: 15m
+        alertname: RaftServerWithoutLeader
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raft, instance: d, node_id: n4}
+            exp_annotations: {summary: "n4 knows no leader, so no command works there. `raft doctor` on its host says why."}
 
   - name: all that can go wrong
     interval: 1m
@@ -30,14 +52,42 @@ tests:
       - {series: 'raft_replication_lag{job="raft", instance="a", node_id="n1", peer_id="n2"}', values: 50000x20}
       - {series: 'raft_replication_failed_heartbeats_total{job="raft", instance="a", node_id="n1", peer_id="n3"}', values: 0+9x20}
       - {series: 'raft_term{job="raft", instance="a", node_id="n1"}', values: 1+1x20}
-      - {series: 'raft_store_room_bytes{job="raft", instance="a", node_id="n1"}', values: 1073741824x20}
+      - {series: 'raft_store_room_bytes{job="raft", instance="a", node_id="n1"}', values: 1088741824-1000000x20}
+      - {series: 'raft_store_room_bytes{job="raft", instance="b", node_id="n2"}', values: 52428800x20}
+      - {series: 'raft_commit_time_seconds_bucket{job="raft", instance="a", node_id="n1", le="1"}', values: 0+30x20}
+      - {series: 'raft_commit_time_seconds_bucket{job="raft", instance="a", node_id="n1", le="5"}', values: 0+60x20}
+      - {series: 'raft_commit_time_seconds_bucket{job="raft", instance="a", node_id="n1", le="+Inf"}', values: 0+60x20}
+      - {series: 'raft_snapshot_failed_total{job="raft", instance="a", node_id="n1"}', values: _x10 1x10}
+      - {series: 'raft_voter_replaced_total{job="raft", instance="a", node_id="n1"}', values: 1x65 2x10}
+      - {series: 'raft_replica_diverged_total{job="raft", instance="a", node_id="n1", peer_id="n3"}', values: _x10 1x10}
       - {series: 'raft_certificate_seconds_left{job="raft", instance="a", node_id="n1"}', values: 86400x20}
     alert_rule_test:
       - eval_time: 15m
         alertname: RaftNoLeader
         exp_alerts:
-          - exp_labels: {severity: critical, job: raft, instance: b, node_id: n2}
-            exp_annotations: {summary: "n2 knows no leader, so no command works there. `raft status` says why."}
+          - exp_labels: {severity: critical, job: raft}
+            exp_annotations: {summary: "Cluster raft has no leader, so no command works. `raft doctor` says why."}
+      - {eval_time: 15m, alertname: RaftServerWithoutLeader, exp_alerts: []}
+      - eval_time: 15m
+        alertname: RaftSlowCommits
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raft}
+            exp_annotations: {summary: "In cluster raft one commit in a hundred takes more than a second. `raft ping` says where."}
+      - eval_time: 15m
+        alertname: RaftSnapshotFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raft, instance: a, node_id: n1}
+            exp_annotations: {summary: "n1 could not take a snapshot, so its log grows. `raft doctor` says why."}
+      - eval_time: 70m
+        alertname: RaftVoterLostData
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raft, instance: a, node_id: n1}
+            exp_annotations: {summary: "n1 has met a voter that lost its data, and does not count its vote. `raft doctor` names it."}
+      - eval_time: 15m
+        alertname: RaftStatesDiffer
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raft, instance: a, node_id: n1, peer_id: n3}
+            exp_annotations: {summary: "n3 has another state than the others. `raft doctor` says what to do."}
       - eval_time: 15m
         alertname: RaftServerDown
         exp_alerts:
@@ -62,6 +112,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: raft, instance: a, node_id: n1}
             exp_annotations: {summary: "n1 has 1GiB left on its disk. Make room."}
+          - exp_labels: {severity: warning, job: raft, instance: b, node_id: n2}
+            exp_annotations: {summary: "n2 has 50MiB left on its disk. Make room."}
       - eval_time: 15m
         alertname: RaftCertificateEnds
         exp_alerts:
