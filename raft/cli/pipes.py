@@ -38,7 +38,8 @@ def to_write(name: str) -> Iterator[str | BinaryIO]:
         descriptor = os.dup(descriptor)
     elif path.is_fifo() or path.is_char_device():
         path = follow_own_links(path)
-        check_owner(path)  # else another user could read the state
+        if path.is_fifo():
+            check_owner(path)  # else another user could read the state
         descriptor = os.open(path, os.O_WRONLY | os.O_NOCTTY | os.O_NOFOLLOW)
     else:
         yield name

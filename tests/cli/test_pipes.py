@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from raft.backup import open_backup
+from raft.backup import open_backup, save_backup
+from raft.cli import pipes
 from raft.cli.main import main
 from raft.endpoint import Endpoint
 from raft.testing.cluster import Cluster
@@ -104,6 +105,27 @@ def test_a_named_pipe_takes_a_backup_and_gives_one(cluster: Cluster) -> None:
         assert reading.result(ANSWER) == 0
 
     assert Path("pipe").is_fifo()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+def test_the_named_pipe_of_another_user_gets_no_backup(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    os.mkfifo("pipe")
+    os.chown("pipe", 12345, -1)
+
+    with open(os.open("pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as reading:
+        assert main(["backup", "pipe"]) == 1
+        assert reading.read() == b""
+
+    assert "belongs to user 12345" in capsys.readouterr().err
+
+
+def test_a_device_takes_a_backup_and_stays(cluster: Cluster) -> None:
+    """As a trial that the state can be read."""
+    with pipes.to_write(os.devnull) as place:
+        assert not isinstance(place, str)
+        assert save_backup(cluster.leader().node, place).size
 
 
 def test_a_backup_that_nobody_reads_has_failed(
