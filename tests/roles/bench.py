@@ -87,6 +87,12 @@ class Bench:
                     call.answer(AppendEntriesResponse(peer, TERM, last, success=True))
         self.runtime.run()
 
+    def empty(self, peer):
+        """Have a peer come back with another data directory than the one that is counted on."""
+        for incarnation in ("old", "new"):
+            self.incarnations[peer] = incarnation
+            self.runtime.advance(0.03)
+
     def shut_disk(self):
         """Let no write begin before the door is opened; return the door."""
         door = self.runtime.event()

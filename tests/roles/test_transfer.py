@@ -269,3 +269,15 @@ def test_leadership_lost_before_the_target_was_asked_is_told():
 
     assert isinstance(future.error(0), LeadershipLostError)
     assert timeout_now(bench) == []
+
+
+def test_a_voter_that_does_not_count_is_not_told_to_campaign():
+    """Its term would depose the leader, and nobody would vote for it."""
+    bench = Bench(storing=["n2", "n3"])
+    bench.empty("n2")
+
+    error = bench.transfer("n2", "n2:1").error(0)
+
+    assert isinstance(error, LeadershipTransferError)
+    assert "n2 has lost data" in str(error)
+    assert not bench.transport.open_calls(TimeoutNowRequest)
