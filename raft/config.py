@@ -46,8 +46,8 @@ class Config:
         commit_timeout: Followers learn of a commit after this time at the latest. Default 0.05.
         max_append_entries: The most entries in one message. As many commands can wait for the
             leader. From 1 to 1024. Default 512.
-        shutdown_on_remove: Whether a leader that is removed or demoted shuts down. Otherwise it
-            becomes a follower. Default True.
+        shutdown_on_remove: Whether a leader that is removed shuts down. Otherwise it becomes a
+            follower, as one that is demoted does. Default True.
         trailing_logs: The number of entries that a snapshot leaves in the log, for followers that
             are slow. No more bytes stay than the snapshot has, or 32 MiB. Default 10240.
         snapshot_interval: The node checks this often, or up to half as often, whether a snapshot
