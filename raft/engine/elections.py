@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from raft.engine.world import World
+from raft.messages import RPCHeader
 from raft.runtime import Runtime, Throttle, backoff
 from raft.types import Configuration, ServerID
 
@@ -47,6 +48,8 @@ class Elections:
         self.last: LostRound | None = None
         self.rounds = 0  # of all candidacies: a late answer to an earlier one must not count
         self.deposers = Deposers(runtime)
+        # Who has last asked for a vote that is no member, or not at a member's address, and when.
+        self.outsider: tuple[RPCHeader, float] = RPCHeader(), 0.0
 
     def lost(
         self,

@@ -21,6 +21,10 @@ _ADVICE = (
         "not known|name resolution|No address associated",
         "This host cannot look that name up: mend DNS, or correct the address.",
     ),
+    (
+        "not a voter in the configuration",
+        "If this server was removed, stop it. To have it join again, empty its folder first.",
+    ),
     ("not yet valid", "Compare the clocks of both machines."),
     (
         "CRL",
