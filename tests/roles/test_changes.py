@@ -1,4 +1,4 @@
-"""New voters that catch up before they vote (thesis 4.2.1); other changes: test_leader."""
+"""Changes that wait for other servers, as voters that catch up do; other changes: test_leader."""
 
 import pytest
 
@@ -11,6 +11,7 @@ from raft.errors import (
     EnqueueTimeoutError,
     LeadershipLostError,
     LeadershipTransferInProgressError,
+    NotAppliedError,
     NotLeaderError,
     OutcomeUnknownError,
 )
@@ -350,3 +351,61 @@ def test_who_lost_its_vote_may_have_another_directory_though_it_had_none(kind):
 
     assert leader.core.membership.latest.has_vote("n4")
     assert leader.core.incarnations.verdict("n4", "new") is Verdict.NEW
+
+
+# ---- changes that nobody could undo ----
+
+
+def without(silent, configuration=THREE):
+    """Return a leader that was just elected, and that one voter has never answered."""
+    answering = {server.id for server in configuration.voters()} - {"n1", silent}
+    leader = Bench(configuration, storing=answering)
+    leader.beating = answering
+    return leader
+
+
+@pytest.mark.parametrize("kind", [REMOVE, ChangeKind.DEMOTE_VOTER])
+@pytest.mark.parametrize("leaver", ["n1", "n2"])
+def test_a_change_is_refused_after_which_no_majority_answers(kind, leaver):
+    leader = without("n3")
+
+    future = leader.change(kind, leaver)
+    assert not future.done(), "n3 may only not have answered yet"
+    leader.runtime.advance(0.15)
+
+    assert isinstance(future.error(0), NotAppliedError)
+    assert f"without {leaver} no command would work, because n3 of" in str(future.error(0))
+    assert leader.core.membership.latest == THREE
+
+
+def test_a_change_that_may_not_wait_is_refused_at_once_and_for_its_reason():
+    assert "because n3 of n1, n3" in str(without("n3").change(REMOVE, "n2", timeout=0).error(0))
+
+
+def test_a_change_is_made_as_soon_as_enough_have_answered():
+    leader = without("n3")
+    future = leader.change(REMOVE, "n2")
+
+    leader.store("n3")
+    leader.runtime.advance(0.05)
+
+    assert future.result(0) is None
+
+
+def test_a_voter_that_has_lost_its_data_does_not_answer_for_this():
+    leader = bench()
+    leader.empty("n3")
+
+    assert "because n3" in str(leader.change(REMOVE, "n2", timeout=0).error(0))
+    assert leader.change(REMOVE, "n3").result(0) is None
+
+
+def test_of_two_removals_that_are_right_one_by_one_the_second_is_refused():
+    leader = without("n4", servers("n1", "n2", "n3", "n4"))
+
+    first, second, third = (leader.change(REMOVE, each) for each in ("n2", "n3", "n4"))
+    leader.runtime.advance(0.15)
+
+    assert (first.result(0), third.result(0)) == (None, None)
+    assert isinstance(second.error(0), NotAppliedError)
+    assert leader.core.membership.latest == servers("n1", "n3")
