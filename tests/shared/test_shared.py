@@ -220,7 +220,7 @@ def test_status_tells_what_the_parts_hold(cluster: Cluster, tmp_path: Path) -> N
 
     address = f"unix://{tmp_path}/socket"
     with Endpoint(node, address), RaftClient(address) as client:
-        text, data, _ = status(client, Namespace())
+        text, data, *_ = status(client, Namespace())
 
     assert "shared parts: 0.0 MB, dict/prices: 30, counter/c0: 1, " in text
     assert "and 2 more" in text
