@@ -98,7 +98,7 @@ def _keep(start: bytes, rest: BinaryIO, opened: ExitStack) -> BinaryIO:
 
 
 def _descriptor(name: str, standard: int) -> int | None:
-    """Return which file that the shell has opened a name stands for, None if it is no such name."""
+    """Return the descriptor that `-` or a name like /dev/stdout stands for, else None."""
     folder = os.path.realpath("/dev/fd")
     numbers = (
         int(each.name)

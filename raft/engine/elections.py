@@ -48,7 +48,7 @@ class Elections:
         self.last: LostRound | None = None
         self.rounds = 0  # of all candidacies: a late answer to an earlier one must not count
         self.deposers = Deposers(runtime)
-        # Who has last asked for a vote that is no member, or not at a member's address, and when.
+        # The latest candidate that is not a member, or not at its address, and when it asked.
         self.outsider: tuple[RPCHeader, float] = RPCHeader(), 0.0
 
     def lost(
