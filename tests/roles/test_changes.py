@@ -353,6 +353,24 @@ def test_who_lost_its_vote_may_have_another_directory_though_it_had_none(kind):
     assert leader.core.incarnations.verdict("n4", "new") is Verdict.NEW
 
 
+# ---- a third voter ----
+
+
+def test_a_third_server_gets_its_vote_only_once_both_others_have_the_entry():
+    """One that lacks it would count the other one at once, should that come back empty."""
+    leader = Bench(servers("n1", "n2", nonvoters=["n3"]), storing=["n2", "n3"])
+    leader.storing.remove("n2")
+
+    added, written = leader.change(ADD, "n3", "n3:1"), leader.node.apply(b"x")
+    assert not added.done()
+    assert not written.done()
+    leader.store("n2")
+
+    assert (added.result(0), written.result(0)) == (None, 2)
+    leader.storing.remove("n2")
+    assert leader.node.apply(b"y").result(0) == 3, "from then on any two are a majority"
+
+
 # ---- changes that nobody could undo ----
 
 
