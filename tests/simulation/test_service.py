@@ -25,13 +25,13 @@ def test_seeds_pass_and_give_the_same_traces_under_two_hash_seeds():
 
 @pytest.mark.timeout(60)
 def test_a_run_leaves_the_bounds_of_the_engine_as_they_were():
-    run_seed(0, seconds=0.1, service=True)
+    run_seed(0, seconds=0.1, about="service")
 
     assert marks.MIB == 1 << 20
 
 
 def test_the_command_that_repeats_a_run_names_its_kind():
-    assert replay_command(7, 3, 36.0, service=True).endswith(" --seconds 36 --service")
+    assert replay_command(7, 3, 36.0, about="service").endswith(" --seconds 36 --service")
 
 
 def callers(cluster):

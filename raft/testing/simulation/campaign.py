@@ -4,6 +4,7 @@ python -m raft.testing.simulation --seed 17 --nodes 3 --verbose
 python -m raft.testing.simulation --count 300 --jobs 2
 python -m raft.testing.simulation --count 20 --verify-determinism
 python -m raft.testing.simulation --count 60 --service
+python -m raft.testing.simulation --count 60 --forgetting
 
 Exit status: 0 when all seeds passed, 1 when one failed.
 """
@@ -23,11 +24,16 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from raft.logs import write_directly
+from raft.testing.simulation.nemesis import Topic
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.scenario import SECONDS, Result, run_seed
 
 # Voters at the start, of seeds in turn: as many as go into no other draw by the seed's number.
 _NODES = (3, 5, 2, 3, 5, 1, 4)
+_TOPICS = {
+    "service": "add late state machines, small disks, slow backups and different programs",
+    "forgetting": "add older copies of disks, harm to clusters of two, and wrong removals",
+}
 _HASH_SEEDS = ("1", "2")  # of the two interpreters whose traces must be equal
 _MANY = 50  # seeds in which every fault must have struck
 _BUSY = {"faults": 10.0, "leader_changes": 2.0, "acknowledged": 200.0}  # an average seed, at least
@@ -39,7 +45,7 @@ class Run(NamedTuple):
     seed: int
     nodes: int
     seconds: float
-    service: bool = False
+    about: Topic = ""
 
 
 class Outcome(NamedTuple):
@@ -60,7 +66,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _log_to_stdout(options.verbose)
     seeds = range(options.seed, options.seed + options.count)
     runs = [
-        Run(seed, options.nodes[seed % len(options.nodes)], options.seconds, options.service)
+        Run(seed, options.nodes[seed % len(options.nodes)], options.seconds, options.about)
         for seed in seeds
     ]
     began = time.monotonic()
@@ -95,11 +101,11 @@ def _parser() -> argparse.ArgumentParser:
         help="voters at the start; of several, seeds take one in turn",
     )
     parser.add_argument("--seconds", type=float, default=SECONDS, help="virtual seconds of faults")
-    parser.add_argument(
-        "--service",
-        action="store_true",
-        help="add late state machines, small disks, slow backups and different programs",
-    )
+    topics = parser.add_mutually_exclusive_group()
+    for topic, more in _TOPICS.items():
+        topics.add_argument(
+            f"--{topic}", action="store_const", const=topic, default="", dest="about", help=more
+        )
     parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds")
     parser.add_argument("--strict", action="store_true", help="fail when too little happens, too")
     parser.add_argument(
@@ -129,7 +135,7 @@ def _outcomes(runs: Sequence[Run], jobs: int) -> Iterator[Outcome]:
 
 def _run(run: Run) -> Outcome:
     try:
-        return Outcome(run, run_seed(run.seed, run.nodes, run.seconds, service=run.service))
+        return Outcome(run, run_seed(run.seed, run.nodes, run.seconds, about=run.about))
     except SimulationError as error:
         return Outcome(run, None, str(error))
 

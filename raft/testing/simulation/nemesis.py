@@ -5,8 +5,11 @@ At the end all is healed that can heal; what is lost for good is rebuilt as an o
 
 from __future__ import annotations
 
+from typing import Literal, TypeAlias
+
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.faults import DiskFaults, Fault, Faults, NetworkFaults, ServerFaults
+from raft.testing.simulation.forgetting import Forgetting
 from raft.testing.simulation.harm import configurations
 from raft.testing.simulation.intruders import Intruders
 from raft.testing.simulation.newcomers import Newcomers
@@ -16,6 +19,9 @@ from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.service import ServiceTrials, Troubles
 from raft.testing.simulation.successions import Successions
 from raft.testing.simulation.trials import Trials
+
+Topic: TypeAlias = Literal["", "service", "forgetting"]
+"""A run about something has the faults and trials of the module of that name, too."""
 
 _LONGEST_PEACE = 1.0  # seconds between two faults
 _REPAIR_CHANCE = 0.45  # that everything is repaired before the next fault
@@ -27,7 +33,7 @@ class Nemesis:
     """Draws faults from the seed. Its methods run on a task of the world."""
 
     def __init__(
-        self, cluster: SimCluster, *, is_forgetful: bool = False, is_about_service: bool = False
+        self, cluster: SimCluster, about: Topic = "", *, is_forgetful: bool = False
     ) -> None:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
@@ -45,7 +51,10 @@ class Nemesis:
             Intruders(cluster),
             trials,
         )
-        if is_about_service:
+        if about == "forgetting":
+            cluster.given = lambda: {each.id: each.address for each in cluster.servers.values()}
+            self._groups += (Forgetting(cluster, self._operations, self.repair, trials.commits),)
+        elif about == "service":
             self._operations.backup_seconds = self._draw_backup_seconds
             self._programs = Programs(cluster, self._operations, self._repair_all)
             self._groups = (

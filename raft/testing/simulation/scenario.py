@@ -21,7 +21,7 @@ from raft.node import Raft
 from raft.testing.invariants import InvariantViolation
 from raft.testing.simulation.cluster import NodeFailedError, SimCluster, SimServer
 from raft.testing.simulation.machine import CommandRefusedError, MakeMachine
-from raft.testing.simulation.nemesis import Nemesis
+from raft.testing.simulation.nemesis import Nemesis, Topic
 from raft.testing.simulation.operations import add_voter, transfer_to
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.testing.simulation.sizes import scale_down, small_mebibytes
@@ -109,10 +109,10 @@ def found_by(error: BaseException) -> str:
     return "liveness" if isinstance(error, SimulationError) else "crash"
 
 
-def replay_command(seed: int, nodes: int, seconds: float, *, service: bool = False) -> str:
+def replay_command(seed: int, nodes: int, seconds: float, *, about: Topic = "") -> str:
     """Return the command that runs a seed again, bit for bit."""
     options = f"--seed {seed} --nodes {nodes} --seconds {seconds:g}"
-    return f"python -m raft.testing.simulation {options}{' --service' if service else ''}"
+    return f"python -m raft.testing.simulation {options}{about and ' --'}{about}"
 
 
 def run_seed(
@@ -121,15 +121,15 @@ def run_seed(
     seconds: float = SECONDS,
     machine: MakeMachine | None = None,
     *,
-    service: bool = False,
+    about: Topic = "",
 ) -> Result:
     """Run one world; raise `SeedFailedError` when anything in it went wrong.
 
-    `machine` takes the place of the simulation's own state machines. A run about `service` has the
-    faults and trials of `raft.testing.simulation.service`, too, and is another run of its seed.
+    `machine` takes the place of the simulation's own state machines. A run `about` something has
+    more faults and trials, and is another run of its seed.
     """
     scheduler = Scheduler(seed * 1000 + nodes)
-    scenario = Scenario(scheduler, seed, nodes, seconds, service=service)
+    scenario = Scenario(scheduler, seed, nodes, seconds, about=about)
     scenario.cluster.keeps_states = machine is None and seed // 2 % _DURABLE_OF == 2
     if machine is not None:
         scenario.cluster.machines = (machine, machine)
@@ -142,11 +142,11 @@ def run_seed(
     collects = gc.isenabled()
     gc.disable()  # what ends with an object would end at another moment in another process
     try:
-        with small_mebibytes() if service else nullcontext():
+        with small_mebibytes() if about == "service" else nullcontext():
             scheduler.run(scenario.run, limit=_LIMIT)
     except Exception as error:
         notes = "\n".join(list(scheduler.trace.notes)[-_NOTES_SHOWN:])
-        command = replay_command(seed, nodes, seconds, service=service)
+        command = replay_command(seed, nodes, seconds, about=about)
         raise SeedFailedError(
             f"{notes}\n{type(error).__name__}: {error}\nreplay it with: {command}",
             found_by(error),
@@ -161,21 +161,19 @@ class Scenario:
     """One run. Its methods are the bodies of tasks of the world's own process."""
 
     def __init__(
-        self, scheduler: Scheduler, seed: int, nodes: int, seconds: float, *, service: bool = False
+        self, scheduler: Scheduler, seed: int, nodes: int, seconds: float, *, about: Topic = ""
     ) -> None:
         self._scheduler = scheduler
         self._seed = seed
         self._nodes = nodes
         self._seconds = seconds
-        self._draw = _draw_configuration(scheduler, service=service)
+        self._draw = _draw_configuration(scheduler, about=about)
         self.cluster = SimCluster(scheduler, self._draw)
         self.cluster.clock_drift = _LARGEST_DRIFT * scheduler.pick(2)
         if seed // 2 % _LEASES_OF == 2:
             self.cluster.leases = random.Random(seed)  # its own: all other draws stay as they are
         self.oracle = self.cluster.oracle
-        self._nemesis = Nemesis(
-            self.cluster, is_forgetful=seed // 2 % _LEASES_OF == 4, is_about_service=service
-        )
+        self._nemesis = Nemesis(self.cluster, about, is_forgetful=seed // 2 % _LEASES_OF == 4)
         self.has_operation_ids = False
         self._hint: SimServer | None = None
         self._is_closing = False
@@ -460,7 +458,7 @@ class UnknownAnswerError(NodeFailedError):
     """A client got an answer that no client should get."""
 
 
-def _draw_configuration(scheduler: Scheduler, *, service: bool = False) -> Callable[[Config], None]:
+def _draw_configuration(scheduler: Scheduler, *, about: Topic = "") -> Callable[[Config], None]:
     """Draw the settings of all servers of a run."""
     chance = scheduler.chance
     threshold = chance.choice((8, 20, 60, _NO_THRESHOLD))
@@ -490,7 +488,7 @@ def _draw_configuration(scheduler: Scheduler, *, service: bool = False) -> Calla
         config.priority = chance.randint(0, highest_priority)
         config.disk_stall_timeout = 2.0
         config.commit_stall_timeout = 1.0
-        if service:
+        if about == "service":
             scale_down(config)
 
     return configure

@@ -76,17 +76,17 @@ class Trials(Faults):
         seconds += _ECHO
         if is_any_full:
             seconds += _LED_WHILE_FULL * timeout  # it may be elected first, and hands over then
-        cluster.wait_for(self._commits, seconds, f"a leader that commits among {names}")
+        cluster.wait_for(self.commits, seconds, f"a leader that commits among {names}")
         calm_until = scheduler.now + (_CALM_SECONDS if is_any_full else 0.0)
         while scheduler.now < calm_until:
-            cluster.wait_for(self._commits, _LONGEST_GAP * timeout, f"lasting service by {names}")
+            cluster.wait_for(self.commits, _LONGEST_GAP * timeout, f"lasting service by {names}")
             scheduler.sleep(_LOOK_PERIOD)
         return True
 
     def _has_vote(self, server: SimServer) -> bool:
         return any(each.has_vote(server.id) for each in configurations(self._cluster))
 
-    def _commits(self) -> bool:
+    def commits(self) -> bool:
         """Tell whether a leader takes an entry, and commits it; one with room on its disk."""
 
         def write(node: Raft) -> None:

@@ -16,7 +16,8 @@ from tests.simulation.bugs import (
     snapshots,
 )
 
-OF_SERVICE = service.BUGS  # runs about service look for these, and usual runs for the others
+# Runs about these topics look for some bugs, and usual runs for the others.
+TOPICS = dict.fromkeys(service.BUGS, "service")
 
 BUGS = (
     *elections.BUGS,
@@ -29,5 +30,5 @@ BUGS = (
     *forwarding.BUGS,
     *leases.BUGS,
     *reviewed.BUGS,
-    *OF_SERVICE,
+    *TOPICS,
 )

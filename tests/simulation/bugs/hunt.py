@@ -11,18 +11,19 @@ import json
 import logging
 import sys
 
+from raft.testing.simulation.nemesis import Topic
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.scenario import SeedFailedError, run_seed
 
 NODES = (3, 5)  # of a seed, in turn: with fewer most bugs cannot show
 
 
-def hunt(first: int, most: int, *, service: bool = False) -> dict[str, object]:
+def hunt(first: int, most: int, about: Topic = "") -> dict[str, object]:
     """Return what found the bug, and at which seed; what the last crash was, if nothing did."""
     crashes, last = 0, ""
     for seed in range(first, first + most):
         try:
-            run_seed(seed, NODES[seed % len(NODES)], service=service)
+            run_seed(seed, NODES[seed % len(NODES)], about=about)
         except SeedFailedError as error:
             text = str(error.__cause__)
             if error.found_by != "crash":
@@ -35,4 +36,4 @@ def hunt(first: int, most: int, *, service: bool = False) -> dict[str, object]:
 
 if __name__ == "__main__":
     logging.disable(logging.CRITICAL)
-    print(json.dumps(hunt(int(sys.argv[1]), int(sys.argv[2]), service="--service" in sys.argv)))
+    print(json.dumps(hunt(int(sys.argv[1]), int(sys.argv[2]), *sys.argv[3:])))

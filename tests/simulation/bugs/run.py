@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.patching import AT_ONCE, Workshop, WrongCheckError, try_all
-from tests.simulation.bugs.catalogue import BUGS, OF_SERVICE
+from tests.simulation.bugs.catalogue import BUGS, TOPICS
 from tests.simulation.bugs.model import Bug
 from tests.simulation.bugs.recorded import RECORDED
 
@@ -46,31 +46,30 @@ class Found:
         )
 
 
-def search(shop: Workshop, bug: Bug, first: int, most: int, sound: set[tuple[int, bool]]) -> Found:
+def search(shop: Workshop, bug: Bug, first: int, most: int, sound: set[tuple[int, str]]) -> Found:
     """Run seeds with a bug in place, and the one that finds it without the bug.
 
-    `sound` has the seeds that passed without a bug, and whether the run was about service: many
+    `sound` has the seeds that passed without a bug, and what the run was about: many
     bugs are found by the same seed.
     """
-    began, service = time.monotonic(), bug in OF_SERVICE
+    began, about = time.monotonic(), TOPICS.get(bug, "")
     with shop.changed(bug.changes):
-        answer = _hunt(shop, first, most, service=service)
+        answer = _hunt(shop, first, most, about)
     seed = answer["seed"]
-    if seed is not None and (seed, service) not in sound:
-        if _hunt(shop, seed, 1, service=service)["seed"] is not None:
+    if seed is not None and (seed, about) not in sound:
+        if _hunt(shop, seed, 1, about)["seed"] is not None:
             raise WrongCheckError(
                 f"{bug}: seed {seed} fails without the bug, too: {answer['text']}"
             )
-        sound.add((seed, service))
+        sound.add((seed, about))
     tried = most if seed is None else seed - first + 1
     text = answer["text"].splitlines()[0] if answer["text"] else ""
     seconds = time.monotonic() - began
     return Found(bug, seed, answer["by"], text, tried, answer["crashes"], seconds)
 
 
-def _hunt(shop: Workshop, first: int, most: int, *, service: bool) -> dict[str, Any]:
-    options = ["--service"] if service else []
-    ran = shop.python("-m", "tests.simulation.bugs.hunt", str(first), str(most), *options)
+def _hunt(shop: Workshop, first: int, most: int, about: str) -> dict[str, Any]:
+    ran = shop.python("-m", "tests.simulation.bugs.hunt", str(first), str(most), about)
     try:
         answer: dict[str, Any] = json.loads(ran.stdout.strip().splitlines()[-1])
     except (ValueError, IndexError):
@@ -88,7 +87,7 @@ def main() -> int:
     options = parser.parse_args()
     bugs = [bug for bug in BUGS if not options.only or any(n in bug.name for n in options.only)]
 
-    sound: set[tuple[int, bool]] = set()
+    sound: set[tuple[int, str]] = set()
 
     def attempt(shop: Workshop, bug: Bug) -> Found:
         first = 0 if options.from_zero else RECORDED[bug.name][0]

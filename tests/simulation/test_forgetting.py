@@ -1,0 +1,20 @@
+"""The runs about forgetting."""
+
+import pytest
+
+from raft.testing.simulation.disk import Content
+from raft.testing.simulation.scenario import replay_command
+
+
+def test_the_command_that_repeats_a_run_names_its_topic():
+    assert replay_command(7, 3, 36.0, about="forgetting").endswith(" --seconds 36 --forgetting")
+
+
+@pytest.mark.parametrize("part", ["logs", "values", "numbers", "snapshots"])
+def test_a_copy_of_a_disk_lacks_what_is_written_later(part):
+    content = Content()
+    copy = content.copy()
+
+    getattr(content, part)[1] = b"later"
+
+    assert copy == Content()
