@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from raft.codec import decode_hard_state, encode_hard_state
@@ -82,17 +82,22 @@ class HardState:
     term: int = NO_TERM
     voted_for: ServerID = ""
     voted_for_address: ServerAddress = ""
+    # Where the log ended when this was written. No entry up to there is of a later term.
+    log_end: EntryID = field(default=NO_ENTRY, compare=False)
+
+    def latest_term_at(self, index: int) -> int:
+        """Return the latest term that an entry can have which cannot be read."""
+        return self.log_end.term if index <= self.log_end.index else self.term
 
     def save(self, stable: StableStore) -> None:
         """Make the record durable; runs on the disk thread."""
-        stable.set(
-            HARD_STATE_KEY, encode_hard_state(self.term, self.voted_for, self.voted_for_address)
-        )
+        record = encode_hard_state(self.term, self.voted_for, self.voted_for_address, self.log_end)
+        stable.set(HARD_STATE_KEY, record)
 
     @classmethod
     def load(cls, stable: StableStore) -> HardState:
         """Return the durable record; that of a blank store has term 0."""
-        none: tuple[int, str, str] | None = None
+        none: tuple[int, str, str, EntryID] | None = None
         fields = read_value(
             stable, HARD_STATE_KEY, lambda data: decode_hard_state(data) if data else none, none
         )
