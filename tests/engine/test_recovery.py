@@ -31,6 +31,7 @@ ORDER = [
     "set ClusterID",
     "snapshot",
     "set Incarnations",
+    "set IsCopy",
     "set CommittedAsTold",
     "set LogReplacedBy",
     "delete 1-6",

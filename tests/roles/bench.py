@@ -45,6 +45,7 @@ class Bench:
         self.term = TERM
         self.promise = 0
         self.incarnations = {}  # of those that name theirs
+        self.runs = {}
         self.transport.has_pipelines = False
         self.transport.respond = self._respond
         self.core.apply_committed(committed)
@@ -62,7 +63,12 @@ class Bench:
             header(call.server_id), incarnation=self.incarnations.get(call.server_id, "")
         )
         return AppendEntriesResponse(
-            peer, self.term, last, success=self.term == TERM, promise=promise
+            peer,
+            self.term,
+            last,
+            success=self.term == TERM,
+            promise=promise,
+            run=self.runs.get(call.server_id, 0),
         )
 
     def store(self, *peers):

@@ -19,6 +19,7 @@ from raft.engine.lifecycle.start_up import newest_end, restore_newest, usable_sn
 from raft.engine.log.damage import DAMAGE_KEY, note_replaced, read_damage, replaced_by
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.members.incarnations import forget_incarnations
+from raft.engine.members.runs import forget_copy
 from raft.engine.members.told import forget_told
 from raft.engine.state import CLUSTER_ID_KEY, load_cluster_id, note_committed_configuration
 from raft.errors import CantRecoverError, KeyNotFoundError, SnapshotError
@@ -86,6 +87,7 @@ def recover(
             " that the store keeps what it is given; the log was left as it is"
         )
     forget_incarnations(stable)
+    forget_copy(stable)
     forget_told(stable)
     note_committed_configuration(stable, NO_INDEX)
     note_replaced(stable, last)
