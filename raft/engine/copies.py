@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from raft.engine.core import Core
+from raft.engine.members.incarnations import INCARNATION_KEY, draw_incarnation
 from raft.messages import Note
 
 
@@ -15,10 +17,27 @@ def hear_of_itself(core: Core, notes: Sequence[Note]) -> None:
             continue
         if core.runs.lacks(note.run) or core.damage.last().index < note.has:
             be_copy(core, "it lacks what this server has said or acknowledged", note.run)
+        elif core.runs.is_copy:  # it is counted on with its new incarnation
+            core.write("older copy", core.runs.forget_copy)
 
 
 def be_copy(core: Core, reason: str, known_run: int = 0) -> None:
-    """Say from now on that this data directory is an older copy, until the server is removed."""
-    if not core.runs.is_copy:
-        core.write("older copy", lambda: core.runs.note_copy(known_run))
-        core.log.error("data directory is an older copy: %s. `raft doctor` says what to do", reason)
+    """Take another incarnation: all treat this server as one that was emptied, and it does not lead.
+
+    What it has noted of the others is as old: it must not refuse one that was added again since.
+    """
+    incarnation = draw_incarnation(core.runtime)
+    forget_notes = core.incarnations.plan_forgetting()
+
+    def begin_anew() -> None:
+        core.stable.set(INCARNATION_KEY, incarnation.encode())  # first: it never passes for whole
+        forget_notes()
+        core.runs.note_copy(known_run)
+
+    core.write("older copy", begin_anew)
+    core.header = replace(core.header, incarnation=incarnation)
+    core.log.error(
+        "data directory is an older copy, so its vote does not count: %s. `raft doctor` says what"
+        " to do",
+        reason,
+    )

@@ -10,6 +10,7 @@ from typing import NamedTuple, TypeVar
 from raft.codec import decode_hard_state, encode_hard_state
 from raft.errors import KeyNotFoundError, ProtocolError, RaftInternalError, StoreError
 from raft.interfaces import StableStore
+from raft.messages import RequestVoteRequest
 from raft.runtime import Deadline, Runtime
 from raft.types import (
     EMPTY_CONFIGURATION,
@@ -84,6 +85,12 @@ class HardState:
     voted_for_address: ServerAddress = ""
     # Where the log ended when this was written. No entry up to there is of a later term.
     log_end: EntryID = field(default=NO_ENTRY, compare=False)
+    ballot: int = field(default=0, compare=False)  # of the request that has got the vote
+
+    @classmethod
+    def voting_for(cls, request: RequestVoteRequest) -> HardState:
+        """Return the record that gives a candidate the vote of its term."""
+        return cls(request.term, request.header.id, request.header.address, ballot=request.ballot)
 
     def latest_term_at(self, index: int) -> int:
         """Return the latest term that an entry can have which cannot be read."""
@@ -91,13 +98,15 @@ class HardState:
 
     def save(self, stable: StableStore) -> None:
         """Make the record durable; runs on the disk thread."""
-        record = encode_hard_state(self.term, self.voted_for, self.voted_for_address, self.log_end)
+        record = encode_hard_state(
+            self.term, self.voted_for, self.voted_for_address, self.log_end, self.ballot
+        )
         stable.set(HARD_STATE_KEY, record)
 
     @classmethod
     def load(cls, stable: StableStore) -> HardState:
         """Return the durable record; that of a blank store has term 0."""
-        none: tuple[int, str, str, EntryID] | None = None
+        none: tuple[int, str, str, EntryID, int] | None = None
         fields = read_value(
             stable, HARD_STATE_KEY, lambda data: decode_hard_state(data) if data else none, none
         )

@@ -6,9 +6,12 @@ import pytest
 
 from raft.engine.lifecycle.explain import own_troubles
 from raft.engine.members.runs import RUNS_KEY
-from raft.messages import AppendEntriesRequest, Note
+from raft.engine.receivers.request_vote import reason_not_to_lead
+from raft.messages import AppendEntriesRequest, Note, RequestPreVoteResponse, RequestVoteResponse
+from raft.roles.candidate import Candidate
 from raft.roles.follower import Follower
 from raft.testing.script import DEADLINE, Asked, ScriptedNode, entries, header
+from raft.types import RaftState
 from tests.roles.bench import Bench
 from tests.votes import pre_vote, vote
 
@@ -145,6 +148,79 @@ def test_a_voter_tells_a_candidate_the_latest_run_that_any_leader_has_named():
         node.ask(probe(note))
 
     assert node.ask(pre_vote(2, "n3")).response.known == (Note("n3", "0b0b", 2, 7 << 32),)
+
+
+# ---- its vote ----
+
+
+def found_out():
+    node, note = copy_and_later_run()
+    node.core.incarnations.plan("n3", "0c0c")()
+    return node, note, node.ask(probe(note)).response
+
+
+def test_a_copy_answers_from_another_incarnation_at_once_and_for_good():
+    node, note, answer = found_out()
+
+    again = node.restarted()
+
+    assert note.incarnation != answer.header.incarnation == again.core.header.incarnation
+    assert again.core.runs.latest() > note.run
+    assert again.core.incarnations.notes == (), "n3 may have been added again since"
+
+
+def test_a_copy_does_not_campaign_until_somebody_counts_on_it():
+    node, _, _ = found_out()
+    assert reason_not_to_lead(node.core) == "its data is an older copy"
+
+    node.ask(probe(note_on(node, 0)))
+
+    assert reason_not_to_lead(node.restarted().core) is None
+
+
+def test_a_copy_that_campaigns_hears_what_it_is_and_gives_up():
+    node, note = copy_and_later_run()
+    node.transport.respond = lambda call: RequestPreVoteResponse(
+        header(call.server_id), 2, granted=True, known=(note,)
+    )
+
+    node.start(Candidate)
+
+    assert node.core.runs.is_copy
+    assert (node.core.state.role, node.core.state.term) == (RaftState.FOLLOWER, 1)
+
+
+@pytest.mark.parametrize(
+    ("n2", "n3", "wins"),
+    [("copy", "silent", False), ("copy", "emptied", False), ("copy", "copy", True)],
+)
+def test_copies_help_only_where_all_agree_and_count_from_then_on(n2, n3, wins):
+    node = ScriptedNode(config={"pre_vote_disabled": True})
+    kinds = {"n2": n2, "n3": n3}
+    for name in kinds:
+        node.core.incarnations.plan(name, "old")()
+
+    def respond(call):
+        kind, sender = kinds[call.server_id], replace(header(call.server_id), incarnation="new")
+        answer = RequestVoteResponse(sender, 2, granted=True, is_copy=kind == "copy")
+        return None if kind == "silent" else answer
+
+    node.transport.respond = respond
+    node.start(Candidate)
+
+    assert (node.core.state.role is RaftState.LEADER) is wins
+    assert {note.incarnation for note in node.core.incarnations.notes} == {"new" if wins else "old"}
+
+
+def test_a_copy_of_a_candidate_gets_no_vote_in_a_term_in_which_that_one_has_it():
+    """Both would lead it, with other entries at the same places."""
+    node = ScriptedNode()
+    assert node.ask(replace(vote(2), ballot=7)).response.granted
+
+    again = node.restarted()
+
+    assert not again.ask(replace(vote(2), ballot=8)).response.granted
+    assert again.ask(replace(vote(2), ballot=7)).response.granted, "a message may come twice"
 
 
 # ---- the leader ----

@@ -46,7 +46,7 @@ BUGS = (
         "second vote of a term",
         "two votes in one term (§5.2)",
         "request_vote.receive_request_vote",
-        "reason = _refusal_of_vote(core, request.header, request.term) or _refusal_of_log(",
+        "reason = _refusal_of_vote(core, request) or _refusal_of_log(",
         "reason = _refusal_of_log(",
     ),
     bug(
