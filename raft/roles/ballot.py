@@ -1,0 +1,98 @@
+"""One question of a candidate to one other server."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from raft.engine.core import Core
+from raft.engine.inbox_messages import VoteReceived
+from raft.errors import ClusterMismatchError, NoThreadError, RaftError, RemoteError, describe_error
+from raft.interfaces import WithPreVote
+from raft.messages import Note, RequestPreVoteRequest, RequestVoteRequest
+from raft.metrics import measure
+from raft.runtime import Deadline
+from raft.types import NO_INDEX, Server
+
+_UNKNOWN_COMMAND = "unexpected command"  # how the original refuses RPCs that it does not know
+
+
+class Vote(NamedTuple):
+    """What a voter has answered, or what its answer counts as."""
+
+    term: int
+    granted: bool
+    incarnation: str = ""
+    reason: str = ""
+    known: tuple[Note, ...] = ()
+    is_copy: bool = False
+    members_index: int | None = NO_INDEX
+
+
+@dataclass(frozen=True, slots=True)
+class Ballot:
+    """One request to one voter, on a thread that ends with its answer, or with the round."""
+
+    core: Core
+    round: int
+    server: Server
+    request: RequestVoteRequest | RequestPreVoteRequest
+    deadline: Deadline
+
+    def send(self) -> None:
+        """Ask; the answer comes as a message. No retry within a round."""
+        try:
+            self.core.threads.spawn(f"vote-{self.server.id}", self._run)
+        except NoThreadError as error:
+            self._report(Vote(self.request.term, granted=False, reason=str(error)))
+            if self.core.threads.complaints.admits():
+                self.core.log.warning("vote not asked for peer=%s error=%s", self.server.id, error)
+
+    def _run(self) -> None:
+        try:
+            vote = self._call()
+        except RemoteError as error:
+            # A peer that knows no pre-vote cannot object to one.
+            is_pre_vote = isinstance(self.request, RequestPreVoteRequest)
+            is_granted = is_pre_vote and _UNKNOWN_COMMAND in str(error)
+            vote = Vote(self.request.term, is_granted, reason=str(error))
+        except (RaftError, OSError) as error:
+            self.core.log.debug("vote request failed peer=%s error=%s", self.server.id, error)
+            vote = Vote(self.request.term, granted=False, reason=describe_error(error))
+            if not isinstance(error, ClusterMismatchError):
+                vote = vote._replace(members_index=None)
+        self._report(vote)
+
+    def _report(self, vote: Vote) -> None:
+        is_pre_vote = isinstance(self.request, RequestPreVoteRequest)
+        inbox, peer = self.core.inbox, self.server.id
+        inbox.post(VoteReceived(self.round, peer, is_pre_vote, *vote))
+
+    def _call(self) -> Vote:
+        transport, server = self.core.transport, self.server
+        timeout = self.deadline.remaining()
+        metrics = self.core.metrics
+        if isinstance(self.request, RequestVoteRequest):
+            with measure(metrics, "raft.candidate.electSelf"):
+                vote = transport.request_vote(server.id, server.address, self.request, timeout)
+            return Vote(
+                vote.term,
+                vote.granted,
+                vote.header.incarnation,
+                vote.reason,
+                vote.known,
+                vote.is_copy,
+            )
+        if isinstance(transport, WithPreVote):
+            with measure(metrics, "raft.candidate.preElectSelf"):
+                asked = transport.request_pre_vote(server.id, server.address, self.request, timeout)
+            return Vote(
+                asked.term,
+                asked.granted,
+                asked.header.incarnation,
+                asked.reason,
+                asked.known,
+                asked.is_copy,
+                asked.committed,
+            )
+        return Vote(self.request.term, granted=True)
