@@ -22,7 +22,7 @@ def hear_of_itself(core: Core, notes: Sequence[Note]) -> None:
 
 
 def be_copy(core: Core, reason: str, known_run: int = 0) -> None:
-    """Take another incarnation: all treat this server as one that was emptied, and it does not lead.
+    """Take another incarnation: all treat this server as an emptied one, and it does not lead.
 
     What it has noted of the others is as old: it must not refuse one that was added again since.
     """

@@ -85,12 +85,12 @@ class HardState:
     voted_for_address: ServerAddress = ""
     # Where the log ended when this was written. No entry up to there is of a later term.
     log_end: EntryID = field(default=NO_ENTRY, compare=False)
-    ballot: int = field(default=0, compare=False)  # of the request that has got the vote
+    nonce: int = field(default=0, compare=False)  # of the request that has got the vote
 
     @classmethod
     def voting_for(cls, request: RequestVoteRequest) -> HardState:
         """Return the record that gives a candidate the vote of its term."""
-        return cls(request.term, request.header.id, request.header.address, ballot=request.ballot)
+        return cls(request.term, request.header.id, request.header.address, nonce=request.nonce)
 
     def latest_term_at(self, index: int) -> int:
         """Return the latest term that an entry can have which cannot be read."""
@@ -99,7 +99,7 @@ class HardState:
     def save(self, stable: StableStore) -> None:
         """Make the record durable; runs on the disk thread."""
         record = encode_hard_state(
-            self.term, self.voted_for, self.voted_for_address, self.log_end, self.ballot
+            self.term, self.voted_for, self.voted_for_address, self.log_end, self.nonce
         )
         stable.set(HARD_STATE_KEY, record)
 

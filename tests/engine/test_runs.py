@@ -215,12 +215,12 @@ def test_copies_help_only_where_all_agree_and_count_from_then_on(n2, n3, wins):
 def test_a_copy_of_a_candidate_gets_no_vote_in_a_term_in_which_that_one_has_it():
     """Both would lead it, with other entries at the same places."""
     node = ScriptedNode()
-    assert node.ask(replace(vote(2), ballot=7)).response.granted
+    assert node.ask(replace(vote(2), nonce=7)).response.granted
 
     again = node.restarted()
 
-    assert not again.ask(replace(vote(2), ballot=8)).response.granted
-    assert again.ask(replace(vote(2), ballot=7)).response.granted, "a message may come twice"
+    assert not again.ask(replace(vote(2), nonce=8)).response.granted
+    assert again.ask(replace(vote(2), nonce=7)).response.granted, "a message may come twice"
 
 
 # ---- the leader ----
