@@ -3,6 +3,7 @@
 import pytest
 
 import raft.roles.leading.changes
+from raft.codec import loads
 from raft.engine.inbox_messages import NewerTermSeen, PeerMet
 from raft.engine.members.incarnations import Verdict
 from raft.errors import (
@@ -15,6 +16,7 @@ from raft.errors import (
     NotLeaderError,
     OutcomeUnknownError,
 )
+from raft.messages import Note
 from raft.testing.script import servers
 from raft.types import ChangeKind, ServerSuffrage
 from tests.roles.bench import NOOP, TERM, THREE, Bench
@@ -361,7 +363,7 @@ def test_a_third_server_gets_its_vote_only_once_both_others_have_the_entry():
     leader = Bench(servers("n1", "n2", nonvoters=["n3"]), storing=["n2", "n3"])
     leader.storing.remove("n2")
 
-    added, written = leader.change(ADD, "n3", "n3:1"), leader.node.apply(b"x")
+    written, added = leader.node.apply(b"x"), leader.change(ADD, "n3", "n3:1")
     assert not added.done()
     assert not written.done()
     leader.store("n2")
@@ -369,6 +371,18 @@ def test_a_third_server_gets_its_vote_only_once_both_others_have_the_entry():
     assert (added.result(0), written.result(0)) == (None, 2)
     leader.storing.remove("n2")
     assert leader.node.apply(b"y").result(0) == 3, "from then on any two are a majority"
+
+
+def test_a_third_voter_is_told_which_directories_of_the_other_two_count():
+    """As a non-voter it may have heard of one that has been emptied since."""
+    leader = Bench(servers("n1", "n2", nonvoters=["n3"]), storing=["n2", "n3"])
+    leader.empty("n2")
+
+    index = leader.change(ADD, "n3", "n3:1").index()
+
+    pins = loads(leader.node.store.get_log(index).extensions)
+    assert pins == [["n1", leader.core.header.incarnation, 0], ["n2", "new", 0]]
+    assert leader.core.incarnations.notes == (Note("n2", "new", index),)
 
 
 # ---- changes that nobody could undo ----
