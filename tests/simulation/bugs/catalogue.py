@@ -6,6 +6,7 @@ from tests.simulation.bugs import (
     clients,
     commits,
     elections,
+    forgetting,
     forwarding,
     guests,
     leases,
@@ -17,7 +18,7 @@ from tests.simulation.bugs import (
 )
 
 # Runs about these topics look for some bugs, and usual runs for the others.
-TOPICS = dict.fromkeys(service.BUGS, "service")
+TOPICS = dict.fromkeys(service.BUGS, "service") | dict.fromkeys(forgetting.BUGS, "forgetting")
 
 BUGS = (
     *elections.BUGS,

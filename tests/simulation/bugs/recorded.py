@@ -138,4 +138,17 @@ RECORDED = {
     "old program restores a newer snapshot": (1, "invariant"),
     "old program passes a raised version": (1, "oracle"),
     "kept state forgets its version": (4, "oracle"),
+    # In runs about forgetting:
+    "older copy is not noticed": (0, "invariant"),
+    "older copy votes as before": (0, "invariant"),
+    "runs begin only at starts": (0, "invariant"),
+    "only the leader knows the runs": (0, "invariant"),
+    "only voter asks nobody": (7, "invariant"),
+    "only voter does not wait for who starts later": (9, "invariant"),
+    "emptied one of two never counts": (3, "liveness"),
+    "third voter is added behind the back of one": (0, "invariant"),
+    "damaged one of two refuses the whole one": (1, "liveness"),
+    "damaged entry is taken for one of the latest term": (0, "liveness"),
+    "lost members keep a server from starting": (4, "liveness"),
+    "removal that ends the cluster is made": (1, "liveness"),
 }
