@@ -242,6 +242,12 @@ class Member:
     def _do_explain(self) -> str:
         return " ".join(self._node.explain())
 
+    def _do_runs(self) -> dict[str, int]:
+        """Return the latest run that this server knows of each, itself included."""
+        core = self._node._core
+        known = {note.server_id: note.run for note in core.incarnations.notes}
+        return known | {core.local_id: core.runs.latest()}
+
     def _do_hang(self) -> None:
         """Let the state machine hang at its next command."""
         self._registers.may_go_on.clear()

@@ -70,6 +70,7 @@ class Nemesis:
             (1, self.hang_all_machines),
             (3 * has_versions, self.deploy),
             (2 * has_versions, self.go_back),
+            (2 * has_versions, self.put_copy_back),  # nor do those name their runs
         )
 
     def run(self, until: float) -> None:
@@ -346,6 +347,53 @@ class Nemesis:
         self._damage.strike()
         if self._damage.server.disk is Disk.FINE:
             self._start(self._damage.server)
+
+    def put_copy_back(self) -> None:
+        """Have a server come back over an older copy of its folder, where its vote would decide.
+
+        The leader commits with as few as it needs, and all of those are killed then.
+        """
+        world, servers = self._world, list(self._world.servers.values())
+        victims = [each for each in servers if each is not self._damage.server]
+        if not victims:
+            return
+        self.end()
+        victim = self._chance.choice(victims)
+        victim.kill()
+        copy = victim.copy_folder()
+        victim.start()
+        before = victim.ask({"do": "runs"}).get("ok", {}).get(victim.id)
+
+        def is_known() -> bool:
+            self._restore()
+            others = [each.ask({"do": "runs"}).get("ok", {}) for each in servers]
+            return all(each.get(victim.id, 0) > before for each in others)
+
+        if before is None:
+            return
+        victim.kill()  # it may have begun a run before it was asked
+        world.wait_for(f"all to hear of {victim.id}", is_known, HEAL_SECONDS)
+        having = list(dict.fromkeys([self._leader(), victim, *servers]))[: len(servers) // 2 + 1]
+        names = [each.id for each in having]
+        world.links.close(between(names, [name for name in world.servers if name not in names]))
+        self._wait(self._longest)
+        for server in having:
+            server.kill()
+        victim.put_back(copy)
+        world.links.heal()
+        victim.start()
+        self._wait(self._longest)
+        self._rebuild(victim)
+
+    def _rebuild(self, server: ServerProcess) -> None:
+        """Have a server removed that has forgotten something; the next repair adds it again."""
+
+        def is_removed() -> bool:
+            self._restore()
+            return "ok" in self._leader().ask({"do": "remove", "server": server.id})
+
+        self._world.wait_for(f"the removal of {server.id}", is_removed, HEAL_SECONDS)
+        self._is_out.add(server.id)
 
     def _break_disk(self, server: ServerProcess, disk: Disk) -> None:
         """Have a server's disk fail; in place of a Go server's that of one in Python.

@@ -248,6 +248,18 @@ class ServerProcess:
         self.note("emptied")
         shutil.rmtree(self.folder, ignore_errors=True)
 
+    def copy_folder(self) -> Path:
+        """Return a copy of the folder of a process that is down."""
+        copy = self.folder.with_suffix(".copy")
+        shutil.rmtree(copy, ignore_errors=True)
+        return shutil.copytree(self.folder, copy)
+
+    def put_back(self, copy: Path) -> None:
+        """Have an older copy in place of the folder of a process that is down."""
+        self.note("set back to an older copy")
+        shutil.rmtree(self.folder)
+        copy.rename(self.folder)
+
     def is_leader(self) -> bool:
         """Tell whether the server said a moment ago that it leads."""
         fresh = time.monotonic() - self.seen_at < FRESH_SECONDS
