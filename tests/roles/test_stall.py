@@ -93,13 +93,13 @@ def test_others_have_longer_each_time_until_something_is_committed():
 class Watch:
     """A watch over a leader of three that waits for `n2`, whose reach the test sets."""
 
-    def __init__(self, node=None):
+    def __init__(self, node=None, start_index=1):
         self.node = node or ScriptedNode(config={"commit_stall_timeout": STALL})
         self.core = self.node.core
         voters = self.core.membership.latest
-        commitment = Commitment(self.core.runtime, voters, 1, lambda: None)
+        self.commitment = Commitment(self.core.runtime, voters, start_index, lambda: None)
         self.way, self.arrived, self.match = object(), 0.0, 0
-        self.watch = CommitWatch(self.core, commitment, self)
+        self.watch = CommitWatch(self.core, self.commitment, self)
         self.loss = None
 
     def reach(self):
@@ -114,6 +114,17 @@ class Watch:
             if self.loss is not None:
                 break
         return self.loss
+
+
+def test_a_voter_that_catches_up_with_a_new_leader_shows_progress():
+    """Nothing is committed until it has the first entry of the term."""
+    watch = Watch(start_index=500)
+
+    for watch.match in range(10, 500, 100):
+        watch.commitment.match("n2", watch.match)
+        assert watch.advance(0.5 * STALL) is None
+
+    assert "entry 500 does not get to n1, n2, n3" in str(watch.advance(STALL))
 
 
 def test_a_leader_that_gave_up_is_counted():

@@ -78,14 +78,14 @@ class CommitWatch:
         self._seconds += step
         if self._seconds < core.config.commit_stall_timeout:
             return None
-        return self._give_up(commit_index)
+        return self._give_up()
 
     def _have_moved(self, commit_index: int) -> bool:
         has_moved = commit_index > self._commit_index
         self._commit_index = commit_index
-        matches = self._commitment.match_indexes()
+        matches, awaited = self._commitment.match_indexes(), self._commitment.awaited()
         for server_id, reach in self._peers.reach().items():
-            if matches.get(server_id, commit_index + 1) > commit_index:
+            if matches.get(server_id, awaited) >= awaited:
                 continue  # the next entry does not wait for this one
             peer = self._voters.get(server_id)
             if peer is None:
@@ -94,7 +94,7 @@ class CommitWatch:
                 has_moved = True
         return has_moved
 
-    def _give_up(self, commit_index: int) -> LeadershipLostError:
+    def _give_up(self) -> LeadershipLostError:
         core = self._core
         config = core.config
         longest = max(config.commit_stall_timeout, _TURNS * config.election_timeout)
@@ -102,10 +102,11 @@ class CommitWatch:
         pause = backoff(_TURNS * config.election_timeout, core.stalls, longest)
         core.rest_until = core.runtime.monotonic() + pause
         count(core.metrics, "raft.transition.commit_stall")
-        lacking = [i for i, m in self._commitment.match_indexes().items() if m <= commit_index]
+        awaited = self._commitment.awaited()
+        lacking = [i for i, m in self._commitment.match_indexes().items() if m < awaited]
         reason = (
             f"nothing was committed for {self._seconds:.1f} s though heartbeats are answered: entry"
-            f" {commit_index + 1} does not get to {', '.join(lacking)}"
+            f" {awaited} does not get to {', '.join(lacking)}"
         )
         core.log.error(
             "commit stalled, stepping down reason=%s stalls=%d others_have_seconds=%.1f"
