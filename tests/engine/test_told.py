@@ -3,6 +3,7 @@
 import pytest
 
 from raft.engine.members.told import TOLD_KEY, Told, forget_told
+from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.errors import StorageFailedError
 from raft.messages import AppendEntriesRequest
 from raft.testing.script import ScriptedNode, entries, header, servers
@@ -58,6 +59,17 @@ def test_who_reaches_as_far_as_what_is_committed_gets_a_vote(prev, commit, logs,
     got = answers(without_leader(node), *last)
 
     assert [granted for granted, _ in got] == [False, True]
+
+
+def test_an_emptied_server_does_not_lead_while_it_catches_up():
+    """An old configuration may give it a vote, and a majority with a blank server."""
+    node = ScriptedNode(configuration=servers())
+
+    told(node, (0, 0), 3, entries(1, terms=[4, 4]))
+    assert reason_not_to_lead(node.core) == "it has yet to get entries that are committed"
+
+    told(node, (4, 2), 3, entries(3, terms=[4]))
+    assert reason_not_to_lead(node.core) is None
 
 
 def test_it_outlives_a_restart_of_a_blank_server_and_costs_others_no_write():

@@ -70,6 +70,10 @@ class Told:
         self._is_stored = True
         return lambda: self._stable.set(TOLD_KEY, encode_entry_id(upto))
 
+    def is_catching_up(self) -> bool:
+        """Tell whether this server was blank, and its own log would not get its vote yet."""
+        return self._is_stored and self.refusal(self._raft_log.last()) is not None
+
     def refusal(self, last: EntryID) -> str | None:
         """Return why a log with this end cannot be a leader's, None if it can."""
         if last.term < self.upto.term or last.index < self.upto.index:
