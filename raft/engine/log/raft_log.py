@@ -317,19 +317,23 @@ class RaftLog:
     def kept_behind(self, last: Log) -> list[Log]:
         """Return the whole entries behind a spoiled one that go on where a leader's entries end.
 
-        They do if the last of those is here, too (§5.3). So nothing is lost that others may lack.
+        They do if the last of those is here, too (§5.3), or if the next one is of its term: then
+        one leader has made both. So nothing is lost that others may lack.
         """
         if self._spoiled == NO_INDEX:
             return []
         kept: list[Log] = []
-        size = 0
+        size, goes_on = 0, False
         for log in self.on_disk(last.index):
             size += log.size()
-            is_ours = log.is_intact() and (kept or (log.index, log.term) == (last.index, last.term))
-            if not is_ours or size > _MOST_KEPT:
+            goes_on = goes_on or (log.is_intact() and log.term == last.term)
+            if log.index == last.index:
+                continue
+            is_next = log.is_intact() and log.index == last.index + 1 + len(kept)
+            if not (goes_on and is_next) or size > _MOST_KEPT:
                 break
             kept.append(log)
-        return kept[1:]
+        return kept
 
     def is_spoiled(self, index: int) -> bool:
         """Tell whether an entry is spoiled, or missing before others."""
