@@ -73,6 +73,7 @@ class MarkedFSM(RecordingFSM):
         self._on_mark = on_mark
         self._on_disorder = on_disorder
         self.mark = NO_MARK
+        self.wrecked = 0  # how often a restore has failed, and has left a part of a state
         self.end_process: Callable[[], None] = lambda: None
         self._is_durable = False  # commands that it has already may come again
         self.version_in_use = 0
@@ -131,6 +132,7 @@ class MarkedFSM(RecordingFSM):
             mark, logs = unpack_state(b"".join(pieces))
         except (ValueError, RaftError):
             self._logs, self._is_whole = [], False  # what it had is gone: the worst there is
+            self.wrecked += 1
             raise
         if mark == FATAL_MARK:
             self._logs = logs[: len(logs) // 2]  # one that keeps its state is left half restored
@@ -138,7 +140,7 @@ class MarkedFSM(RecordingFSM):
         if self.fails_to_restore:
             self.fails_to_restore -= 1
             self._logs = logs[: len(logs) // 2]
-            self._is_whole = False
+            self._is_whole, self.wrecked = False, self.wrecked + 1
             raise OSError("simulated failure of a restore")
         newest = logs[-1].index if logs else NO_INDEX
         if self._is_whole and mark == self.mark and newest < self.last_index():

@@ -334,12 +334,12 @@ class Scenario:
         if server.fsm is None:
             return
         fsm, floor = server.fsm, self.oracle.begin_read()
-        mark = fsm.mark
+        before = fsm.mark, fsm.wrecked
 
         def read(node: Raft) -> None:
             node.read_barrier(timeout=1.0, lease=self.cluster.leases is not None).result(4.0)
             # A user restore that began meanwhile may show, and may yet come to nothing.
-            if fsm.mark == mark:
+            if (fsm.mark, fsm.wrecked) == before:
                 self.oracle.end_read(server.id, fsm, floor)
 
         has_ended, outcome = server.call(read, 6.0)
