@@ -310,11 +310,11 @@ class RaftLog:
     def end_before(self, spoiled: int) -> None:
         """Let the log end before a spoiled entry, which stays in the store with all behind it.
 
-        The next entries that are stored take their place. `reload` makes it so.
+        The next entries that are stored take their place. `reload` makes it so; 0 takes it back.
         """
         self._spoiled = spoiled
 
-    def kept_behind(self, last: Log) -> list[Log]:
+    def kept_behind(self, last: Log | EntryID) -> list[Log]:
         """Return the whole entries behind a spoiled one that go on where a leader's entries end.
 
         They do if the last of those is here, too (§5.3), or if the next one is of its term: then
