@@ -10,7 +10,7 @@ import pytest
 
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
-from raft.errands import pack
+from raft.errands import _Errand, pack
 from raft.errors import NoSuchServerError, NotLeaderError, OutcomeUnknownError, SnapshotError
 from raft.messages import ErrandRequest, ErrandResponse
 from raft.testing.cluster import Cluster, Member, wait_for
@@ -152,6 +152,22 @@ def test_an_errand_whose_leader_is_lost_is_in_doubt(
     monkeypatch.setattr(leader.node, "add_voter", lose)
     with pytest.raises(OutcomeUnknownError, match="See `raft status`"):
         client.add_voter(new.id, new.address, catch_up=True)
+
+
+def test_the_removal_of_a_leader_that_ends_without_an_answer_is_done(
+    cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft.errands._LOOK", 0.01)
+    leader, end = cluster.leader(), _Errand.end
+
+    def end_unheard(errand: _Errand, answer: object) -> None:
+        cluster.disconnect(leader)
+        end(errand, answer)
+
+    monkeypatch.setattr(_Errand, "end", end_unheard)
+    leader.is_running = False
+
+    assert client.remove_server(leader.id) == cluster.leader().node.get_configuration().index()
 
 
 def test_what_is_wanted_while_nobody_leads_is_done_by_the_next_leader(
