@@ -61,7 +61,9 @@ def examine(_: RaftClient, options: argparse.Namespace) -> Answer:
     found = [(view.id, trouble) for view in views for trouble in view.troubles]
     asked = next((view for view in views if view.of_leader is not None), None)
     if asked is not None and not any(view.leads() for view in views):
-        found += [(asked.leader, trouble) for trouble in asked.of_leader or ()]
+        said = tuple(f"{view.id} says: " for view in views if view.stats)  # that is there already
+        more = [trouble for trouble in asked.of_leader or () if not trouble.startswith(said)]
+        found += [(asked.leader, trouble) for trouble in more]
     found += [("", trouble) for trouble in compare([view for view in views if view.stats])]
     own = views[0].id if len(views) == 1 else ""
     lines = [one_line(text if who in ("", own) else f"{who}: {text}") for who, text in found]
