@@ -255,8 +255,11 @@ class DiskFaults(Faults):
 
         That is not for the library to save. What it deleted stays away.
         """
-        for server in self._cluster.servers.values():
+        servers = self._cluster.servers.values()
+        for server in servers:
             if server.disk.mend() and not server.disk.content.was_replaced:
+                if server.lost and sum(each.address == server.address for each in servers) > 1:
+                    continue  # another one has taken its place
                 server.crash()
                 server.lost = ""
                 server.start()
