@@ -254,7 +254,12 @@ class ServiceTrials(Callers):
         size = (50 + self._scheduler.pick(100)) * MIB if is_small else 300 * MIB + 3 * state
         for server in members:
             used = server.disk.used(has_small_state=is_small)
-            server.disk.volume = Volume(max(size, used + KEPT_FREE), is_small)
+            own = max(size, used + KEPT_FREE)
+            # Entries that no snapshot covers can go only after a snapshot, so that must fit.
+            logs = server.disk.content.logs.values()
+            covered = sum(log.size() for log in logs if server.disk.covers(log.index))
+            is_hopeless = not is_small and used - covered + state + KEPT_FREE > own
+            server.disk.volume = Volume(used + size if is_hopeless else own, is_small)
         dispensable = [server for server in self._dispensable(members) if server is not members[0]]
         late = [self._draw(dispensable)] if dispensable and self._scheduler.pick(3) else []
         if late and is_small and self._scheduler.pick(2):

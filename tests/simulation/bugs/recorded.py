@@ -126,7 +126,7 @@ RECORDED = {
     "lateness is that of the moment": (17, "liveness"),
     "full disk deletes nothing": (22, "liveness"),
     "snapshot is due by entries alone": (25, "liveness"),
-    "failed snapshot waits for the interval": (2, "liveness"),
+    "failed snapshot waits for the interval": (28, "liveness"),
     "size of the snapshot is not known": (8, "liveness"),
     "writes wait for a backup": (0, "liveness"),
     "tail has no bound": (13, "invariant"),
