@@ -137,6 +137,14 @@ class FarewellFSM(ABC):
     def farewell(self, session: bytes) -> bytes:
         """Return the command for the end of a client; its session stands in `Log.extensions`."""
 
+    def absence(self, who: bytes) -> bytes:
+        """Return the command for clients that may have ended, or nothing; any thread, never blocks.
+
+        `who` is the session of a client whose connection has closed, or the `name_in_log` of a
+        server that has not answered the leader for two seconds.
+        """
+        return b""
+
 
 class VersionedFSM(ABC):
     """To inherit from: an FSM whose `apply` changes from one program to the next.
@@ -174,6 +182,10 @@ class PartsFSM(ABC):
     @abstractmethod
     def fault_of(self, command: bytes) -> str:
         """Return why a command could halt servers; empty if it cannot, or is not for the parts."""
+
+    @abstractmethod
+    def functions(self) -> dict[str, dict[str, Any]]:
+        """Return the numbers of each durable function: runs by state, workers, and events."""
 
     @abstractmethod
     def highest_token(self, entries: int) -> int:

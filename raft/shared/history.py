@@ -43,7 +43,7 @@ class History:
         # By part, and by prefix. Those who have an answer, or have left, are to be taken out.
         self._waiting: dict[str, dict[str, dict[Future[Any], None]]] = {}
         self._gone: deque[tuple[str, str, Future[Any]]] = deque()
-        self._answers: list[tuple[Future[Any], list[Any]]] = []  # that a thread is about to give
+        self._answers: list[tuple[Future[Any], Any]] = []  # that a thread is about to give
         self._is_telling = False
 
     def note(self, part: str, change: DictChange) -> None:
@@ -75,6 +75,10 @@ class History:
             prefixes.pop(prefix, None)
         if not prefixes:
             self._waiting.pop(part, None)
+
+    def answer(self, future: Future[Any], answer: Any) -> None:
+        """Have somebody answered who has waited for something else, by the next `tell`."""
+        self._answers.append((future, answer))
 
     def tell(self, version: int) -> None:
         """Answer those who wait for what a command has changed; forget what is too old."""

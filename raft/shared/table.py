@@ -6,11 +6,9 @@ questions begin with `MARK`; what does not is for the user's own state machine, 
 
 from __future__ import annotations
 
-import heapq
 import io
-from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from itertools import groupby, takewhile
+from itertools import groupby
 from typing import Any, BinaryIO
 
 from raft.answers import Raised
@@ -34,23 +32,28 @@ from raft.runtime import THREADS
 from raft.serving.inside import inside
 from raft.sessions import PARTS_MARK, Rejoined, SnapshotWithRows, read_rows, session_in
 from raft.shared.items import Item, Items, LogClock
+from raft.shared.lookouts import QUESTIONS, Lookouts
+from raft.shared.questions import METHODS, Questions
+from raft.shared.runs import ABSENT, COMMANDS, NEED_ROOM, SILENCE, Runs, check_arguments
 from raft.types import Log, LogType
 from raft.values import dump_value, load_value
 
 MARK = PARTS_MARK
 """What is for the parts begins so, and their snapshot. Commands of later versions have theirs."""
 
+RUNS_MARK = b"\x00raft.shared 3\n"
+"""The commands of durable functions begin so."""
+
 _MOST_BYTES = 1 << 30  # of all keys and values; all of it is in the memory of every server
 _ADDING = ("set", "count", "put", "hit", "slide")  # commands that need room
 _FREEING = ("delete", "keep", "leave", "take")
 _SECOND = b"\x00raft.shared 2\n"
 # By the mark of each version, oldest first. A version never gets another name: 8be7f14 halts at it.
-_COMMANDS = {MARK: _ADDING + _FREEING, _SECOND: ("above",)}
+_COMMANDS = {MARK: _ADDING + _FREEING, _SECOND: ("above",), RUNS_MARK: tuple(COMMANDS)}
 # How the commands of each version begin, behind the mark and the length of their list.
 _NAMES = {mark: tuple(map(dump_value, names)) for mark, names in _COMMANDS.items()}
 _HIT = dump_value("hit")
 _MOST_HITS = 1_000_000  # at once: each one takes memory on every server
-_QUESTIONS = ("_get", "_list", "_watch", "_sizes", "_size", "_owners")
 _WAKE = 10 * 10**9  # nanoseconds without an entry at most, while something can end
 
 
@@ -76,9 +79,13 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         if is_comparable(self.fsm):
             self._comparable = self.fsm
             self.digest = self._digest
-        self.items = Items(LogClock(), 0)
-        self._applied_at = THREADS.elapsed()
+        self._begin(Items(LogClock(), 0))
         self._marks: tuple[bytes, ...] = (MARK,)  # of the versions that are in use
+
+    def _begin(self, items: Items) -> None:
+        self.items, self.runs = items, Runs(items)
+        self.lookouts = Lookouts(self.runs, items.history)
+        self._questions = Questions(items, self.runs.register)
 
     def apply(self, log: Log) -> Any:
         """Apply a command: first what is due ends, on all servers at the same entry."""
@@ -86,20 +93,37 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             return self.fsm.apply(log)  # as on a server that knows no later version
         items = self.items
         items.clock = items.clock.after(log)
-        self._applied_at = THREADS.elapsed()
+        self._questions.applied_at = THREADS.elapsed()
         items.version = max(items.version + 1, log.appended_at // 1000)
-        items.end_what_is_due()
+        self._end_what_is_due()
         items.caller = session_in(log.extensions)
-        name, *arguments = load_value(log.data[len(MARK) :])
-        if name not in _COMMANDS[log.data[: len(MARK)]]:
-            raise ValueError(f"the shared parts have no command {name!r:.100}")
         try:
-            if name in _ADDING and items.bytes + len(log.data) > _MOST_BYTES:
+            name, *arguments = load_value(log.data[len(MARK) :])
+            if name not in _COMMANDS[log.data[: len(MARK)]]:
+                raise ValueError(f"the shared parts have no command {name!r:.100}")
+            if name in _ADDING + NEED_ROOM and self._bytes() + len(log.data) > _MOST_BYTES:
                 raise SharedFullError(f"all {_MOST_BYTES >> 20} MiB are taken: delete some keys")
-            return getattr(items, name)(*arguments)
+            return self._do(name, arguments)
         finally:
-            items.end_what_is_due()  # it may be for no time at all
+            self._end_what_is_due()  # it may be for no time at all
+            self.lookouts.tell()
             items.history.tell(items.version)
+
+    def _do(self, name: str, arguments: list[Any]) -> Any:
+        if name in COMMANDS:
+            check_arguments(COMMANDS[name], arguments)
+            return getattr(self.runs, name)(*arguments)
+        answer = getattr(self.items, name)(*arguments)
+        if name == "leave":
+            self.runs.leave(*arguments)
+        return answer
+
+    def _end_what_is_due(self) -> None:
+        self.runs.end_what_is_due()
+        self.items.end_what_is_due()
+
+    def _bytes(self) -> int:
+        return self.items.bytes + self.runs.register.bytes
 
     def _apply_batch(self, logs: Sequence[Log]) -> list[Any]:
         """Have the user's own state machine apply its commands in batches.
@@ -131,7 +155,7 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def _digest(self) -> bytes:
         """Return the own state machine's, and how far the parts are: equal on all servers."""
-        parts = b"%d %d" % (self.items.version, self.items.bytes) if self.is_used() else b""
+        parts = b"%d %d" % (self.items.version, self._bytes()) if self.is_used() else b""
         return b"".join((self._comparable.digest(), parts))
 
     def use(self, version: int) -> None:
@@ -162,14 +186,23 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def wake(self) -> Wake | None:
         """Have the log go on also while nobody writes, so that what is due ends; any thread."""
-        ends, clock = self.items.ends[:1], self.items.clock  # in one step each
-        if not ends:
+        ends = [*self.items.ends[:1], self.runs.register.timers.first()]  # in one step each
+        due, clock = min([end[0] for end in ends if end], default=None), self.items.clock
+        if due is None:
             return None
-        return Wake(clock.term, clock.stamp + min(ends[0][0] - clock.now, _WAKE), _TICK)
+        return Wake(clock.term, clock.stamp + min(due - clock.now, _WAKE), _TICK)
 
     def farewell(self, session: bytes) -> bytes:
         """Free what a client has held whose process has ended."""
         return MARK + dump_value(["leave", session])
+
+    def absence(self, who: bytes) -> bytes:
+        """Have the leases of workers end as soon as they may. Version 1 does nothing at this."""
+        is_needed = any(each.due > each.heard + SILENCE for each in self.runs.workers_of(who))
+        return MARK + dump_value(["leave", who, ABSENT]) if is_needed else b""
+
+    def functions(self) -> dict[str, dict[str, Any]]:
+        return self.lookouts.functions()
 
     def query(self, question: bytes) -> Any:
         """Answer a question; a `watch` perhaps later."""
@@ -178,65 +211,25 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
                 return self.fsm.query(question)
             raise FSMError("the state machine answers no questions: it has no method query")
         name, *arguments = load_value(question[len(MARK) :])
-        if f"_{name}" not in _QUESTIONS:
+        if name in QUESTIONS:
+            return getattr(self.lookouts, name)(*arguments)
+        if name not in METHODS:
             raise ValueError(f"this server does not know the question {name!r}: upgrade it")
-        return getattr(self, f"_{name}")(*arguments)
-
-    def _get(self, part: str, keys: list[str]) -> dict[str, list[Any]]:
-        """Return keys that are there, each with value, version, and about the seconds left."""
-        there, late = self.items.parts.get(part, {}), THREADS.elapsed() - self._applied_at
-        return {key: self.items.row(part, key, late) for key in keys if key in there}
-
-    def _list(self, part: str, prefix: str, after: str, most: int) -> dict[str, list[Any]]:
-        """Return keys that begin so and come after one, in order."""
-        names = self.items.names_in(part)
-        first = max(bisect_left(names, prefix), bisect_right(names, after) if after else 0)
-        found = takewhile(lambda key: key.startswith(prefix), names[first : first + most])
-        return self._get(part, list(found))
-
-    def _watch(self, part: str, prefix: str, since: int) -> Any:
-        """Return the changes after a version, or later the next ones, or the whole state.
-
-        Who asks must do so with a read barrier: this server may be about to replay its log. Then a
-        version that is yet to come is of a past that a restored backup has ended.
-        """
-        version = self.items.version
-        changes = self.items.history.after(since, part, prefix) if since <= version else None
-        if changes is None:
-            there = self.items.parts.get(part, {}).items()
-            rows = [[key, *item[:2], "merged"] for key, item in there if key.startswith(prefix)]
-            return ["state", version, rows]
-        return ["changes", version, changes] if changes else self.items.history.wait(part, prefix)
-
-    def _sizes(self) -> dict[str, Any]:
-        keys = {name: len(items) for name, items in self.items.parts.items()}
-        return {"bytes": self.items.bytes, "keys": keys}
-
-    def _size(self, part: str) -> int:
-        return len(self.items.parts.get(part, ()))
-
-    def _owners(self, after: list[str], most: int) -> list[list[Any]]:
-        """Return who has what: part, key, client, owner, token, seconds left, tries."""
-        late, rows = THREADS.elapsed() - self._applied_at, []
-        owned = {at for there in self.items.held.values() for at in there if list(at) > after}
-        for part, key in heapq.nsmallest(most, owned):
-            item, (_, version, left) = self.items.find(part, key), self.items.row(part, key, late)
-            client, _, owner = item.owner.partition(b"\0")
-            rows.append([part, key, client, owner, version, left, item.tries])
-        return rows
+        return getattr(self._questions, METHODS[name])(*arguments)
 
     def snapshot(self) -> FSMSnapshot:
         """Return a view of the parts, then of the user's own state machine."""
         if not self.is_used():
             return take_view(self.fsm)  # which a program without the parts can restore
         parts = [(part, list(it), list(it.values())) for part, it in self.items.parts.items()]
-        head = [*self.items.clock, self.items.version]
+        head, runs = [*self.items.clock, self.items.version], self.runs.register.rows()
 
         def rows() -> Iterator[list[Any]]:
             yield head
             for part, keys, items in parts:
                 for key, item in zip(keys, items, strict=True):
                     yield [part, key, *item]
+            yield from runs()
 
         return SnapshotWithRows(MARK, rows, take_view(self.fsm))
 
@@ -254,9 +247,13 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             reader = io.BufferedReader(Rejoined(begin, reader))
         *clock, version = next(rows)
         self.items.history.end()
-        self.items = Items(LogClock(*clock), version)
+        self.lookouts.dismiss()
+        self._begin(Items(LogClock(*clock), version))
         for part, key, *item in rows:
-            self.items.store(part, key, Item(*item))
+            if type(part) is int:
+                self.runs.register.restore(part, key)
+            else:
+                self.items.store(part, key, Item(*item))
         return reader
 
 

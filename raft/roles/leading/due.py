@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 
 from raft.engine.core import Core
 from raft.engine.inbox_messages import Apply
 from raft.futures import IndexFuture
-from raft.interfaces import TimedFSM, Wake
+from raft.interfaces import FarewellFSM, TimedFSM, Wake
+from raft.sessions import name_in_log
 from raft.types import LogType, check_type
 
 _LEAST_PAUSE = 0.01  # seconds between two looks whether the state machine wants an entry
+_SILENCE = 2.0  # seconds without an answer, after which the clients of a server may have ended
 
 
 class Due:
@@ -23,6 +26,7 @@ class Due:
         self._begin = core.runtime.wall_time_ns() - self._elapsed()
         self._last: IndexFuture[object] | None = None  # for the entry that was added last
         self._machines = [each for each in core.machines if isinstance(each, TimedFSM)]
+        self._giving = [each for each in core.machines if isinstance(each, FarewellFSM)]
 
     def _elapsed(self) -> int:
         return round(self._core.runtime.elapsed() * 1e9)
@@ -59,7 +63,28 @@ class Due:
     def on_tick(self, *, is_refused: bool) -> None:
         """Add an entry if the state machine wants one now, and has got the last one."""
         wanted = self._wanted()
-        is_ready = not is_refused and (self._last is None or self._last.done())
-        if wanted is not None and is_ready and self._left(wanted) <= 0.0:
-            self._last = IndexFuture()
-            self._dispatch(Apply(LogType.COMMAND, wanted.command, b"", self._last))
+        if is_refused or not (self._last is None or self._last.done()):
+            return
+        if wanted is not None and self._left(wanted) <= 0.0:
+            self._add(wanted.command)
+        elif self._giving and (command := self._absence()):
+            self._add(command)
+
+    def _add(self, command: bytes) -> None:
+        self._last = IndexFuture()
+        self._dispatch(Apply(LogType.COMMAND, command, b"", self._last))
+
+    def _absence(self) -> bytes:
+        """Return what a state machine wants in the log about a silent server, if anything."""
+        silent = [peer.id for peer in self._core.peers() if (peer.last_contact or 0.0) > _SILENCE]
+        for machine, server_id in product(list(self._giving), silent):
+            try:
+                command = machine.absence(name_in_log(server_id))
+                check_type("what absence() returns", command, bytes)
+            except Exception:
+                self._giving.remove(machine)
+                self._core.log.exception("%s.absence failed", type(machine).__name__)
+                break
+            if command:
+                return command
+        return b""
