@@ -43,7 +43,7 @@ def unpack_answer(data: bytes) -> Any:
     kind, *rest = load_value(data)
     if kind == _VALUE:
         return rest[0]
-    error = _rebuild(*rest)
+    error = rebuild_error(*rest)
     return Raised(error) if kind == _RAISED else error
 
 
@@ -58,11 +58,13 @@ def _pack_error(kind: int, error: BaseException) -> bytes:
         )
 
 
-def _rebuild(
+def rebuild_error(
     module: str, name: str, text: str, args: list[Any] | None, fields: dict[str, Any] | None
 ) -> Exception:
-    # Not `getattr` of the module: that may import a part of a package.
-    cls = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    """Return an error of a class that this process has imported, or else an `FSMError`."""
+    cls: Any = sys.modules.get(module)
+    for part in name.split("."):  # not by `getattr`: that may import a part of a package
+        cls = getattr(cls, "__dict__", {}).get(part)
     if args is not None and isinstance(cls, type) and issubclass(cls, Exception):
         # The bytes may come from a stranger's backup. So only constructors of Python itself run:
         # those of packages may do more than keep their arguments.

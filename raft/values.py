@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Any
 
 import cbor2
@@ -19,6 +20,11 @@ def dump_value(value: object) -> bytes:
         return cbor2.dumps(value)
     except (cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError) as error:
         raise ValueError(f"{type(value).__name__} is not plain data: {error}") from error
+
+
+def digest_value(value: object) -> bytes:
+    """Return eight bytes that are equal for equal plain data, whatever the order of its dicts."""
+    return hashlib.blake2b(cbor2.dumps(value, canonical=True), digest_size=8).digest()
 
 
 def load_value(data: bytes) -> Any:

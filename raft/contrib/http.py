@@ -12,6 +12,7 @@ from raft.errors import (
     OutcomeUnknownError,
     RaftError,
 )
+from raft.shared.results import RunNotFoundError
 
 
 class Answer(NamedTuple):
@@ -30,6 +31,7 @@ _ANSWERS: tuple[tuple[type[Exception], Answer], ...] = (
     (CommandTooLargeError, Answer(413, "This is too large. Nothing was changed.")),
     # Not 409: for an Idempotency-Key that means "still under way", and clients would retry.
     (OperationIDError, Answer(422, "Another request had the same id. Nothing was changed.")),
+    (RunNotFoundError, Answer(404, "This is not known here.")),
     (InvalidConfigurationError, Answer(409, "This change is not possible. Nothing was changed.")),
     (
         NotAppliedError,

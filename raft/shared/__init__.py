@@ -1,4 +1,4 @@
-"""Ready-made parts that are the same on all hosts: dicts, locks, counters.
+"""Ready-made parts that are the same on all hosts: dicts, locks, counters, durable functions.
 
     shared = Shared("unix:///run/shop/raft.sock")
     with shared.lock("report"):
@@ -14,7 +14,7 @@ import os
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, ParamSpec, TypeVar, Unpack, overload
 
 from raft.client import RaftClient
 from raft.folder import open_node
@@ -25,33 +25,52 @@ from raft.shared.aio import AsyncShared
 from raft.shared.checks import part_of
 from raft.shared.dicts import Counter, Entry, SharedDict, VersionError
 from raft.shared.environment import open_transport, prepare_metrics, read_members
+from raft.shared.functions import Function, Options
+from raft.shared.handles import Run, RunInfo, list_runs
 from raft.shared.history import DictChange
 from raft.shared.jobs import Job, Runner, Turn
 from raft.shared.locks import Lock, LockLostError, LockTakenError
 from raft.shared.parts import Parts
 from raft.shared.queues import LeaseLostError, Queue, RateLimit, Work
+from raft.shared.results import RunFailedError, RunNotFoundError, StepError
+from raft.shared.steps import sleep, step, step_key, wait_for
 from raft.shared.table import SharedFullError, Table
+from raft.shared.workers import Worker
 
 __all__ = [
     "Counter",
     "DictChange",
     "Entry",
+    "Function",
     "LeaseLostError",
     "Lock",
     "LockLostError",
     "LockTakenError",
     "Queue",
     "RateLimit",
+    "Run",
+    "RunFailedError",
+    "RunInfo",
+    "RunNotFoundError",
     "Runner",
     "Shared",
     "SharedDict",
     "SharedFullError",
     "SharedMachine",
+    "StepError",
     "Turn",
     "VersionError",
     "Work",
+    "Worker",
     "make_node",
+    "sleep",
+    "step",
+    "step_key",
+    "wait_for",
 ]
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class SharedMachine(ExactlyOnce):
@@ -165,6 +184,49 @@ class Shared:
     def rate_limit(self, name: str, most: int, *, per: float) -> RateLimit:
         """Return a limit of `most` hits in any `per` seconds."""
         return RateLimit(self._parts, name, most, per)
+
+    @overload
+    def durable(
+        self, function: Callable[P, T], /, **options: Unpack[Options]
+    ) -> Function[P, T]: ...
+    @overload
+    def durable(
+        self, /, **options: Unpack[Options]
+    ) -> Callable[[Callable[P, T]], Function[P, T]]: ...
+    def durable(self, function: Any = None, /, **options: Unpack[Options]) -> Any:
+        """Have a function finish, whatever dies meanwhile: `@shared.durable`.
+
+        Its `start` has a worker run it, on any host. docs/functions.md is the guide.
+
+        Args:
+            name: by which the cluster knows it; its own by default.
+            tries: for each step, 5 by default. A process that dies in a step has used one.
+            pause: seconds before the second try, 1 by default. It doubles with each try.
+            most: how many runs may execute at a time in the whole cluster; any number by default.
+            every: it starts by itself at each multiple of so many seconds.
+            cron: it starts by itself at these times, as in "30 2 * * mon-fri".
+            zone: of these times, "UTC" by default.
+            keep: seconds for which the result of a run stays, a day by default.
+            remember: seconds for which the id of an ended run stays known, a week by default.
+        """
+        make = partial(Function, self._parts, **options)
+        return make if function is None else make(function)
+
+    def work(self, threads: int = 8) -> Worker:
+        """Run the durable functions of this process on so many threads; return at once."""
+        return Worker(self._parts, threads)
+
+    def run(self, number: int) -> Run[Any]:
+        """Return a run by its number. `run` of a function finds one by its id."""
+        if not str(number).isdecimal() or int(number) >> 62:
+            raise RunNotFoundError(
+                f"{number!r:.100} is no number of a run. For an id, use run(id) of its function"
+            )
+        return Run(self._parts, int(number))
+
+    def runs(self, function: str = "", *, state: str = "", most: int = 100) -> list[Run[Any]]:
+        """Return runs of a function, or of all: those first that changed their state last."""
+        return [self.run(each.number) for each in list_runs(self._parts, function, state, most)]
 
     def sizes(self) -> Mapping[str, Any]:
         """Return how many keys each part has, and the bytes of all together."""

@@ -7,6 +7,7 @@ decide otherwise.
 from __future__ import annotations
 
 import hashlib
+from datetime import timedelta
 from typing import Any
 
 from raft.errors import InvalidConfigError, RaftError
@@ -103,3 +104,27 @@ def check_seconds(what: str, seconds: Any) -> float:
 def check_ttl(ttl: float | None) -> float | None:
     """Return a time to live; None is for ever."""
     return None if ttl is None else check_seconds("ttl", ttl)
+
+
+def check_delay(what: str, seconds: Any) -> float:
+    """Return seconds to wait, which may be none. A `timedelta` will do."""
+    number = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
+    if type(number) not in (int, float) or not 0.0 <= number <= _LONGEST:
+        raise InvalidConfigError(
+            f"{what} is a number of seconds from 0 to a century, not {seconds!r:.100}"
+        )
+    return float(number)
+
+
+def check_count(what: str, count: Any, least: int = -(10**9)) -> int:
+    """Return a whole number; raise for one below the least, or above a billion."""
+    if type(count) is not int or not least <= count <= 10**9:
+        raise InvalidConfigError(
+            f"{what} is a whole number from {least:,} to a billion, not {count!r:.100}"
+        )
+    return count
+
+
+def nanoseconds(seconds: float) -> int:
+    """Return a time as the commands of durable functions have it."""
+    return round(seconds * 1e9)

@@ -30,7 +30,7 @@ from raft.node import Raft
 from raft.runtime import THREADS, start_thread
 from raft.shared import tasks
 from raft.shared.checks import check_key
-from raft.shared.table import MARK
+from raft.shared.table import MARK, RUNS_MARK
 from raft.types import plain
 from raft.values import dump_value
 
@@ -47,6 +47,7 @@ _NAMED = 8  # parts in a line
 
 _clients: dict[str, RaftClient] = {}
 _with_parts: weakref.WeakSet[Raft | RaftClient] = weakref.WeakSet()
+_with_runs: weakref.WeakSet[object] = weakref.WeakSet()  # nodes, and connections with nodes
 _users: dict[int, weakref.ref[Parts]] = {}  # who has such a client
 
 
@@ -97,6 +98,8 @@ class Parts:
         self._is_given = self._node is not None
         self.blocks: dict[tuple[object, str], Any] = {}
         """What threads and tasks have taken by `with`, by them and by part."""
+        self.functions: dict[str, Any] = {}
+        """The durable functions that were made with it, by name."""
         self._asked: dict[tuple[object, ...], Future[Any]] = {}
         self._lines: dict[tuple[int, str], Line] = {}
         self._abandoned: dict[str, tuple[bool, float]] = {}  # and until when that is believed
@@ -117,6 +120,10 @@ class Parts:
         if self._node not in _with_parts and isinstance(self._node, Raft | RaftClient):
             self._look_for_parts(self._node)
         return self._node
+
+    def place(self) -> object:
+        """Return what is equal for all who use one node, without connecting."""
+        return self._node if self._is_given else self.address or os.environ.get("RAFT_SOCKET", "")
 
     def _look_for_parts(self, node: Raft | RaftClient) -> None:
         """Raise if the node has no shared parts: its state machine would take our commands."""
@@ -173,6 +180,34 @@ class Parts:
             self._abandoned[part] = is_empty, THREADS.elapsed() + _RECENT
         return is_empty
 
+    # ---- durable functions ----
+
+    def _node_with_runs(self) -> Raft | RaftClient:
+        """Return the node; raise if it lacks runs. Each connection may be with another program."""
+        node = self.node
+        way = node._link if isinstance(node, RaftClient) else node
+        if way not in _with_runs:
+            try:
+                node.query(MARK + dump_value(["result", 0]), self.timeout, is_consistent=False)
+            except ValueError:
+                raise NotAppliedError(
+                    "the node of this host is too old for durable functions: upgrade it"
+                ) from None
+            except ResultTimeoutError as error:
+                raise EnqueueTimeoutError(f"nothing was sent: {error}") from None
+            _with_runs.add(way)
+        return node
+
+    def do_runs(self, name: str, *arguments: Any, within: float | None = None) -> Any:
+        """Have a command about runs applied once; `within` takes the place of the timeout."""
+        timeout = self.timeout if within is None else None if within == inf else within
+        return self._node_with_runs().call(RUNS_MARK + dump_value([name, *arguments]), timeout)
+
+    def ask_runs(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
+        """Return the answer to a question about runs."""
+        self._node_with_runs()
+        return self.ask(name, *arguments, is_consistent=is_consistent)
+
     # ---- taking what others may have ----
 
     def take(
@@ -222,7 +257,7 @@ class Parts:
         try:
             self.do("leave", owner, part)
         except (RaftError, TimeoutError) as error:
-            if tries > 1 and not self._has_ended(error):
+            if tries > 1 and not self.has_ended(error):
                 _log.warning("it is given back later part=%s cause=%s", part, error)
                 again = threading.Timer(_LATER, self.leave, (owner, part, tries - 1))
                 again.daemon = True
@@ -235,18 +270,23 @@ class Parts:
 
         It is, whatever goes wrong, until the client or the node of this process is closed.
         """
+        return self.await_answer(timeout, "watch", *question)
+
+    def await_answer(self, timeout: float, *question: Any, is_consistent: bool = True) -> Any:
+        """Return an answer that may come later, as `watch` does."""
         began = time.monotonic()
         try:
-            return self.node.query(MARK + dump_value(["watch", *question]), timeout)
+            node = self.node if question[0] == "watch" else self._node_with_runs()
+            return node.query(MARK + dump_value(question), timeout, is_consistent=is_consistent)
         except (RaftError, TimeoutError) as error:
-            if self._has_ended(error):
+            if self.has_ended(error):
                 raise
             if time.monotonic() - began < min(timeout, _LATER):  # it was no question without news
-                _log.info("no news for a moment part=%s cause=%s", question[0], error)
+                _log.info("no news for a moment about=%s cause=%s", question[1], error)
                 time.sleep(_PAUSE)
         return None
 
-    def _has_ended(self, error: Exception) -> bool:
+    def has_ended(self, error: Exception) -> bool:
         """Tell whether no later call can succeed."""
         if self.is_closed or isinstance(error, InvalidConfigError):
             return True

@@ -36,7 +36,7 @@ def programs(tmp_path: Path) -> None:
     text = README
     for number in "123":
         text = text.replace(f"127.0.0.1:700{number}", free_address())
-    _, program, three = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    _, _, program, three = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     (tmp_path / "program.py").write_text(program)
     (tmp_path / "three.py").write_text(three)
 

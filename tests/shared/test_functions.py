@@ -1,0 +1,576 @@
+"""Durable functions as people write them, on three nodes of one process."""
+
+import asyncio
+import multiprocessing
+import re
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import pytest
+
+import raft.shared
+from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError
+from raft.shared import (
+    RunFailedError,
+    RunNotFoundError,
+    Shared,
+    SharedMachine,
+    StepError,
+    sleep,
+    step,
+    step_key,
+    wait_for,
+)
+from raft.shared.schedules import Schedule
+from raft.testing.cluster import Cluster
+from raft.testing.cluster import wait_for as until
+
+ANSWER = 20.0  # seconds
+
+
+@pytest.fixture
+def cluster():
+    with Cluster(3, make_fsm=SharedMachine) as cluster:
+        cluster.leader()
+        yield cluster
+
+
+@pytest.fixture
+def shared():
+    with Cluster(1, make_fsm=SharedMachine) as cluster:
+        shared = Shared(cluster.leader().node, timeout=ANSWER)
+        yield shared
+        shared.close()
+
+
+@pytest.fixture
+def acts():
+    """What steps have done, each with its key."""
+    return []
+
+
+@pytest.fixture
+def act(acts):
+    def act(value=None):
+        acts.append(step_key())
+        return value
+
+    return act
+
+
+def finish(shared, function, *args):
+    with shared.work(2):
+        return function.start(*args).result(ANSWER)
+
+
+def failure(shared, function):
+    with pytest.raises(RunFailedError) as caught:
+        finish(shared, function)
+    return caught.value.__cause__
+
+
+def until_it(run, why):
+    until(lambda: why in run.look().why, ANSWER)
+
+
+class Order:
+    class DoesNotExistError(Exception):
+        def __init__(self, *, code):
+            super().__init__(code)
+            self.code, self.request = code, object()
+
+
+# ---- steps ----
+
+
+def test_finished_steps_are_not_repeated_and_a_failed_one_keeps_its_key(shared, acts, act):
+    def flaky():
+        act()
+        return 1 // (len(acts) > 3)
+
+    @shared.durable(pause=0.01, tries=3)
+    def sell(order):
+        return [step(act, (order, 1)), step(flaky), step(act, 3)]
+
+    assert finish(shared, sell, 17) == [[17, 1], 1, 3]
+    number = shared.runs()[0].number
+    assert acts == [f"{number}-{each}" for each in ("act-1", *["flaky-1"] * 3, "act-2")]
+
+
+def test_a_run_that_has_failed_stays_and_goes_on_when_it_is_repeated(shared, acts, act):
+    cards = []
+
+    @shared.durable(pause=0.01, tries=2)
+    def sell():
+        step(act)
+        return step(cards.pop)
+
+    assert isinstance(failure(shared, sell), IndexError)
+    (run,) = shared.runs("sell", state="failed")
+    assert (run.look().tries, run.look().why) == (2, "IndexError: pop from empty list")
+    cards += "ab"
+
+    with shared.work():
+        assert run.repeat()
+        assert run.result(ANSWER) == "b"
+    assert (len(acts), run.repeat()) == (1, False)
+
+
+def test_a_caught_error_is_caught_at_each_replay(shared, acts, act):
+    def find():
+        act()
+        raise Order.DoesNotExistError(code=7)
+
+    @shared.durable(tries=1)
+    def sell():
+        try:
+            step(find)
+        except Order.DoesNotExistError as error:
+            sleep(0.01)
+            return error.code
+
+    assert (finish(shared, sell), len(acts)) == (7, 1)
+
+
+def test_a_step_may_be_async_and_have_steps_with_keys_of_their_own(shared, acts, act):
+    async def both():
+        await asyncio.gather(*(asyncio.to_thread(step, act) for _ in "ab"))
+
+    finish(shared, shared.durable(lambda: step(both), name="f"))
+
+    assert sorted(key.partition("-")[2] for key in acts) == ["both-1-act-1", "both-1-act-2"]
+
+
+def test_a_function_that_exits_has_failed(shared):
+    def leave():
+        raise SystemExit(3)
+
+    assert "SystemExit(3)" in str(failure(shared, shared.durable(leave, tries=1)))
+
+
+# ---- waiting ----
+
+
+def test_an_answer_may_come_before_or_after_the_question_and_the_first_counts(shared):
+    @shared.durable
+    def sell():
+        return [wait_for("early"), wait_for("late")]
+
+    run = sell.start()
+    assert [run.answer("early", 1), run.answer("early", 2)] == [True, False]
+    with shared.work():
+        until_it(run, "waits for answer late")
+        run.answer("late")
+        assert run.result(ANSWER) == [1, True]
+    assert not run.answer("another")
+
+
+def test_each_wait_for_one_answer_has_its_own_time(shared, acts, act):
+    @shared.durable
+    def remind():
+        while not wait_for("paid", timeout=0.05 if len(acts) < 2 else None):
+            step(act)
+
+    with shared.work():
+        run = remind.start()
+        until(lambda: len(acts) == 2, ANSWER)
+        until_it(run, "waits for answer paid")
+        run.answer("paid")
+        run.result(ANSWER)
+    assert [each.name for each in run.look().steps][-2:] == ["3 wait_for paid", "4 act"]
+
+
+def test_sleep_and_delay_are_never_too_short_and_take_no_thread(shared):
+    @shared.durable
+    def nap():
+        sleep(timedelta(seconds=0.2))
+
+    began = time.monotonic()
+    with shared.work(1):
+        for run in [nap.using(delay=0.1).start() for _ in range(20)]:
+            run.result(ANSWER)
+            assert (run.look().since - run.look().started).total_seconds() >= 0.3
+    assert time.monotonic() - began < 20 * 0.2
+
+
+def test_children_start_once_and_their_parent_waits_without_a_thread(shared):
+    @shared.durable(tries=1)
+    def child(number):
+        wait_for("never", timeout=None if number == 9 else 0.01)
+        return 6 // number
+
+    @shared.durable
+    def parent():
+        bad, slow, *runs = [child.start(each) for each in (0, 9, 1, 2)]
+        found = [run.result() for run in runs]
+        with pytest.raises(TimeoutError):
+            slow.result(0.01)
+        with pytest.raises(RunFailedError) as caught:
+            bad.result()
+        sleep(0.01)
+        return [*found, type(caught.value.__cause__).__name__]
+
+    with shared.work(1):
+        assert parent.start().result(ANSWER) == [6, 3, "ZeroDivisionError"]
+    assert len(shared.runs("child")) == 4
+
+
+# ---- starting ----
+
+
+def test_an_id_counts_once_for_its_function_and_its_arguments(shared):
+    sell, mail = (shared.durable(lambda order, cents=1: 0, name=name) for name in "ab")
+    first = sell.using(id=17).start({"a": 1, "b": 2}, 900)
+
+    assert sell.using(id="17").start({"b": 2, "a": 1}, cents=900).number == first.number
+    assert mail.using(id=17).start(1).number != sell.run(17).number == first.number
+    with pytest.raises(OperationIDError, match="other arguments"):
+        sell.using(id=17).start({"a": 1, "b": 2}, 901)
+    with pytest.raises(RunNotFoundError, match="no run with the id '18'"):
+        sell.run(18)
+    with pytest.raises(RunNotFoundError, match="For an id"):
+        shared.run("order 17")
+
+
+def test_an_id_is_known_after_the_result_is_gone(shared, acts, act):
+    sell = shared.durable(lambda: step(act), name="sell", keep=0.01)
+    with shared.work():
+        sell.using(id=1).start()
+        until(lambda: acts and not shared.runs(), ANSWER)
+
+        with pytest.raises(RunNotFoundError, match="`keep`"):
+            sell.using(id=1).start().result(ANSWER)
+    assert len(acts) == 1
+
+
+def test_priority_comes_first_and_most_holds_for_all_hosts(cluster):
+    order, busy = [], threading.Lock()
+
+    def report(number):
+        assert busy.acquire(blocking=False)
+        order.append(number)
+        time.sleep(0.01)
+        busy.release()
+
+    hosts = [Shared(member.node, timeout=ANSWER) for member in cluster.members.values()]
+    function, *_ = [host.durable(report, most=1, tries=1) for host in hosts]
+    runs = [function.using(priority=number % 2).start(number) for number in range(6)]
+    with hosts[0].work(), hosts[1].work(), hosts[2].work():
+        [run.result(ANSWER) for run in runs]
+
+    assert order == [1, 3, 5, 0, 2, 4]
+
+
+# ---- workers ----
+
+
+class Gate:
+    """A step that goes on when the test says so."""
+
+    def __init__(self):
+        self.has_begun, self.is_open = threading.Event(), threading.Event()
+
+    def slow(self):
+        self.has_begun.set()
+        assert self.is_open.wait(ANSWER)
+
+
+def test_after_cancel_no_step_begins(shared, acts, act):
+    gate = Gate()
+    sell = shared.durable(lambda: [step(gate.slow), step(act)], name="sell")
+    with shared.work():
+        run = sell.start()
+        assert gate.has_begun.wait(ANSWER)
+        assert run.cancel()
+        gate.is_open.set()
+
+    assert (acts, run.cancel()) == ([], False)
+    with pytest.raises(RunFailedError, match="cancelled"):
+        run.result(0)
+
+
+def test_a_stop_waits_for_the_step_and_uses_no_try(shared, acts, act):
+    gate = Gate()
+    sell = shared.durable(lambda: [step(gate.slow), step(act)], name="sell", tries=1)
+    worker, run = shared.work(), sell.start()
+    assert gate.has_begun.wait(ANSWER)
+
+    assert not worker.stop(0.05)
+    gate.is_open.set()
+    assert worker.stop()
+
+    assert (acts, run.look().state, len(run.look().steps)) == ([], "ready", 1)
+    with shared.work():
+        assert run.result(ANSWER) == [None, None]
+
+
+def test_a_worker_that_is_not_sure_of_its_run_asks_before_it_begins_a_step(
+    shared, acts, act, monkeypatch
+):
+    """Between two steps its run is given away, as after a pause or the silence of its host."""
+    monkeypatch.setattr("raft.shared.attempts._SURE", 0.3)
+    gate = Gate()
+    sell = shared.durable(lambda: [gate.slow(), step(act)], name="sell")
+    worker, run = shared.work(1), sell.start()
+    assert gate.has_begun.wait(ANSWER)
+    shared._parts.do_runs("quit", worker._number)
+    time.sleep(0.3)
+
+    gate.is_open.set()
+
+    run.result(ANSWER)
+    worker.stop()
+    assert len(acts) == 1
+
+
+def test_the_runs_of_a_silent_host_go_to_others(cluster):
+    gate, lost = Gate(), cluster.followers()[0]
+    there, here = Shared(lost.node, timeout=1.0), Shared(cluster.leader().node, timeout=ANSWER)
+    there.durable(gate.slow, name="sell")
+    sell = here.durable(lambda: "done", name="sell")
+    there.work(1)
+    run = sell.start()
+    assert gate.has_begun.wait(ANSWER)
+
+    cluster.disconnect(lost)
+
+    with here.work():
+        assert run.result(10.0) == "done"  # its lease has 15 s
+    there.close()
+    gate.is_open.set()
+
+
+def test_a_function_that_kills_its_workers_ends(shared):
+    sell = shared.durable(lambda: None, name="sell", tries=2)
+    run = sell.start()
+    for number in (-1, -2):
+        shared._parts.do_runs("work", number, "", {"sell": 0}, 0, 0, [])
+        shared._parts.do_runs("next", number, None)
+        shared._parts.do_runs("quit", number)
+
+    with shared.work(), pytest.raises(RunFailedError, match="process ended during try 2 of 2"):
+        run.result(ANSWER)
+
+
+def test_a_worker_has_the_functions_of_all_modules(shared):
+    other = Shared(shared._parts.node).durable(lambda: 5, name="other")
+
+    assert finish(shared, other) == 5
+    with pytest.raises(InvalidConfigError, match="are both called 'other'"):
+        Shared(shared._parts.node).durable(step_key, name="other") and shared.work()
+
+
+def count_workers():
+    return sum(each.name.startswith("raft-worker") for each in threading.enumerate())
+
+
+def test_a_pool_of_processes_has_no_workers(shared):
+    shared.durable(count_workers)
+    with shared.work(), multiprocessing.get_context("fork").Pool(1) as pool:
+        pool.apply(time.sleep, [0.1])
+        assert pool.apply(count_workers) == 0
+
+
+# ---- new code ----
+
+
+def test_a_run_waits_for_its_code_and_keeps_its_keys_in_new_code(shared, acts, act):
+    def reserve():
+        return act()
+
+    def define(*steps):
+        def sell():
+            return [*map(step, steps), wait_for("approved")]
+
+        return shared.durable(sell, tries=1)
+
+    old = define(act)
+    with shared.work():
+        run = old.start()
+        until_it(run, "waits for answer")
+    define(reserve, act)
+    run.answer("approved")
+    with shared.work():
+        until_it(run, "waits for other code: step '1 act' of the run is 'reserve' in this code")
+        with pytest.raises(InvalidConfigError, match="no step 2: it has '1 act'"):
+            run.repeat(after=2)
+        until(lambda: run.repeat(after=0), ANSWER)
+        assert run.result(ANSWER) == [None, None, True]
+
+    assert [key.partition("-")[2] for key in acts] == ["act-1", "reserve-1", "act-1"]
+
+
+def test_a_run_waits_for_code_that_takes_its_arguments(shared):
+    run = shared.durable(lambda order: 1, name="sell").start(17)
+    shared.durable(lambda order, cents: 2, name="sell")
+
+    with shared.work():
+        until_it(run, "waits for other code: the arguments of the run do not fit")
+
+
+def test_a_node_without_functions_gets_no_command_of_them(shared, monkeypatch):
+    monkeypatch.setattr("raft.shared.table.QUESTIONS", ())
+
+    with pytest.raises(NotAppliedError, match="too old for durable functions"):
+        shared.durable(count_workers).start()
+
+
+# ---- schedules ----
+
+
+def test_each_due_time_has_one_run_which_gets_it_with_its_zone(shared):
+    times = []
+    shared.durable(lambda due: times.append(due), name="tick", every=0.2, zone="Asia/Tokyo")
+    with shared.work(), shared.work():
+        until(lambda: len(times) >= 3, ANSWER)
+
+    assert times == sorted(set(times))
+    assert {(str(each.tzinfo), each.microsecond % 200_000) for each in times} == {("Asia/Tokyo", 0)}
+
+
+@pytest.mark.parametrize(
+    ("now", "latest", "following"),
+    [
+        ("2026-03-28T12:00", "2026-03-28T01:30", "2026-03-29T01:00"),
+        ("2026-03-29T01:00", "2026-03-29T01:00", "2026-03-30T00:30"),
+        ("2026-10-25T00:30", "2026-10-25T00:30", "2026-10-26T01:30"),
+        ("2026-10-25T01:10", "2026-10-25T00:30", "2026-10-26T01:30"),
+        ("2026-10-25T01:45", "2026-10-25T00:30", "2026-10-26T01:30"),
+    ],
+)
+def test_a_time_of_day_comes_once_in_nights_when_clocks_change(now, latest, following):
+    at = [
+        datetime.fromisoformat(each).replace(tzinfo=UTC).timestamp()
+        for each in (now, latest, following)
+    ]
+
+    assert Schedule(None, "30 2 * * *", "Europe/Berlin").around(at[0]) == tuple(at[1:])
+
+
+# ---- wrong turns ----
+
+
+def test_a_direct_call_needs_no_node_and_has_keys(acts, act):
+    sell = Shared().durable(lambda: [step(act, (1, 2)), step(act)], name="direct")
+
+    assert sell() == sell() == [[1, 2], None]
+    assert len(set(acts)) == 4
+    assert all(key.startswith("local-") for key in acts)
+    with pytest.raises(StepError, match=r"sleep\(\) needs a worker"):
+        Shared().durable(lambda: sleep(1), name="direct")()
+
+
+def in_thread(call):
+    with ThreadPoolExecutor() as pool:
+        return pool.submit(call).result()
+
+
+@pytest.mark.parametrize(
+    ("body", "advice"),
+    [
+        (step_key, "outside a step"),
+        (lambda: [step(int), step_key()], "outside a step"),
+        (lambda: step(sleep, 1), r"time\.sleep\(\) waits inside a step"),
+        (lambda: step(lambda: 1), "has no name"),
+        (lambda: step(abs(1)), r"write step\(charge, order\)"),
+        (lambda: step(object), "result of object cannot be recorded.*id of an object"),
+        (lambda: step(bytes, 70_000), "limit is 65,536. Keep it in a file"),
+        (datetime.now, "time zone"),
+        (lambda: in_thread(partial(step, int)), "start them inside a step"),
+        (lambda: [step(int) for _ in range(4)], "at most 3 steps"),
+    ],
+)
+def test_what_cannot_work_fails_at_once_and_says_what_to_write(shared, body, advice, monkeypatch):
+    monkeypatch.setattr("raft.shared.attempts.MOST_STEPS", 3)
+
+    error = failure(shared, shared.durable(lambda: body(), name="wrong", pause=60))
+
+    assert isinstance(error, StepError)
+    assert re.search(advice, str(error))
+
+
+def test_a_step_in_finally_runs_once_at_the_end(shared, acts, act):
+    @shared.durable
+    def sell():
+        try:
+            sleep(0.01)
+            sleep(0.01)
+        finally:
+            step(act, str(1))
+
+    finish(shared, sell)
+
+    assert len(acts) == 1
+
+
+def test_a_finally_that_would_act_at_each_wait_is_refused():
+    def sell(seats):
+        try:
+            raft.shared.wait_for("paid")
+        finally:
+            seats.release()
+
+    with pytest.raises(StepError, match=r"Write step\(seats.release, ...\)"):
+        Shared().durable(sell)
+
+
+def test_a_function_that_catches_everything_still_waits(shared, acts, act):
+    @shared.durable
+    def sell():
+        with suppress(BaseException):
+            wait_for("approved")
+        step(act)
+
+    with shared.work():
+        until_it(sell.start(), "waits for answer")
+    assert acts == []
+
+
+async def fetch():
+    pass
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "advice"),
+    [
+        (lambda: 1, {}, "has no name"),
+        (fetch, {}, "plain def"),
+        ("sell", {}, "give options by name"),
+        (step_key, {"tries": 0}, "tries is a whole number from 1"),
+        (step_key, {"cron": "61 * * * *"}, "Bad minute.*30 2"),
+        (step_key, {"cron": "0 0 30 2 *"}, "30 2"),
+        (step_key, {"every": 1, "zone": "Berlin"}, "no time zone 'Berlin'"),
+        (step_key, {"every": 1, "cron": "* * * * *"}, "keep one"),
+        (until_it, {"every": 1}, "one parameter"),
+    ],
+)
+def test_a_wrong_definition_is_refused_where_it_is_typed(function, options, advice):
+    with pytest.raises((StepError, TypeError, ValueError), match=advice):
+        Shared().durable(function, **options)
+
+
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [
+        (lambda sell: sell.start(), r"sell\(order\): missing"),
+        (lambda sell: sell.start(object()), "arguments of sell cannot be recorded"),
+        (lambda sell: sell.start("x" * 70_000), "limit is 65,536"),
+        (lambda sell: sell.using(id=None), "id of a run must be a string"),
+        (lambda sell: sell.using(delay=-1), "delay is a number of seconds"),
+    ],
+)
+def test_a_wrong_start_is_refused_before_anything_is_sent(call, advice):
+    with pytest.raises((TypeError, ValueError), match=advice):
+        call(Shared("unix:///nowhere").durable(lambda order: 1, name="sell"))
+
+
+def test_result_does_not_pause_an_event_loop(shared):
+    async def view(run):
+        run.result()
+
+    with pytest.raises(RuntimeError, match="to_thread"):
+        asyncio.run(view(shared.durable(count_workers).start()))
