@@ -177,6 +177,12 @@ METRICS: Mapping[str, Metric] = {
     ),
     "raft.fsm.failedCommands": _counter("commands that FSM.apply answered by an exception"),
     "raft.fsm.pending": _gauge("entries committed and not applied yet"),
+    "raft.runs.count": _gauge("runs of a durable function", Unit.NUMBER, "function", "state"),
+    "raft.runs.workers": _gauge("processes that can run a function", Unit.NUMBER, "function"),
+    "raft.runs.oldestReadyAge": _gauge(
+        "for how long a run has waited for a worker", Unit.MILLISECONDS, "function"
+    ),
+    "raft.runs.events": _counter("runs started, done, failed or retried", "function", "event"),
     "raft.term": _gauge("the term"),
     "raft.lastIndex": _gauge("the last index of the log"),
     "raft.commitIndex": _gauge("the last index known to be committed"),

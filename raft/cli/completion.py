@@ -14,6 +14,7 @@ from raft.client import RaftClient
 from raft.config import ReloadableConfig
 from raft.errors import RaftError
 from raft.shared import Shared
+from raft.shared.parts import Parts
 from raft.types import Server, ServerSuffrage
 
 _PATIENCE = 1.0  # seconds that a key may wait for the node
@@ -36,6 +37,7 @@ def complete(parser: argparse.ArgumentParser) -> None:
         ("config", "settings"): _settings,
         ("shared", "part"): lambda options: _parts(options, "dict/", "counter/"),
         ("shared", "free"): lambda options: _parts(options, "lock/", "semaphore/"),
+        ("runs", "function"): _functions,
         ("help", "topic"): lambda _: [*_commands(parser), *find_pages()],
     }
 
@@ -105,6 +107,11 @@ def _settings(options: argparse.Namespace) -> list[str]:
     if options.action == "get":
         return []
     return [f"{each.name}=" for each in fields(ReloadableConfig)]
+
+
+def _functions(options: argparse.Namespace) -> list[str]:
+    with _connect(options) as client:
+        return list(Parts(client, _PATIENCE).ask_runs("functions", is_consistent=False))
 
 
 def _parts(options: argparse.Namespace, *kinds: str) -> list[str]:

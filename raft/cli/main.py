@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raft.cli import pipes, running
+from raft.cli import pipes, running, runs
 from raft.cli.backups import backup, inspect_backup, restore
 from raft.cli.certificate_arguments import add_actions
 from raft.cli.completion import complete
@@ -39,6 +39,7 @@ from raft.cli.watch import watch
 from raft.client import RaftClient
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
 from raft.folder import find_stopped
+from raft.shared.register import STATES
 from raft.types import printable
 
 _NO_LEADER = "No leader is known here: `raft doctor` says why"
@@ -77,6 +78,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer:
     run: Callable[..., Answer] = options.run
     if run in (_inspect, _import_go, _recover, _certificates, _help):
+        return run(options)
+    if run is runs.work:  # the application may name its node itself
+        for address in options.sockets:
+            _check_socket(parser, address)
         return run(options)
     options.sockets = options.sockets or [os.environ.get("RAFT_SOCKET", "")]
     for address in options.sockets:
@@ -138,9 +143,8 @@ def _add(
     text = text[:1].lower() + text[1:]
     one: argparse.ArgumentParser = commands.add_parser(name, help=text, description=text)
     one.set_defaults(run=run)
-    _add_output(
-        one, has_quiet=run not in (serve, watch, web, shared, running.history, _recover, _help)
-    )
+    shows = (serve, watch, web, shared, running.history, runs.work, runs.runs, _recover, _help)
+    _add_output(one, has_quiet=run not in shows)
     if where:
         _add_socket(one, where)
     return one
@@ -178,7 +182,7 @@ def _parser() -> argparse.ArgumentParser:
     _add_socket(parser, _WHERE)
     parser.set_defaults(json=False, quiet=False, sockets=[])
     add = partial(_add, parser.add_subparsers(required=True, metavar="COMMAND"))
-    for add_some in (_add_service, _add_members, _add_state, _add_shared, _add_stopped):
+    for add_some in (_add_service, _add_members, _add_state, _add_shared, _add_runs, _add_stopped):
         add_some(add)
     for action in add_actions(add("certificates", _certificates, where="")):
         _add_output(action, has_quiet=True, default=argparse.SUPPRESS)  # else as given before it
@@ -248,6 +252,29 @@ def _add_shared(add: _Add) -> None:
     text = "seconds until others have the lock if this host is lost, %(default)s by default"
     under.add_argument("--ttl", type=float, default=15.0, help=text)
     under.add_argument("command", nargs="+", help="with its arguments, after --")
+
+
+def _add_runs(add: _Add) -> None:
+    work = add("work", runs.work)
+    text = "that have durable functions, as in shop.app:shared"
+    work.add_argument("modules", nargs="*", metavar="MODULE[:NAME]", help=text)
+    text = "how many runs execute here at a time, %(default)s by default"
+    work.add_argument("--threads", type=int, default=8, help=text)
+    text = "seconds that a stop waits for steps under way, %(default)s by default"
+    work.add_argument("--patience", type=float, default=25.0, help=text)
+    look = add("runs", runs.runs)
+    look.add_argument("function", nargs="?", default="", help="whose runs are shown")
+    states = look.add_mutually_exclusive_group()
+    states.add_argument("--state", choices=STATES, default="", help="only runs in this state")
+    text = "only runs that have failed"
+    states.add_argument("--failed", action="store_const", const="failed", dest="state", help=text)
+    look.add_argument("--most", type=int, default=100, help="runs, %(default)s by default")
+    one = add("run", runs.run)
+    one.add_argument("number", help="as `raft runs FUNCTION` shows it")
+    actions = one.add_mutually_exclusive_group()
+    actions.add_argument("--cancel", action="store_true", help="begin no further step")
+    actions.add_argument("--repeat", action="store_true", help="go on after the last finished step")
+    one.add_argument("--after", metavar="STEP", help="with --repeat: after this one; 0 for none")
 
 
 def _add_stopped(add: _Add) -> None:

@@ -105,7 +105,7 @@ def serve(options: argparse.Namespace) -> Answer:
     A signal ends it, and it hands leadership over first. SIGHUP has it read its certificates again.
     In a terminal SIGHUP ends it, too, as it comes when that is closed.
     """
-    _start_log(as_json=options.json)
+    start_log(as_json=options.json)
     _use_one_heap()
     allow_many_files()
     sys.setswitchinterval(_SWITCH)
@@ -140,7 +140,7 @@ def serve(options: argparse.Namespace) -> Answer:
     return Answer("")
 
 
-def _start_log(*, as_json: bool) -> None:
+def start_log(*, as_json: bool) -> None:
     """Log to standard error, unless the program has said where, as Django's settings may."""
     if not logging.getLogger().handlers:
         handler = logging.StreamHandler()

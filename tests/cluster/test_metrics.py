@@ -28,7 +28,7 @@ WITH_LEGACY_NAMES = [  # what the original has for each peer
     "raft.replication.heartbeat",
     "raft.replication.installSnapshot",
 ]
-ELSEWHERE = {  # comes of disasters, of the network or of TLS, which have tests of their own
+ELSEWHERE = {  # comes of disasters, the network, TLS or functions, which have tests of their own
     "raft.transition.commit_stall",
     "raft.halted",
     "raft.snapshot.failed",
@@ -36,7 +36,7 @@ ELSEWHERE = {  # comes of disasters, of the network or of TLS, which have tests 
     "raft.replica.diverged",
     "raft.replication.failedSnapshots",
     "raft.certificate.secondsLeft",
-} | {name for name in METRICS if name.startswith("raft.net.")}
+} | {name for name in METRICS if name.startswith(("raft.net.", "raft.runs."))}
 
 
 class RefusingFSM(ConfigurationRecordingFSM):

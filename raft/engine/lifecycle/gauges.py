@@ -5,6 +5,8 @@ On a thread of its own, which only nodes with a metrics sink have: the store may
 
 from __future__ import annotations
 
+from typing import Any
+
 from raft.engine.core import Core
 from raft.engine.lifecycle.stats import trust_seconds
 from raft.interfaces import MeasuredStore, oldest_log
@@ -31,6 +33,8 @@ class Gauges:
         self._store = core.logs if isinstance(core.logs, MeasuredStore) else None
         self._lags: dict[ServerID, int] = {}  # as they were told last
         self._led = False  # the same
+        self._functions: dict[str, dict[str, Any]] = {}  # the same
+        self._is_warm = False  # before the first report, events may be those of a replayed log
 
     def run(self) -> None:
         """Run the loop of the metrics thread."""
@@ -66,6 +70,25 @@ class Gauges:
         if seconds is not None:
             emit("raft.certificate.secondsLeft", seconds)
         self._report_store()
+        if core.program.parts is not None:
+            self._report_functions(core.program.parts.functions(), now.role is RaftState.LEADER)
+
+    def _report_functions(self, functions: dict[str, dict[str, Any]], leads: bool) -> None:
+        """Emit the runs of durable functions. All see each event, and the leader counts it."""
+        emit, seconds = self._metrics.set_gauge, self._core.runtime.wall_time_ns() / 1e9
+        for name in self._functions | functions:  # a sink keeps the last value of one that is gone
+            found, label = functions.get(name, {}), ("function", name)
+            for state in ("ready", "running", "waiting", "failed"):
+                emit("raft.runs.count", found.get(state, 0), (label, ("state", state)))
+            emit("raft.runs.workers", found.get("workers", 0), (label,))
+            age = max(0.0, seconds - (found.get("ready_since") or seconds))
+            emit("raft.runs.oldestReadyAge", 1000 * age, (label,))
+            before = self._functions.get(name, {}).get("events", {})
+            for event, count in found.get("events", {}).items() if leads and self._is_warm else ():
+                more = count - before.get(event, 0)
+                labels = label, ("event", event)
+                self._metrics.incr_counter("raft.runs.events", more if more >= 0 else count, labels)
+        self._functions, self._is_warm = functions, True
 
     def _oldest_log_age(self) -> float:
         """Return milliseconds; 0 when there is no entry, or nobody knows when it was appended."""

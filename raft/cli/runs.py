@@ -1,0 +1,160 @@
+"""Durable functions from a shell: run a worker, look at runs, and cancel or repeat one."""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import logging
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import fields
+from datetime import datetime
+from pathlib import Path
+from queue import Empty, SimpleQueue
+
+from raft.cli import systemd
+from raft.cli.running import DONE, FAILED, Answer, UsageError, moment
+from raft.cli.services import start_log
+from raft.client import RaftClient
+from raft.errors import RaftError
+from raft.shared import RunInfo, Shared, Worker
+from raft.shared.functions import defining_parts
+from raft.shared.handles import list_runs
+from raft.shared.parts import Parts
+from raft.shared.register import STATES
+from raft.types import one_line, plain
+
+_log = logging.getLogger("raft.work")
+
+_LOOK = 0.5  # seconds between two looks whether the worker has ended by itself
+_SHORT = ("number", "function", "id", "state", "why", "since", "started", "tries")
+
+
+def work(options: argparse.Namespace) -> Answer:
+    """Run the durable functions of an application.
+
+    A signal ends it once the steps under way have ended, and a second signal at once.
+    """
+    if options.sockets:
+        os.environ["RAFT_SOCKET"] = options.sockets[-1]  # for a `Shared()` without an address
+    parts = _import(options.modules)
+    start_log(as_json=options.json)
+    asked: SimpleQueue[int] = SimpleQueue()
+
+    def ask(number: int, _: object) -> None:
+        signal.signal(number, signal.SIG_DFL)
+        asked.put(number)
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, ask)
+    worker = Worker(parts, options.threads)
+    systemd.notify("READY=1")
+    while worker.failure is None:
+        try:
+            asked.get(timeout=_LOOK)
+            break
+        except Empty:
+            pass
+    systemd.notify("STOPPING=1")
+    _log.info("stopping once the steps under way have ended seconds=%g", options.patience)
+    has_ended = worker.stop(options.patience)
+    if worker.failure is not None:
+        raise RaftError(f"the worker has ended: {worker.failure}")
+    if not has_ended:
+        _log.warning("some steps have not ended in time: other workers will run them again")
+    return Answer("", None, DONE if has_ended else FAILED)
+
+
+def _import(names: Sequence[str]) -> Parts:
+    """Import each MODULE or MODULE:NAME; return the way to the node of their functions."""
+    sys.path.insert(0, str(Path.cwd()))
+    named = []
+    for module, _, attribute in (name.partition(":") for name in names):
+        try:
+            found = importlib.import_module(module)
+            named += [getattr(found, attribute)] if attribute else []
+        except (ImportError, AttributeError, RaftError) as error:
+            raise RaftError(
+                f"{module} cannot be imported: {error}. Give MODULE:NAME, as in shop.app:shared"
+            ) from error
+    if wrong := [type(each).__name__ for each in named if not isinstance(each, Shared)]:
+        raise RaftError(f"the name after the colon is that of a Shared, not of a {wrong[0]}")
+    places = {each.place(): each for each in [each._parts for each in named] or defining_parts()}
+    if not places:
+        raise RaftError("there is no durable function: give the modules that have @shared.durable")
+    if len(places) > 1:
+        raise UsageError("these functions are for several nodes: give one MODULE:NAME of a Shared")
+    ((place, parts),) = places.items()
+    if not place:
+        raise UsageError("give --socket unix:///run/app/raft.sock, or set RAFT_SOCKET")
+    return parts
+
+
+def runs(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Show the durable functions, or their runs."""
+    parts = Parts(client)
+    if options.function or options.state:
+        found = list_runs(parts, options.function, options.state, options.most)
+        rows = [
+            (run.number, run.function, run.id, run.state, _at(run.since), run.why) for run in found
+        ]
+        text = _table(("run", "function", "id", "state", "since", "why"), rows)
+        data = [{name: getattr(run, name) for name in _SHORT} for run in found]
+        return Answer(text if found else "There is no such run.", {"runs": data})
+    functions = parts.ask_runs("functions")
+    for each in functions.values():
+        del each["events"]  # only this server has counted them
+    counts = [
+        (name, *(each[state] for state in STATES), each["workers"], _age(each["ready_since"]))
+        for name, each in functions.items()
+    ]
+    text = _table(("function", *STATES, "workers", "ready for"), counts)
+    return Answer(text if counts else "There is no run, and no worker.", {"functions": functions})
+
+
+def run(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Show a run of a durable function with its steps, cancel it, or have it go on."""
+    if options.after is not None and not options.repeat:
+        raise UsageError("--after belongs to --repeat: give both")
+    found = Shared(client).run(options.number)
+    if options.cancel and not found.cancel() and found.look().state != "failed":
+        raise RaftError(f"run {found.number} is done, so it cannot be cancelled")
+    if options.repeat and not found.repeat(options.after):
+        info = found.look()
+        raise RaftError(
+            f"run {found.number} is {info.state}{info.why and ': '}{info.why}. Only a run that has"
+            " failed, or waits for a retry or for other code, can be repeated"
+        )
+    info = found.look()
+    data = {each.name: getattr(info, each.name) for each in fields(info)}
+    return Answer(_describe(info), data | {"steps": [step._asdict() for step in info.steps]})
+
+
+def _describe(run: RunInfo) -> str:
+    arguments = [*map(repr, run.args), *(f"{name}={value!r}" for name, value in run.named.items())]
+    lines = [
+        f"run {run.number}: {run.function}({plain(', '.join(arguments))})"
+        + (f", id {run.id}" if run.id else ""),
+        f"started {_at(run.started)}",
+        *(f"  {step.name}  {_at(step.at)}  {plain(repr(step.result))}" for step in run.steps),
+        *(f"  answer {name}: {plain(repr(value))}" for name, value in run.answers.items()),
+        f"{run.state} since {_at(run.since)}: {run.why or plain(repr(run.result))}",
+    ]
+    return "\n".join([*map(one_line, lines), *run.error.splitlines()[1:]])
+
+
+def _at(at: datetime) -> str:
+    return moment(at.timestamp())
+
+
+def _age(since: float | None) -> str:
+    return "" if since is None else f"{max(0.0, time.time() - since):.0f} s"
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    cells = [[plain(str(cell)) for cell in row] for row in (head, *rows)]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)
