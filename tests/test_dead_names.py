@@ -20,7 +20,12 @@ USERS = [
 ]
 
 # What these define is what other packages call.
-ADAPTERS = ("raft/contrib/django/cache.py", "raft/contrib/limits.py", "raft/contrib/cachelib.py")
+ADAPTERS = (
+    "raft/contrib/django/cache.py",
+    "raft/contrib/limits.py",
+    "raft/contrib/cachelib.py",
+    "raft/contrib/django/tasks.py",
+)
 CALLED_BY_OTHERS = {
     "readall": "io.RawIOBase calls it",
     "Command": "Django finds it in `management.commands.raft`",

@@ -1,4 +1,4 @@
-"""Run Django's suite with Django 6: `python -m tests.contrib.newer_django FOLDER`.
+"""Run the suites of caches and tasks with Django 6: `python -m tests.contrib.newer_django FOLDER`.
 
 Django 6 needs Python 3.12 or newer. If this one is older, FOLDER gets an environment with a newer
 one: from PATH, or from conda-forge by `micromamba`. Exit status: 1 if a test failed. If there is no
@@ -45,7 +45,8 @@ def main(folder: Path) -> int:
     """Run the suite, unless the environment of all other tests has Django 6 itself."""
     if int(version("django").partition(".")[0]) >= 6:
         print(f"The other suites have run with Django {version('django')} already.")
-        return 0
+        tasks = [sys.executable, "-m", "tests.contrib.suites", "django-tasks"]
+        return subprocess.run(tasks, cwd=ROOT, check=False).returncode
     if not make_environment(folder):
         print(
             "Django 6 is not tested: install Python 3.12 or newer, or micromamba", file=sys.stderr
@@ -57,7 +58,7 @@ def main(folder: Path) -> int:
     # The suite runs on Django's source archive: most of what is installed is never imported.
     install = [python, "-m", "pip", "install", "--quiet", "--no-compile"]
     subprocess.run([*install, "django>=6,<7", *needed], env=env, check=True)
-    suite = [python, "-m", "tests.contrib.suites", "django"]
+    suite = [python, "-m", "tests.contrib.suites", "django", "django-tasks"]
     return subprocess.run(suite, cwd=ROOT, env=env, check=False).returncode
 
 

@@ -1,6 +1,7 @@
 """Run the public tests of other projects against our adapters: `python -m tests.contrib.suites`.
 
     python -m tests.contrib.suites django limits cachelib
+    python -m tests.contrib.suites django-tasks  # needs Django 6
 
 Each takes the source archive of the version that is installed, which has the tests, and a node of
 its own. Exit status: 1 if a test failed.
@@ -129,6 +130,11 @@ def run_django(sources: Path) -> list[str]:
     return [sys.executable, "tests/runtests.py", "--parallel=1", "cache.tests_raft"]
 
 
+def run_django_tasks(_: Path) -> list[str]:
+    """Return the command for our tests of a back end for tasks: Django has none for all."""
+    return [sys.executable, "-m", "tests.contrib.django_tasks"]
+
+
 def run_limits(sources: Path) -> list[str]:
     """Return the command for those of `limits` that are for every storage."""
     tests = sources / "tests"
@@ -159,6 +165,7 @@ def run_cachelib(sources: Path) -> list[str]:
 
 SUITES: dict[str, Callable[[Path], list[str]]] = {
     "django": run_django,
+    "django-tasks": run_django_tasks,
     "limits": run_limits,
     "cachelib": run_cachelib,
 }
@@ -179,9 +186,11 @@ def run(name: str) -> int:
         address = f"unix://{folder}/raft.sock"
         members = {"n1": free_address()}
         (folder / "sources").mkdir()
-        sources = _sources(name, folder / "sources")
-        install = [sys.executable, "-m", "pip", "install", "--quiet", "--target"]
-        subprocess.run([*install, str(folder / "more"), *NEEDED.get(name, ())], check=True)
+        sources = folder / "sources"
+        if name in NEEDED:
+            sources = _sources(name, sources)
+            install = [sys.executable, "-m", "pip", "install", "--quiet", "--target"]
+            subprocess.run([*install, str(folder / "more"), *NEEDED[name]], check=True)
         with (
             open_node(folder / "data", SharedMachine(), "n1", members) as node,
             Endpoint(node, address),
@@ -202,10 +211,10 @@ def run(name: str) -> int:
 
 
 def main(names: list[str]) -> int:
-    """Run the suites that are named, all by default."""
+    """Run the suites that are named, those of other projects by default."""
     failed = []
-    for name in names or SUITES:
-        print(f"== {name} {version(name)}", flush=True)
+    for name in names or NEEDED:
+        print(f"== {name} {version(name.removesuffix('-tasks'))}", flush=True)
         if run(name):
             failed.append(name)
     print(f"failed: {', '.join(failed) or 'none'}")

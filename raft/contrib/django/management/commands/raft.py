@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import sys
 from typing import Any
 
+import django
+from django.apps import apps
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
+from django.utils.module_loading import module_has_submodule
 
 from raft.cli.main import main
+
+
+def _find_functions() -> None:
+    """Import `tasks` of all applications, and make the back ends of Django's own tasks."""
+    for application in apps.get_app_configs():
+        if application.label != "raft" and module_has_submodule(application.module, "tasks"):
+            importlib.import_module(f"{application.name}.tasks")
+    if django.VERSION >= (6,):
+        importlib.import_module("django.tasks").task_backends.all()
 
 
 class Command(BaseCommand):
@@ -21,6 +34,8 @@ class Command(BaseCommand):
     def run_from_argv(self, argv: list[str]) -> None:
         """Leave all arguments to `raft`, `--help` included."""
         os.environ.setdefault("RAFT_SOCKET", getattr(settings, "RAFT_SOCKET", ""))
+        if argv[2:3] == ["work"]:
+            _find_functions()
         sys.exit(main(argv[2:]))
 
     def handle(self, *_: Any, **__: Any) -> None:

@@ -1,0 +1,152 @@
+"""Django's tasks (6.0 and later), run by workers on all hosts: `manage.py raft work`.
+
+TASKS = {"default": {"BACKEND": "raft.contrib.django.tasks.RaftBackend"}}
+"""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
+from traceback import format_exception
+from typing import Any
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.base import TaskError
+from django.tasks.exceptions import TaskResultDoesNotExist
+from django.tasks.signals import task_enqueued, task_finished, task_started
+from django.utils.json import normalize_json
+from django.utils.module_loading import import_string
+
+from raft.shared import Function, RunInfo, RunNotFoundError, Shared, StepError
+from raft.shared.attempts import Attempt
+from raft.shared.handles import describe_run
+from raft.shared.register import DONE, FAILED, RUNNING, RunRecord
+from raft.shared.steps import here
+
+_STATES = {
+    DONE: TaskResultStatus.SUCCESSFUL,
+    FAILED: TaskResultStatus.FAILED,
+    RUNNING: TaskResultStatus.RUNNING,
+}
+_OPTIONS = {"tries", "pause", "most", "keep"}
+
+_made: dict[str, tuple[Shared, dict[str, Function[..., Any]]]] = {}  # by the settings of a back end
+_making = threading.Lock()
+
+
+class RaftBackend(BaseTaskBackend):
+    """Each queue is a durable function, with `tries`, `pause`, `most` and `keep` as OPTIONS."""
+
+    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        options = {name.lower(): value for name, value in self.options.items()}
+        if unknown := options.keys() - _OPTIONS:
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}] has the OPTIONS {sorted(unknown)}: give {sorted(_OPTIONS)}"
+            )
+        if not self.queues:
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}]: list all QUEUES, so that workers know them"
+            )
+        address = getattr(settings, "RAFT_SOCKET", None)
+        key = repr((alias, address, sorted(self.queues), options))
+        with _making:  # Django makes a back end for each thread
+            if key not in _made:
+                shared, owner = Shared(address), "" if alias == "default" else f"{alias}/"
+                make = partial(shared.durable, _call, **options)
+                _made[key] = shared, {q: make(name=f"django {owner}{q}") for q in self.queues}
+        self._shared, self._functions = _made[key]
+
+    def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
+        """Have a worker run a task; return when a majority knows of it."""
+        self.validate_task(task)
+        delay = (
+            task.run_after.timestamp() - datetime.now(UTC).timestamp() if task.run_after else 0.0
+        )
+        function = self._functions[task.queue_name]
+        call = [task.module_path, normalize_json(list(args)), normalize_json(kwargs)]
+        call += [self.alias, task.queue_name]
+        run = function.using(delay=max(0.0, delay), priority=int(task.priority)).start(*call)
+        record = RunRecord(run.number, function.name, "", b"", task.priority, 0, version=run.number)
+        result = _as_result(replace(describe_run(record), args=call), task)
+        task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> TaskResult:
+        """Return what the cluster has of a task."""
+        try:
+            run = self._shared.run(result_id).look()  # type: ignore[arg-type]  # digits will do
+        except RunNotFoundError:
+            raise TaskResultDoesNotExist(result_id) from None
+        if run.function not in [each.name for each in self._functions.values()]:
+            raise TaskResultDoesNotExist(result_id)
+        return _as_result(run, _find_task(run))
+
+
+def _find_task(run: RunInfo) -> Task:
+    """Return the task of a run. Only a `Task` is ever called, whatever the log names."""
+    path, _, _, alias, queue = run.args
+    task = import_string(path)
+    if not isinstance(task, Task):
+        raise StepError(f"{path} is not a task: mark it with @task")
+    return task.using(priority=run.priority, queue_name=queue, backend=alias)
+
+
+def _as_result(run: RunInfo, task: Task) -> TaskResult:
+    _, args, kwargs, alias, _ = run.args
+    is_error = isinstance(run.result, BaseException)
+    result = TaskResult(
+        task=task,
+        id=str(run.number),
+        status=_STATES.get(run.state, TaskResultStatus.READY),
+        enqueued_at=run.started,
+        started_at=run.began,
+        last_attempted_at=run.taken,
+        finished_at=run.since if run.state in (DONE, FAILED) else None,
+        args=args,
+        kwargs=kwargs,
+        backend=alias,
+        errors=[_as_error(run.result, run.error.partition("\n")[2])] if is_error else [],
+        worker_ids=[run.worker] * max(run.tries, run.began is not None),
+    )
+    object.__setattr__(result, "_return_value", None if is_error else run.result)
+    return result
+
+
+def _as_error(error: BaseException, traceback: str) -> TaskError:
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    return TaskError(exception_class_path=path, traceback=traceback)
+
+
+def _call(path: str, args: list[Any], kwargs: dict[str, Any], alias: str, queue: str) -> Any:
+    """Run a task, on a thread of a worker."""
+    attempt = here.get()
+    assert isinstance(attempt, Attempt), (path, queue)
+    run = describe_run(attempt.run)
+    try:
+        task = _find_task(run)
+    except ImportError as error:  # a worker with newer code may have it
+        attempt.misfit(f"this code lacks the task: {error}")
+    sender, result = type(task_backends[alias]), _as_result(run, task)
+    task_started.send(sender, task_result=result)
+
+    def finish(state: str, value: Any, error: str = "") -> None:
+        ended = replace(run, state=state, since=datetime.now(UTC), result=value, error=error)
+        task_finished.send_robust(sender, task_result=_as_result(ended, task))
+
+    try:
+        context = [TaskContext(task_result=result)] if task.takes_context else []
+        value = normalize_json(task.call(*context, *args, **kwargs))
+    except Exception as error:
+        if attempt.is_final(error):
+            finish(FAILED, error, "\n" + "".join(format_exception(error)))
+        raise
+    finish(DONE, value)
+    return value
