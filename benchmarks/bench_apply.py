@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from benchmarks import bench_runs
 from benchmarks.member import SOCKET
 from benchmarks.systems import (
     NAMES,
@@ -220,7 +221,10 @@ def main() -> None:
     parser.add_argument("--systems", help="parts of names, separated by commas; all by default")
     parser.add_argument("--folder", type=Path, help="where to write; a temporary one by default")
     parser.add_argument("--json", type=Path, help="also write all results to this file")
+    parser.add_argument("--runs", action="store_true", help="measure durable functions instead")
     options = parser.parse_args()
+    if options.runs:
+        sys.exit(bench_runs.main())
     loads = [Load.parse(text) for text in options.loads.split(",")]
     wanted = options.systems.split(",") if options.systems else [""]
     folder = Path(tempfile.mkdtemp(prefix="raft-bench-", dir=options.folder))

@@ -141,6 +141,8 @@ def write_token(path: Path, token: int) -> bool:
 class Workers:
     """Processes at work, some of which are killed or stopped now and then."""
 
+    program = "tests.torture.parts"
+
     def __init__(self, world: World, folder: Path, seed: int) -> None:
         self._chance = random.Random(seed)
         self._folder = folder
@@ -159,7 +161,7 @@ class Workers:
         path = self._folder / f"worker-{number}"
         # Released servers are every other one, so clients of both kinds meet servers of both.
         sources = ROOT if number < PROCESSES // 2 else self._released
-        program = [sys.executable, "-m", "tests.torture.parts"]
+        program = [sys.executable, "-m", self.program]
         with path.with_suffix(".log").open("ab") as log:
             return subprocess.Popen(
                 [*program, address, str(path.with_suffix(".notes")), str(self._starts)],
@@ -179,16 +181,25 @@ class Workers:
             else:
                 self.counts["pause_worker"] += 1
                 process.send_signal(signal.SIGSTOP)
-                self._ended.wait(self._chance.random() * 3 * TTL)
+                self._ended.wait(self._pause_seconds())
                 process.send_signal(signal.SIGCONT)
+
+    def _pause_seconds(self) -> float:
+        return self._chance.random() * 3 * TTL
+
+    def _finish(self) -> None:
+        """Do what is left for the time after the last fault."""
 
     def end(self) -> None:
         """End all processes."""
         self._ended.set()
         self._thread.join()
-        for process in self._processes:
-            process.kill()
-            process.wait()
+        try:
+            self._finish()
+        finally:
+            for process in self._processes:
+                process.kill()
+                process.wait()
 
     def notes(self) -> list[Note]:
         """Return all notes; those of one thread are in order."""

@@ -7,7 +7,7 @@ is read once more, and the history must be linearizable. What was refused as cer
 is no part of the history: should it show all the same, a read has seen a value that nobody wrote.
 With `--members` an operator takes the place of the nemesis, and changes the cluster as users do.
 With `--shared` clients use a shared dict, and processes that are killed and stopped, too, take
-locks and items of a queue.
+locks and items of a queue. With `--runs` these processes run durable functions instead.
 With `--mixed` every other server is the Go program of benchmarks/hashicorp, which takes the same
 orders, and has the same commands, snapshots and states.
 With `--released NAME` every other server runs the sources that tests/released keeps under that
@@ -33,7 +33,7 @@ from typing import Any
 from benchmarks.systems import MissingError
 from raft.testing.linearizability import Kind, UndecidedError, violations
 from tests.released.nodes import unpack
-from tests.torture import parts, porcupine
+from tests.torture import parts, porcupine, runs
 from tests.torture.clients import Client, Clients, History, read_everything
 from tests.torture.nemesis import Nemesis
 from tests.torture.operations import Operator
@@ -58,6 +58,7 @@ class Round:
     has_operator: bool
     has_parts: bool = False  # clients use `raft.shared`
     released: Path | None = None  # sources of a released state, for servers of kind `r`
+    has_runs: bool = False  # the processes that use the parts run durable functions
 
     def run(self, folder: Path, history: History) -> dict[str, Any]:
         """Torture a cluster; return its figures, and fill the history."""
@@ -74,7 +75,8 @@ class Round:
             world.wait_for("a first leader", world.leader, SETTLE_SECONDS)
             begun = time.monotonic()  # on a busy machine, compiling takes longer than a round
             clients = Clients(world, history, CLIENTS, THOUGHT, self.seed)
-            workers = parts.Workers(world, folder, self.seed) if self.has_parts else None
+            work = runs if self.has_runs else parts
+            workers = work.Workers(world, folder, self.seed) if self.has_parts else None
             nemesis = (
                 Operator(world, self.seed, Client(world, history, 0, 0.0, asks_leaders=True))
                 if self.has_operator
@@ -94,8 +96,8 @@ class Round:
                 wrong = compare(history, state)
             else:
                 notes = workers.notes()
-                print(f"  {parts.figures(notes)}")
-                wrong = parts.violations(notes, state)
+                print(f"  {work.figures(notes)}")
+                wrong = work.violations(notes, state)
                 nemesis.counts.update(workers.counts)
             return {
                 "servers": self.kinds,
@@ -216,6 +218,7 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "--shared", action="store_true", help="have clients use the parts of raft.shared"
     )
+    others.add_argument("--runs", action="store_true", help="have workers run durable functions")
     parser.add_argument(
         "--stale-reads", action="store_true", help="put a bug in, which must be found"
     )
@@ -255,8 +258,9 @@ def main() -> int:
             timeout,
             options.stale_reads,
             options.members,
-            options.shared,
+            options.shared or options.runs,
             released,
+            options.runs,
         )
         for seed, count in enumerate(options.servers, options.seed)
     ]
