@@ -81,6 +81,7 @@ class Crew:
         """Wait until each host knows of just so many workers."""
         for host in self.hosts:
             ask = self.shared(host)._parts.ask_runs
+            # `until` has returned before `ask` changes.
             until(lambda: {f["workers"] for f in ask("functions").values()} == {count})  # noqa: B023
 
     def notes(self, kind: str) -> list[Note]:

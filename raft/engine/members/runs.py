@@ -89,6 +89,6 @@ class Runs:
         self._begin(known)
 
     def forget_copy(self) -> None:
-        """Be a copy no longer."""
+        """Clear the mark of an older copy."""
         forget_copy(self._stable)
         self.is_copy = False
