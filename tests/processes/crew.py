@@ -107,8 +107,10 @@ def crew_in(folder: Path) -> Iterator[Crew]:
     try:
         yield crew
     finally:
-        for each in [*crew.processes, *crew.hosts]:
-            each.kill()
+        for process in crew.processes:
+            process.kill()
+        for host in crew.hosts:
+            host.kill()
 
 
 def check(name: str, run: Callable[[Crew], list[str]]) -> int:
