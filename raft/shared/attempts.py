@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable
 from typing import Any, NoReturn, Protocol
 
-from raft.errors import RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, let_pass
 from raft.shared.checks import nanoseconds
@@ -22,7 +20,6 @@ FAILED_STAYS = 30 * 86400.0  # seconds
 _SURE = 0.98 * SILENCE / 1e9  # seconds; clocks may differ in speed by 2 %
 _LONGEST_PAUSE = 3600.0  # seconds between two tries
 _LONGEST_LOOK = 60.0  # seconds between two looks whether the code of a worker fits a run
-_PAUSE = 0.2  # seconds before a node that has failed is asked again
 
 
 class Code(Protocol):
@@ -48,10 +45,13 @@ class Attempt(Place):
         run: RunRecord,
         code: Code,
         asked_at: float,
-        note: Callable[..., bool],
+        note: Callable[..., float | None],
         is_stopping: Callable[[], bool],
     ) -> None:
-        """Take a run that was asked for at a moment of `THREADS.elapsed`, and what sends `note`."""
+        """Take a run that was asked for at a moment of `THREADS.elapsed`.
+
+        `note` returns the moment at which it asked, or None if the run is another worker's.
+        """
         super().__init__(str(run.number))
         self.run = run
         self._code = code
@@ -178,24 +178,15 @@ class Attempt(Place):
         self._at, self._bytes, self.tries = self._at + 1, self._bytes + len(packed), 1
 
     def _note(self, name: str, packed: bytes) -> None:
-        """Send a `note` until it is answered: a step that has acted must not run again."""
         run = self.run
-        while True:
-            asked_at = THREADS.elapsed()
-            try:
-                is_ours = self._send(run.number, run.version, self._at, name, packed)
-                break
-            except (RaftError, TimeoutError) as error:
-                _log.warning("a run waits for the cluster run=%d cause=%s", run.number, error)
-                time.sleep(_PAUSE)
-        self._asked_at = asked_at
-        if not is_ours:
+        if (asked_at := self._send(run.number, run.version, self._at, name, packed)) is None:
             _log.warning(
                 "a run was cancelled, or another worker has it function=%s run=%d",
                 *(run.function, run.number),
             )
             self._has_left = True
             raise _Left
+        self._asked_at = asked_at
 
     def misfit(self, why: str) -> NoReturn:
         """Leave the run to a worker with other code. That is no try."""

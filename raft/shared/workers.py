@@ -118,7 +118,7 @@ class Worker:
             self._stopping.set()
         elif self._throttle.admits():
             _log.warning("a worker waits for the cluster cause=%s", error)
-        time.sleep(_PAUSE)
+        self._has_quit.wait(_PAUSE)  # not `_stopping`: steps under way go on asking after that
 
     # ---- the lease ----
 
@@ -249,13 +249,16 @@ class Worker:
             run, self.functions[run.function], asked_at, self._note, self._stopping.is_set
         )
 
-    def _note(self, *arguments: Any) -> bool:
-        try:
-            return bool(self._parts.do_runs("note", *arguments))
-        except RaftError as error:
-            if self._parts.has_ended(error):
-                return False
-            raise
+    def _note(self, *arguments: Any) -> float | None:
+        """Send a `note` until it is answered: a step that has acted must not run again."""
+        while True:
+            asked_at = THREADS.elapsed()
+            try:
+                return asked_at if self._parts.do_runs("note", *arguments) else None
+            except (RaftError, TimeoutError) as error:
+                if self._parts.has_ended(error):
+                    return None
+                self._complain(error)
 
 
 def _between_runs() -> None:
