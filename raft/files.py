@@ -207,8 +207,13 @@ def warn_of_others(directory: _Path, *files: _Path) -> None:
 
 
 def warn_of_readers(path: _Path, what: str) -> None:
-    """Log if others have access to a file with a key or a secret: they could pass for a server."""
-    if os.stat(path).st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+    """Log if others have access to a file with a key or a secret: they could pass for a server.
+
+    Root may give this process a file through its group, as Kubernetes does.
+    """
+    found = os.stat(path)
+    is_given = found.st_uid == 0 != os.geteuid()
+    if found.st_mode & (stat.S_IRWXO if is_given else stat.S_IRWXG | stat.S_IRWXO):
         _log.warning("others may read the %s: chmod 600 path=%s", what, os.fspath(path))
 
 

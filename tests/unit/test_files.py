@@ -283,3 +283,14 @@ def test_a_network_drive_that_cannot_sync_folders_is_no_fault(
             sync_directory(tmp_path)
     else:
         sync_directory(tmp_path)
+
+
+@pytest.mark.parametrize(("mode", "is_warned"), [(0o440, False), (0o444, True)])
+def test_root_may_give_a_secret_to_our_group(monkeypatch, caplog, mode, is_warned):
+    """So Kubernetes mounts one, and nobody can change that mode."""
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "geteuid", lambda: 10001)
+        patch.setattr(os, "stat", lambda _: os.stat_result((mode, 0, 0, 1, 0, 10001, 0, 0, 0, 0)))
+        raft.files.warn_of_readers("secret", "secret")
+
+    assert ("others may read the secret" in caplog.text) == is_warned
