@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import importlib
-import os
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import fields
 from typing import Any
@@ -14,6 +13,7 @@ from raft.client import RaftClient
 from raft.config import ReloadableConfig
 from raft.errors import RaftError
 from raft.shared import Shared
+from raft.shared.addresses import connect, find_address
 from raft.shared.parts import Parts
 from raft.types import Server, ServerSuffrage
 
@@ -77,7 +77,7 @@ def _printable(offer: _Offer) -> Callable[..., list[str]]:
 
 def _connect(options: argparse.Namespace) -> RaftClient:
     """Return a client of a node that has just answered."""
-    client = RaftClient((options.sockets or [os.environ.get("RAFT_SOCKET", "")])[-1])
+    client = connect((options.sockets or [find_address()])[-1])
     client.is_ready(_PATIENCE)
     return client
 

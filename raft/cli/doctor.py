@@ -27,6 +27,7 @@ from raft.cli.running import (
 )
 from raft.client import RaftClient
 from raft.errors import RaftError
+from raft.shared.addresses import connect
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
 
 _LOOK = 1.0  # seconds between two looks at a node
@@ -93,7 +94,7 @@ def _votes(peer: Peer) -> bool:
 
 def _ask(address: str) -> View:
     try:
-        with RaftClient(address) as client:
+        with connect(address) as client:
             check_served(client)
             before = client.stats()
             # Two later terms tell enough. Else what has not changed by then is stuck.

@@ -6,7 +6,7 @@
     raft inspect /var/lib/shop
     raft help servers
 
-`python -m raft` is the same. Without `--socket` the environment variable RAFT_SOCKET counts.
+`python -m raft` is the same. Without `--socket`, commands use RAFT_SOCKET, or else data/raft.sock.
 `inspect` and `recover` are for the folder of a stopped server.
 """
 
@@ -32,13 +32,13 @@ from raft.cli.completion import complete
 from raft.cli.doctor import examine
 from raft.cli.folders import describe, is_damaged, look_into, recover, write_log, write_log_as_json
 from raft.cli.manual import show
-from raft.cli.running import DONE, FAILED, Answer, UsageError, check_served, for_json
+from raft.cli.running import DONE, FAILED, NO_SOCKET, Answer, UsageError, check_served, for_json
 from raft.cli.services import PrintableFormatter, import_named, serve, web
 from raft.cli.shared import lock, shared
 from raft.cli.watch import watch
-from raft.client import RaftClient
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
 from raft.folder import find_stopped
+from raft.shared.addresses import connect, find_address, local_address
 from raft.shared.register import STATES
 from raft.types import printable
 
@@ -79,18 +79,18 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
     run: Callable[..., Answer] = options.run
     if run in (_inspect, _import_go, _recover, _certificates, _help):
         return run(options)
-    if run is runs.work:  # the application may name its node itself
-        for address in options.sockets:
-            _check_socket(parser, address)
-        return run(options)
-    options.sockets = options.sockets or [os.environ.get("RAFT_SOCKET", "")]
+    if run is not runs.work:  # the application may name its node itself
+        default = find_address() or (local_address() if run is serve else "")
+        options.sockets = options.sockets or [default]
     for address in options.sockets:
-        _check_socket(parser, address)
+        _check_socket(parser, address, is_local=run in (serve, backup, restore))
+    if run is runs.work:
+        return run(options)
     if len(set(options.sockets)) > 1 and run is not examine:
         parser.error("give one --socket: only `raft doctor` asks several nodes")
     if run is serve:
         return serve(options)
-    with RaftClient(options.sockets[-1]) as client:
+    with connect(options.sockets[-1]) as client:
         if run not in (examine, watch, web):  # these say themselves who is missing
             try:
                 check_served(client)
@@ -115,10 +115,10 @@ def _fail(text: str) -> int:
     return FAILED
 
 
-def _check_socket(parser: argparse.ArgumentParser, address: str) -> None:
+def _check_socket(parser: argparse.ArgumentParser, address: str, *, is_local: bool) -> None:
     if not address:
-        parser.error("give --socket unix:///run/app/raft.sock, or set RAFT_SOCKET")
-    if not address.startswith("unix:///"):
+        parser.error(NO_SOCKET)
+    if not address.startswith("unix:///" if is_local else ("unix:///", "tcp://")):
         parser.error(
             f"{address!r} is not an address of an endpoint of this host: give a whole path, as in"
             " unix:///run/app/raft.sock"
@@ -194,7 +194,11 @@ def _parser() -> argparse.ArgumentParser:
 
 def _add_service(add: _Add) -> None:
     service = add("serve", serve)
-    service.add_argument("node", help="MODULE:NAME of a function that starts and returns a node")
+    text = (
+        "MODULE:NAME of a function that starts and returns a node. By default it has the shared"
+        " parts, and without MEMBERS it runs alone in ./data, for development"
+    )
+    service.add_argument("node", nargs="?", help=text)
     add("status", running.status)
     add("ping", running.ping)
     add("history", running.history)

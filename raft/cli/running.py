@@ -40,6 +40,10 @@ _ANSWER_SECONDS = 10.0  # that a server has to answer at its new address
 _PAUSE = 0.2  # seconds between two looks
 _PROGRESS_SECONDS = 1.0  # between two words about a server that catches up
 _NUMBERS = ("term", "last_log_index", "commit_index", "applied_index", "last_snapshot_index")
+NO_SOCKET = (
+    "give --socket unix:///run/app/raft.sock, or set RAFT_SOCKET. For development, run `raft serve`"
+    " in this folder"
+)
 
 
 class Answer(NamedTuple):

@@ -16,11 +16,12 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 
 from raft.cli import systemd
-from raft.cli.running import DONE, FAILED, Answer, UsageError, moment
+from raft.cli.running import DONE, FAILED, NO_SOCKET, Answer, UsageError, moment
 from raft.cli.services import start_log
 from raft.client import RaftClient
-from raft.errors import RaftError
+from raft.errors import InvalidConfigError, RaftError
 from raft.shared import RunInfo, Shared, Worker
+from raft.shared.addresses import await_address
 from raft.shared.functions import defining_parts
 from raft.shared.handles import list_runs
 from raft.shared.parts import Parts
@@ -89,7 +90,10 @@ def _import(names: Sequence[str]) -> Parts:
         raise UsageError("these functions are for several nodes: give one MODULE:NAME of a Shared")
     ((place, parts),) = places.items()
     if not place:
-        raise UsageError("give --socket unix:///run/app/raft.sock, or set RAFT_SOCKET")
+        try:
+            await_address()
+        except InvalidConfigError:
+            raise UsageError(NO_SOCKET) from None
     return parts
 
 

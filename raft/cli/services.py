@@ -19,11 +19,18 @@ from types import FrameType
 from typing import Any
 
 from raft.cli import systemd
+from raft.cli.probes import answering_probes
 from raft.cli.running import Answer, UsageError
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
-from raft.errors import InvalidConfigError, RaftError
+from raft.errors import InvalidConfigError, RaftError, StoreLockedError
+from raft.files import make_directories
 from raft.node import Raft
+from raft.serving.frames import Address
+from raft.shared import SharedMachine, make_node
+from raft.shared.addresses import LOCAL_SOCKET, local_address
+from raft.shared.environment import read_address, read_credentials
+from raft.shared.lone import open_lone_node
 from raft.transport.listening import split_address
 from raft.types import RaftState, printable
 
@@ -31,6 +38,8 @@ _log = logging.getLogger("raft.serve")
 
 _LOOK = 0.5  # seconds between two looks whether the node has ended by itself
 _SWITCH = 0.0005  # seconds that a thread which computes keeps the others waiting at each step
+_FOLDER = "data/dev"  # of the node for development
+_OF_CLUSTERS = ("MEMBERS", "SECRET_FILE", "RAFT_TLS", "RAFT_LISTEN")
 _MOST_HEAPS = -8  # M_ARENA_MAX of mallopt(3)
 _MOST_IDLE = 256  # connections to the page that have no request under way
 _MOST_CONNECTIONS = 512  # to the page; `select` takes no descriptor above 1,023
@@ -103,7 +112,8 @@ def serve(options: argparse.Namespace) -> Answer:
     """Run a node, and serve it to other processes.
 
     A signal ends it, and it hands leadership over first. SIGHUP has it read its certificates again.
-    In a terminal SIGHUP ends it, too, as it comes when that is closed.
+    In a terminal SIGHUP ends it, too, as it comes when that is closed. RAFT_HEALTH is an address
+    for probes, and RAFT_CLIENTS one for programs of other machines.
     """
     start_log(as_json=options.json)
     _use_one_heap()
@@ -122,8 +132,7 @@ def serve(options: argparse.Namespace) -> Answer:
         signal.signal(number, ask)
     with ExitStack() as opened:
         with systemd.starting():
-            node = opened.enter_context(_load(options.node))
-            opened.enter_context(Endpoint(node, options.sockets[-1]))
+            node, port = _start(options, opened, lambda: is_started and node.is_ready())
         is_started = True
         _log.info("serving node=%s socket=%s", node.stats()["server_id"], options.sockets[-1])
         systemd.notify("READY=1")
@@ -131,13 +140,31 @@ def serve(options: argparse.Namespace) -> Answer:
             try:
                 if asked.get(timeout=_LOOK) != signal.SIGHUP or not reloads:
                     break
-                _reload(node)
+                _reload(node, port)
             except Empty:
                 pass
         systemd.notify("STOPPING=1")
         if node.failure is not None:
             raise RaftError(f"the node has ended: {node.failure}")
     return Answer("")
+
+
+def _start(
+    options: argparse.Namespace, opened: ExitStack, is_ready: Callable[[], bool]
+) -> tuple[Raft, Endpoint | None]:
+    """Start the node and all that serves it; return it with its port for clients, if it has one."""
+    health, clients = (read_address(os.environ, name) for name in ("RAFT_HEALTH", "RAFT_CLIENTS"))
+    credentials = read_credentials(os.environ, clients) if clients else None
+    if health:  # first: a node that restores a large state is alive
+        opened.enter_context(answering_probes(health, is_ready))
+    Address(options.sockets[-1])  # refuses a path that is too long, before a folder is made
+    if options.sockets[-1] == local_address():
+        make_directories(os.path.dirname(LOCAL_SOCKET))
+    node = opened.enter_context(_load(options.node) if options.node else _default_node())
+    opened.enter_context(Endpoint(node, options.sockets[-1]))
+    if credentials is None:
+        return node, None
+    return node, opened.enter_context(Endpoint(node, f"tcp://{clients}", **credentials))
 
 
 def start_log(*, as_json: bool) -> None:
@@ -151,11 +178,17 @@ def start_log(*, as_json: bool) -> None:
         raise UsageError("this program has set up its own logging: choose the format there")
 
 
-def _reload(node: Raft) -> None:
+def _reload(node: Raft, port: Endpoint | None) -> None:
     try:
         node.reload_certificates()
     except RaftError as error:
         _log.warning("SIGHUP: nothing was reloaded: %s", error)
+        return
+    try:
+        if port and (tls := read_credentials(os.environ, "RAFT_CLIENTS")["tls"]):
+            port.reload(tls)
+    except (RaftError, OSError) as error:
+        _log.warning("SIGHUP: the port for clients keeps its certificates: %s", error)
 
 
 def _check_listen(address: str) -> str:
@@ -186,6 +219,20 @@ def allow_many_files() -> None:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):  # macOS takes less than it says
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+def _default_node() -> Raft:
+    """Start a node with the shared parts; a lone one, unless variables speak of a cluster.
+
+    Three lone nodes in place of one cluster would give each lock to three owners.
+    """
+    if any(os.environ.get(name, "").strip() for name in _OF_CLUSTERS):
+        return make_node()
+    _log.info("one node for development; `raft help install` sets up a cluster folder=%s", _FOLDER)
+    try:
+        return open_lone_node(_FOLDER, SharedMachine())
+    except StoreLockedError:
+        raise RaftError("`raft serve` runs in this folder already: use it, or stop it") from None
 
 
 def _load(name: str) -> Raft:

@@ -25,7 +25,7 @@ class RaftCache(BaseCache):
 
     def __init__(
         self,
-        address: str,
+        address: str = "",
         *options: Any,
         name: str = "cache",
         serializer: Any = None,

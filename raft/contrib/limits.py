@@ -15,6 +15,7 @@ from typing import Any
 from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 
 from raft.errors import InvalidConfigError, RaftError
+from raft.shared.addresses import find_address
 from raft.shared.checks import check_seconds, fit_key
 from raft.shared.parts import Parts, client_at
 from raft.values import load_value
@@ -35,7 +36,8 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
         super().__init__(uri, wrap_exceptions, **options)
         timeout = check_seconds("timeout", float(options.get("timeout", 10.0)))
-        self._parts = Parts("unix://" + uri.partition("://")[2], timeout)
+        path = uri.partition("://")[2]
+        self._parts = Parts(path and f"unix://{path}", timeout)
 
     def _look(self, key: str) -> tuple[Any, float]:
         """Return what a key has, and for how many seconds; None if there is none."""
@@ -44,7 +46,7 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def check(self) -> bool:
         try:
-            return client_at(self._parts.address).is_ready(timeout=1.0)
+            return client_at(find_address(self._parts.address)).is_ready(timeout=1.0)
         except (RaftError, TimeoutError):
             return False
 

@@ -68,7 +68,8 @@ class Address:
         if self.path:
             if len(os.fsencode(self.path)) > _LONGEST_PATH:
                 raise InvalidConfigError(
-                    f"the path of a socket has at most {_LONGEST_PATH} bytes: {self.path} is longer"
+                    f"the path of a socket has at most {_LONGEST_PATH} bytes: {self.path} is"
+                    " longer. Set RAFT_SOCKET to a shorter one"
                 )
             return
         if not address.startswith(_TCP):

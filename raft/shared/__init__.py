@@ -96,10 +96,13 @@ class SharedMachine(ExactlyOnce):
 class Shared:
     """The shared parts, as a process uses them: give the address of its host's node.
 
-    Without one, the address is in `RAFT_SOCKET`, which is read at the first call. A `RaftClient`,
-    or a `Raft` of this process, will do as well. Threads, tasks and forked processes may use one
-    object, and all objects with an address share a connection. Each call waits for at most
-    `timeout` seconds, and raises the errors of `RaftClient.call`.
+    Without an address, the first call uses `RAFT_SOCKET`, or else the socket of a `raft serve` in
+    the working directory. A `tcp://` address needs `SECRET_FILE` or `RAFT_TLS` in the environment.
+    You can also pass a `RaftClient`, or a `Raft` of this process.
+
+    Threads, tasks and forked processes may use one object, and all objects with the same address
+    share a connection. Each call times out after `timeout` seconds, and raises the errors of
+    `RaftClient.call`.
     """
 
     def __init__(

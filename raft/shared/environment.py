@@ -1,4 +1,4 @@
-"""What `raft.shared.make_node` reads from environment variables. Empty ones count as not set."""
+"""What nodes and their clients read from environment variables. Empty ones count as not set."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import importlib
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import TypedDict
 
 from raft.config import Config
 from raft.errors import InvalidConfigError
@@ -39,24 +40,56 @@ def open_transport(
     environment: Mapping[str, str], address: ServerAddress
 ) -> TCPTransport | TLSTransport | None:
     """Return the transport of the server that others dial at `address`, None for a plain one."""
-    secret_file, tls = (environment.get(name, "").strip() for name in ("SECRET_FILE", "RAFT_TLS"))
-    listen = _read_address(environment, "RAFT_LISTEN")
+    listen = read_address(environment, "RAFT_LISTEN")
     where = (listen, address) if listen else (address, None)
-    if secret_file and tls:
-        raise InvalidConfigError("SECRET_FILE and RAFT_TLS are both set: keep one, on all servers")
+    secret, tls = _read_proof(environment)
     if tls:
-        return TLSTransport(*where, ssl_context=_read_certificates(Path(tls)), bind_timeout=_WAIT)
-    if secret_file or listen:
-        secret = _read_secrets(secret_file) if secret_file else None
+        return TLSTransport(*where, ssl_context=tls, bind_timeout=_WAIT)
+    if secret is not None or listen:
         return TCPTransport(*where, secret=secret, bind_timeout=_WAIT)
     return None
+
+
+class Credentials(TypedDict):
+    """The arguments by which `Endpoint` and `RaftClient` prove who they are at a port."""
+
+    secret: list[bytes] | None
+    tls: MutualTLS | None
+    authorize: list[ServerID]
+
+
+def read_credentials(environment: Mapping[str, str], address: str) -> Credentials:
+    """Return what either side needs at a port for clients."""
+    secret, tls = _read_proof(environment)
+    names = _split(environment.get("RAFT_AUTHORIZE", ""))
+    if secret is None and tls is None:
+        raise InvalidConfigError(
+            f"a client of {address} can do everything, so both sides must prove who they are: set"
+            " SECRET_FILE or RAFT_TLS. See `raft help containers`"
+        )
+    if tls and not names:
+        raise InvalidConfigError(
+            f"set RAFT_AUTHORIZE to the ids that the other side of {address} may have in its"
+            " certificate, as in n1,n2,n3 for a client and web,worker for a node"
+        )
+    return Credentials(secret=secret, tls=tls, authorize=names)
+
+
+def _read_proof(environment: Mapping[str, str]) -> tuple[list[bytes] | None, MutualTLS | None]:
+    secret_file, tls = (environment.get(name, "").strip() for name in ("SECRET_FILE", "RAFT_TLS"))
+    if secret_file and tls:
+        raise InvalidConfigError("SECRET_FILE and RAFT_TLS are both set: keep one, on all servers")
+    return (
+        _read_secrets(secret_file) if secret_file else None,
+        _read_certificates(Path(tls)) if tls else None,
+    )
 
 
 def prepare_metrics(
     environment: Mapping[str, str], own: ServerID
 ) -> tuple[Config | None, Callable[[], None]]:
     """Return the settings of a node, and what serves its metrics until the process ends."""
-    address = _read_address(environment, "RAFT_METRICS")
+    address = read_address(environment, "RAFT_METRICS")
     if not address:
         return None, lambda: None
     try:
@@ -101,7 +134,8 @@ def _read_certificates(folder: Path) -> MutualTLS:
     return MutualTLS.from_files(*files, revoked=revoked if os.path.lexists(revoked) else None)
 
 
-def _read_address(environment: Mapping[str, str], name: str) -> str:
+def read_address(environment: Mapping[str, str], name: str) -> str:
+    """Return the HOST:PORT of a variable, "" if it is not set."""
     address = environment.get(name, "").strip()
     try:
         if not address or all(split_address(address)):

@@ -7,7 +7,8 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from math import inf
 from typing import Any
@@ -29,6 +30,7 @@ from raft.logs import get_logger
 from raft.node import Raft
 from raft.runtime import THREADS, start_thread
 from raft.shared import tasks
+from raft.shared.addresses import await_address, connect, find_address, redirected
 from raft.shared.checks import check_key
 from raft.shared.table import MARK, RUNS_MARK
 from raft.types import plain
@@ -56,7 +58,27 @@ def client_at(address: str) -> RaftClient:
 
     Applications make a cache or a `Shared` for each request, and each client opens a session.
     """
-    return _clients.get(address) or _clients.setdefault(address, RaftClient(address))
+    return _clients.get(address) or _clients.setdefault(address, connect(address))
+
+
+@contextmanager
+def redirect_to(address: str) -> Iterator[None]:
+    """Have all parts of this process use another node meanwhile, whatever address they have."""
+    redirected.append(address)
+    _forget_nodes()
+    try:
+        yield
+    finally:
+        redirected.pop()
+        _forget_nodes()
+        if client := _clients.pop(address, None):
+            client.close()
+
+
+def _forget_nodes() -> None:
+    for user in list(_users.values()):
+        if parts := user():
+            parts.forget_node()
 
 
 def _forget_user(key: int, _: object) -> None:
@@ -104,26 +126,25 @@ class Parts:
         self._lines: dict[tuple[int, str], Line] = {}
         self._abandoned: dict[str, tuple[bool, float]] = {}  # and until when that is believed
 
+    def forget_node(self) -> None:
+        """Look for the node anew at the next call, and forget what the last one has said."""
+        self._node, self._lines, self._abandoned = None, {}, {}
+
     @property
     def node(self) -> Raft | RaftClient:
-        """The node, or a client of it; without an address that of `RAFT_SOCKET`."""
+        """The node, or a client of it; without an address that of `find_address`."""
         if self.is_closed:
             raise TransportShutdownError("the shared parts were closed")
-        if self._node is None:
-            address = self.address or os.environ.get("RAFT_SOCKET", "")
-            if not address:
-                raise InvalidConfigError(
-                    "no address of a node is known: give one to Shared(), or set RAFT_SOCKET"
-                )
-            self._node = client_at(address)
+        if (node := self._node) is None:
+            node = self._node = client_at(await_address(self.address, self.timeout))
             _users[id(self)] = weakref.ref(self, partial(_forget_user, id(self)))
-        if self._node not in _with_parts and isinstance(self._node, Raft | RaftClient):
-            self._look_for_parts(self._node)
-        return self._node
+        if node not in _with_parts and isinstance(node, Raft | RaftClient):
+            self._look_for_parts(node)
+        return node
 
     def place(self) -> object:
         """Return what is equal for all who use one node, without connecting."""
-        return self._node if self._is_given else self.address or os.environ.get("RAFT_SOCKET", "")
+        return self._node if self._is_given else find_address(self.address)
 
     def _look_for_parts(self, node: Raft | RaftClient) -> None:
         """Raise if the node has no shared parts: its state machine would take our commands."""

@@ -21,17 +21,21 @@ from django.http import HttpRequest, HttpResponse
 from raft.client import RaftClient
 from raft.contrib.http import answer_to
 from raft.errors import RaftError
+from raft.shared.addresses import await_address, connect
 from raft.types import plain
 
 _log = logging.getLogger("raft.contrib.django")
 
 
-_client_at = cache(RaftClient)
+_client_at = cache(connect)
 
 
 def client() -> RaftClient:
-    """Return the client of this process for the node at `settings.RAFT_SOCKET`."""
-    return _client_at(settings.RAFT_SOCKET)
+    """Return the client of this process for the node at `settings.RAFT_SOCKET`.
+
+    Without that setting it finds the node as `Shared()` does.
+    """
+    return _client_at(await_address(getattr(settings, "RAFT_SOCKET", None)))
 
 
 def call_on_commit(

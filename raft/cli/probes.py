@@ -1,0 +1,120 @@
+"""`/livez` and `/readyz` of `raft serve`, for Kubernetes and load balancers."""
+
+from __future__ import annotations
+
+import errno
+import selectors
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
+
+from raft.errors import InvalidConfigError
+from raft.runtime import THREADS, Deadline
+from raft.transport.listening import split_address
+
+_WAIT = 30.0  # seconds for the process before this one to give up the address
+_PAUSE = 0.1  # seconds between two tries
+_MOST_CONNECTIONS = 64
+_MOST_BYTES = 8192  # of a request
+
+
+@contextmanager
+def answering_probes(address: str, is_ready: Callable[[], bool]) -> Iterator[None]:
+    """Answer probes at HOST:PORT meanwhile. `is_ready` must not wait."""
+    with _listen(address) as listening:
+        waker, woken = socket.socketpair()
+        probes = _Probes(listening, woken, is_ready)
+        thread = threading.Thread(target=probes.run, name="raft-probes", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            waker.close()
+            thread.join(_WAIT)
+
+
+def _listen(address: str) -> socket.socket:
+    host, port = split_address(address)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    deadline = Deadline(THREADS, _WAIT)
+    while True:
+        try:
+            return socket.create_server((host, port), family=family)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE or deadline.is_over():
+                raise InvalidConfigError(
+                    f"RAFT_HEALTH: cannot listen at {address}: {error}. Give a free address"
+                ) from error
+        threading.Event().wait(_PAUSE)
+
+
+class _Probes:
+    """Serves all connections on one thread. The oldest gives way to a new one.
+
+    Anybody can reach this port. With `http.server`, each silent connection would cost the node a
+    thread and a file.
+    """
+
+    def __init__(
+        self, listening: socket.socket, woken: socket.socket, is_ready: Callable[[], bool]
+    ) -> None:
+        self._listening, self._woken, self._is_ready = listening, woken, is_ready
+        self._requests: dict[socket.socket, bytes] = {}
+        self._selector = selectors.DefaultSelector()
+        listening.setblocking(False)
+        for each in (listening, woken):
+            self._selector.register(each, selectors.EVENT_READ)
+
+    def run(self) -> None:
+        with self._selector, self._woken:
+            while self._woken not in (ready := {key.fileobj for key, _ in self._selector.select()}):
+                for connection in [each for each in self._requests if each in ready]:
+                    self._read(connection)
+                if self._listening in ready:
+                    self._accept()
+            for connection in list(self._requests):
+                self._close(connection)
+
+    def _accept(self) -> None:
+        if len(self._requests) >= _MOST_CONNECTIONS:
+            self._close(next(iter(self._requests)))
+        try:
+            connection, _ = self._listening.accept()
+        except OSError:  # the client has gone, or the process has no files left
+            threading.Event().wait(_PAUSE)
+            return
+        connection.setblocking(False)
+        self._requests[connection] = b""
+        self._selector.register(connection, selectors.EVENT_READ)
+
+    def _read(self, connection: socket.socket) -> None:
+        with suppress(OSError):
+            piece = connection.recv(_MOST_BYTES)
+            request = self._requests[connection] = self._requests[connection] + piece
+            if b"\n\n" in request.replace(b"\r", b""):
+                connection.send(self._answer(request))
+            elif piece and len(request) < _MOST_BYTES:
+                return
+        self._close(connection)
+
+    def _answer(self, request: bytes) -> bytes:
+        method, _, rest = request.partition(b" ")
+        path = rest.partition(b" ")[0].partition(b"?")[0]
+        if path not in (b"/livez", b"/readyz"):
+            status, text = HTTPStatus.NOT_FOUND, "ask for /livez or /readyz\n"
+        elif path == b"/livez" or self._is_ready():
+            status, text = HTTPStatus.OK, "ok\n"
+        else:
+            status, text = HTTPStatus.SERVICE_UNAVAILABLE, "not ready\n"
+        return (
+            f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: text/plain\r\n"
+            f"Content-Length: {len(text)}\r\nConnection: close\r\n\r\n"
+            f"{'' if method == b'HEAD' else text}"
+        ).encode()
+
+    def _close(self, connection: socket.socket) -> None:
+        self._selector.unregister(connection)
+        del self._requests[connection]
+        connection.close()
