@@ -1,0 +1,58 @@
+"""How much memory and disk a node needs for the data of the shared parts; on Linux.
+
+    python -m benchmarks.bench_size
+
+For each row a new node is filled, and takes two snapshots.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+from raft.client import RaftClient
+from raft.shared import Shared
+from tests.processes.hosts import PATIENCE, Host
+
+LOADS = ((1, 100), (100_000, 100), (10_000, 10_000))  # keys, and bytes of a value
+_BATCH = 500_000  # bytes of a command
+
+
+def measure(folder: Path, keys: int, size: int) -> str:
+    """Return a row of the table."""
+    host = Host(folder)
+    try:
+        with (
+            RaftClient(host.address) as client,
+            closing(Shared(client, timeout=PATIENCE)) as shared,
+        ):
+            values, step = shared.dict("values"), _BATCH // (size + 100)
+            for first in range(0, keys, step):
+                numbers = range(first, min(keys, first + step))
+                values.update({f"key {number}": os.urandom(size) for number in numbers})
+            for _ in range(2):
+                shared.counter("snapshots").add()
+                client.snapshot()
+            status = Path(f"/proc/{host.process.pid}/status").read_text()
+            memory = int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) * 1024
+            disk = sum(each.stat().st_size for each in (folder / host.name).rglob("*"))
+            data = shared.sizes()["bytes"]
+    finally:
+        host.kill()
+    megabytes = " | ".join(f"{each / 1e6:.0f} MB" for each in (data, memory, disk))
+    return f"| {keys:,} of {size:,} bytes | {megabytes} |"
+
+
+def main() -> None:
+    """Print the table."""
+    print("| values | `raft status` shows | peak memory | disk |\n|---|---|---|---|")
+    for keys, size in LOADS:
+        with tempfile.TemporaryDirectory() as folder:
+            print(measure(Path(folder), keys, size), flush=True)
+
+
+if __name__ == "__main__":
+    main()
