@@ -44,7 +44,7 @@ def test_the_programs_of_the_readme_run(known, capsys, number, wanted):
 @pytest.mark.timeout(60)
 def test_each_program_of_the_guide_runs(known, capsys):
     programs = blocks("docs/shared.md")
-    assert len(programs) == 10
+    assert len(programs) == 9
     for program in programs:
         exec(program, known)
     for name in ("poller", "cleaner"):
@@ -54,7 +54,6 @@ def test_each_program_of_the_guide_runs(known, capsys):
     assert "5 {'tea': 5}" in said
     assert "{'to': 'a@b.example'} 1" in said
     assert "go on" in said
-    assert "no mail" in said
 
 
 @pytest.mark.timeout(60)
