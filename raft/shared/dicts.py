@@ -18,13 +18,14 @@ _PAGE = 1000  # keys in an answer
 
 
 class Entry(NamedTuple):
-    """What a key has."""
+    """The value of a key, with its version and its TTL."""
 
     value: Value
+    """What was set."""
     version: int
-    """It only rises, for each key and between keys."""
+    """Higher after each change of the key. Pass it to `set` as `if_version`."""
     expires_in: float | None
-    """Seconds, None for never."""
+    """Seconds until the key expires, None if it never does."""
 
 
 class VersionError(NotAppliedError):

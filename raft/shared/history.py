@@ -23,9 +23,11 @@ class DictChange(NamedTuple):
     """A key has another value, or is gone."""
 
     key: str
-    value: Any
-    """None if it is gone. In the table as `raft.values` encodes it."""
+    """The key that has changed."""
+    value: Any  # in the table as `raft.values` encodes it
+    """The new value, None if the key is gone."""
     version: int
+    """The version of the change. Pass it to `watch` as `since` to continue after it."""
     why: str
     """`set`, `deleted`, `expired`; or `merged`, after changes that came too fast to tell each."""
 
