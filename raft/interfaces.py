@@ -234,7 +234,7 @@ class FSMSnapshot(Protocol):
         Other threads of the process run only when this one lets the interpreter go. One call into C
         that works for longer than `Config.leader_lease_timeout` (`json.dumps` of a large
         structure: a million keys a second) costs a leader its office. Write in pieces, or use
-        `pickle.Pickler(sink).dump`; docs/state-machines.md has the figures.
+        `pickle.Pickler(sink).dump`; docs/performance.md has the figures.
         """
 
     def release(self) -> None:
