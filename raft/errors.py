@@ -278,14 +278,14 @@ class LogCorruptError(RaftError):
 
 
 class LogGapError(RaftError):
-    """The log does not join the newest snapshot. Rebuild this node (`raft help stores`)."""
+    """The log does not join the newest snapshot. Rebuild this node (`raft help backup`)."""
 
 
 class CommittedConflictError(RaftError):
     """A leader offered other content for an entry that is committed here: it is not followed.
 
     Two clusters got mixed up, or a disk lost what it had acknowledged. Rebuild the server that the
-    others contradict (docs/stores.md).
+    others contradict (docs/backup.md).
     """
 
 

@@ -16,7 +16,7 @@ from raft.types import SEGMENT_LOG_KEY, Log
 
 _VERSION = 1
 _NAME = re.compile(r"(\d+)-(\d+)\.log")
-_REBUILD = "Rebuild this server from its peers (`raft help stores`)"
+_REBUILD = "Rebuild this server from its peers (`raft help backup`)"
 
 Segments = tuple[Segment, ...]
 """In the order of their entries: each hides those of the ones before it from its first entry on."""

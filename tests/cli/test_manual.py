@@ -25,9 +25,7 @@ def test_a_page_is_shown_by_its_name():
 
 
 def test_a_section_is_found_by_words_of_its_heading():
-    assert show(["majority", "is", "lost"], {}).startswith(
-        "[operating] ## When a majority is lost\n"
-    )
+    assert show(["majority", "is", "lost"], {}).startswith("[backup] ## When a majority is lost\n")
 
 
 @pytest.mark.parametrize(
@@ -41,7 +39,8 @@ def test_what_no_heading_names_leads_on(words, answer):
 def test_whole_words_of_headings_come_first():
     assert "] ## Counters" in show(["count"], {})  # no heading has the whole word
     assert show(["go"], {}).startswith("[interop] # Go and Python")
-    assert "Changing settings for good" not in show(["go"], {})
+    assert "] ## Snapshots\n" in show(["snapshots"], {})
+    assert "] ## FileSnapshotStore" not in show(["snapshots"], {})
 
 
 def test_a_comment_in_a_program_does_not_end_a_section():
@@ -80,7 +79,14 @@ def test_what_messages_refer_to_is_there():
     sources = "\n".join(path.read_text() for path in (ROOT / "raft").rglob("*.py"))
     named = set(re.findall(r"`raft help ([\w-]+)`", sources))
 
-    assert {"stores", "transports"} <= named <= set(find_pages())
+    assert {"backup", "transports"} <= named <= set(find_pages())
+
+
+@pytest.mark.parametrize("topic", ["backup", "stores"])  # earlier releases say `raft help stores`
+def test_the_reader_of_an_error_finds_how_to_rebuild_a_server(topic, capsys):
+    assert main(["help", topic]) == 0
+
+    assert "#rebuilding-a-server)" in capsys.readouterr().out.partition("\n## ")[0]
 
 
 def test_the_docs_of_another_package_are_not_the_manual(tmp_path, monkeypatch):

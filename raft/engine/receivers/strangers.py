@@ -35,7 +35,7 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
     if core.incarnations.is_disowned(sender):
         raise RemoteError(
             f"{sender} has led with another past than that of {core.local_id}: rebuild the"
-            " server that the others contradict (`raft help stores`)"
+            " server that the others contradict (`raft help backup`)"
         )
     if request.term == core.state.term and sender == core.state.leader()[1]:
         return  # followed already; since then its removal may have been committed
