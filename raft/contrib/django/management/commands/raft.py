@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import importlib
-import os
 import sys
 from typing import Any
 
 import django
 from django.apps import apps
-from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 from django.utils.module_loading import module_has_submodule
 
@@ -33,7 +31,6 @@ class Command(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Leave all arguments to `raft`, `--help` included."""
-        os.environ.setdefault("RAFT_SOCKET", getattr(settings, "RAFT_SOCKET", ""))
         if argv[2:3] == ["work"]:
             _find_functions()
         sys.exit(main(argv[2:]))
