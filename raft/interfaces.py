@@ -462,7 +462,7 @@ class WithLostSnapshots(Protocol):
     def lost(self) -> Sequence[EntryID]:
         """Return where finished snapshots ended that the disk has spoiled beyond listing.
 
-        A node that has nothing else up to there does not vote before it has it again.
+        A node that has nothing else up to there does not lead before it has it again.
         """
 
 

@@ -1,8 +1,8 @@
-"""By what a data directory can be told from an older copy of it (departure 21, older copies).
+"""How a data directory is told from an older copy of it (departure 21, older copies).
 
-A server cannot know by itself that its disk went back in time. But whoever asks it for something
-can tell it what it once said. So it divides its life into *runs*, and leaders spread the latest one
-with their notes. A directory that does not know the run that others name is a copy.
+A server cannot see by itself that its disk was rolled back, but other servers remember what it has
+told them. So it divides its life into *runs*, and leaders spread its latest run with their notes.
+If others name a run that the directory does not know, the directory is an older copy.
 
 A run begins when a server has a leader, after a start or an election, and again every ten minutes
 while commands come. It has a number that rises, so that others know the latest, and 32 bits of
