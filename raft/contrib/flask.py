@@ -16,8 +16,10 @@ from raft.types import plain
 
 
 def handle_errors(app: Flask) -> None:
-    """Have `RaftError`s in views answered: 503 with Retry-After if nothing was changed, 504 if that
-    is not known, 413 for too large a command. The application's log has the error itself.
+    """Turn each `RaftError` of a view into an HTTP answer, and log the error itself.
+
+    The status is 503 with Retry-After if nothing was changed, 504 if that is not known, and 413 for
+    too large a command.
     """
 
     def answer(error: RaftError) -> ResponseReturnValue:

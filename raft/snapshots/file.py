@@ -70,7 +70,7 @@ class FileSnapshotStore:
 
     Leftovers of snapshots that were never finished are removed when the store is opened. A writer
     locks its `state.bin`, so the unfinished snapshot of a living one is never taken for a leftover.
-    Failures are `SnapshotError`s, and leave the snapshots that are there as they are.
+    Failures are `SnapshotError` objects, and leave the snapshots that are there as they are.
 
     A snapshot never takes the last `keep_free` bytes of its file system, nor its last files: the
     log is more important, and often lies on the same one.

@@ -1,0 +1,113 @@
+"""The manual as a site: `make docs`. The pages stay where they are, as `raft help` needs them."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from configparser import ConfigParser
+from pathlib import Path
+from typing import Any
+
+from docutils import nodes
+from sphinx import addnodes
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT))
+
+import raft  # noqa: E402 - of this checkout
+
+NAVIGATION = {
+    "Use it": "functions shared servers asyncio testing state-machines faq compare",
+    "Run it": "install containers operating web backup upgrading security transports metrics"
+    " performance /CHANGELOG",
+    "API": "site/api-shared site/api-functions site/api-client site/api-node site/api-errors",
+    "From hashicorp/raft": "porting interop",
+    "Contribute": "/CONTRIBUTING architecture stores verification references /SECURITY",
+}
+# Pages that others link to, and that need no place in the navigation.
+LINKED = ["examples/README", "benchmarks/README", "tests/scenarios", "tests/released/README"]
+
+project, release = "raft-threads", raft.__version__
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]
+root_doc = "README"
+include_patterns = ["*.md", "docs/*.md", "docs/site/*.rst", *(f"{page}.md" for page in LINKED)]
+exclude_patterns = [".*", "build"]  # so that nobody walks through the virtual environment
+html_theme, html_title = "furo", f"{project} {release}"
+html_copy_source = html_show_copyright = False
+html_static_path, html_css_files = ["site.css"], ["site.css"]
+myst_heading_anchors = 4
+smartquotes = False  # it would make a dash of the two hyphens of an option
+highlight_language = "text"  # of blocks that name none: mostly commands
+default_role = "code"  # docstrings are Markdown, where `this` is code
+autodoc_member_order = "bysource"
+autodoc_default_options = {"members": True}
+python_maximum_signature_line_length = 90
+
+_settings = ConfigParser()
+_settings.read(ROOT / "setup.cfg")
+_urls = dict(
+    line.split(" = ", 1)
+    for line in _settings.get("metadata", "project_urls", fallback="").strip().splitlines()
+)
+
+
+def add_navigation(app: Any, page: str, source: list[str]) -> None:
+    """Append the table of contents to the README, which is shown without it elsewhere."""
+    if page == root_doc:
+        for caption, pages in NAVIGATION.items():
+            names = [name if name.startswith("/") else f"/docs/{name}" for name in pages.split()]
+            source[0] += "\n".join(
+                ["", "```{toctree}", ":hidden:", f":caption: {caption}", "", *names, "```", ""]
+            )
+    elif page in LINKED:
+        source[0] = "---\norphan: true\n---\n" + source[0]
+
+
+def link_folders(app: Any, tree: Any) -> None:
+    """Link folders of the sources to their README, or to the repository if it has an address."""
+    folder = Path(tree["source"]).parent
+    for link in list(tree.findall(addnodes.pending_xref)):
+        target = (folder / link["reftarget"]).resolve()
+        if link["reftype"] != "myst" or not target.is_dir():
+            continue
+        name = target.relative_to(ROOT)
+        if f"{name}/README" in LINKED:
+            link.attributes.update(refdomain="doc", reftarget=f"{name}/README", reftargetid=None)
+        elif "Source" in _urls:
+            address = f"{_urls['Source']}/tree/main/{name}"
+            link.replace_self(nodes.reference("", "", *link.children, refuri=address))
+        else:
+            link.replace_self(link.children)
+
+
+def mark_code(app: Any, what: str, name: str, thing: Any, options: Any, lines: list[str]) -> None:
+    """Mark the indented blocks of a docstring as code, which they are in Markdown."""
+    marked: list[str] = []
+    for line in lines:
+        begins = line.startswith("    ") and len(marked) > 1 and not marked[-1]
+        if begins and not marked[-2].startswith(("    ", ":", "..", "*", "-")):
+            marked += [".. code-block:: python", ""]
+        marked.append(line)
+    lines[:] = marked
+
+
+def hide_parts(app: Any, what: str, name: str, thing: Any, options: Any, *old: str) -> Any:
+    """Show no constructor that only the library calls."""
+    is_inner = any(word in (old[0] or "") for word in ("parts.Parts", "(of:", "(shared:"))
+    return ("", None) if what == "class" and is_inner else None
+
+
+def finish(app: Any, error: Exception | None) -> None:
+    """Add the start page."""
+    if error is None and app.builder.name == "html":
+        shutil.copy(Path(app.outdir, "README.html"), Path(app.outdir, "index.html"))
+
+
+def setup(app: Any) -> dict[str, bool]:
+    """Connect the functions above."""
+    app.connect("source-read", add_navigation)
+    app.connect("doctree-read", link_folders)
+    app.connect("autodoc-process-docstring", mark_code)
+    app.connect("autodoc-process-signature", hide_parts)
+    app.connect("build-finished", finish)
+    return {"parallel_read_safe": True}
