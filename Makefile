@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test coverage simulate bugs mutants torture fuzz stalls races interrupts interop wan crash-images released suites lint format demo bench bench-quick bench-stores bench-parts docs clean
+.PHONY: help venv test coverage simulate bugs mutants torture fuzz stalls races interrupts interop wan crash-images released suites lint format demo bench bench-quick bench-stores bench-parts docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -120,6 +120,9 @@ bench-parts: $(VENV)/.installed-dev  ## measure the steps that every command tak
 
 docs: $(VENV)/.installed-dev  ## build the manual as a site, in build/site; a warning is an error
 	$(RUN) -m sphinx --conf-dir docs/site --doctree-dir build/doctrees --fresh-env --fail-on-warning --quiet . build/site
+
+release: $(VENV)/.created  ## build and check what goes to a package index, in dist; it publishes nothing
+	PYTHON=$(abspath $(RUN)) .ci/release
 
 clean:  ## remove all that these targets have made, .venv included
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .ruff_cache .mypy_cache .coverage htmlcov

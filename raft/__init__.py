@@ -150,7 +150,7 @@ from raft.types import (
     WriteTimes,
 )
 
-__version__ = "0.1.0.dev0"
+__version__ = "0.1.0"
 
 __all__ = [
     "FSM",
