@@ -41,6 +41,7 @@ highlight_language = "text"  # of blocks that name none: mostly commands
 default_role = "code"  # docstrings are Markdown, where `this` is code
 autodoc_member_order = "bysource"
 autodoc_default_options = {"members": True}
+autodoc_preserve_defaults = True
 python_maximum_signature_line_length = 90
 
 _settings = ConfigParser()
@@ -91,6 +92,12 @@ def mark_code(app: Any, what: str, name: str, thing: Any, options: Any, lines: l
     lines[:] = marked
 
 
+def keep_colons(app: Any, what: str, name: str, thing: Any, options: Any, lines: list[str]) -> None:
+    """Give attributes an empty type, or napoleon takes their text up to a colon for one."""
+    if what in ("attribute", "property") and lines:
+        lines[0] = f": {lines[0]}"
+
+
 def hide_parts(app: Any, what: str, name: str, thing: Any, options: Any, *old: str) -> Any:
     """Show no constructor that only the library calls."""
     is_inner = any(word in (old[0] or "") for word in ("parts.Parts", "(of:", "(shared:"))
@@ -108,6 +115,7 @@ def setup(app: Any) -> dict[str, bool]:
     app.connect("source-read", add_navigation)
     app.connect("doctree-read", link_folders)
     app.connect("autodoc-process-docstring", mark_code)
+    app.connect("autodoc-process-docstring", keep_colons, priority=100)  # before napoleon
     app.connect("autodoc-process-signature", hide_parts)
     app.connect("build-finished", finish)
     return {"parallel_read_safe": True}

@@ -94,7 +94,7 @@ class SharedMachine(ExactlyOnce):
 
 
 class Shared:
-    """The shared parts, as a process uses them: give the address of its host's node.
+    """Gives a process its locks, dicts, queues and durable functions, through a node.
 
     Without an address, the first call uses `RAFT_SOCKET`, or else the socket of a `raft serve` in
     the working directory. A `tcp://` address needs `SECRET_FILE` or `RAFT_TLS` in the environment.
@@ -115,19 +115,23 @@ class Shared:
         return partial(Shared, timeout=self._parts.timeout), (self._parts.address_for_others(),)
 
     def close(self) -> None:
-        """End the connection, unless others use it. Calls of other threads get an error.
+        """Close the connection, unless other objects use it. Calls in progress get an error.
 
-        A node or a client that was given goes on.
+        A node or a client that was passed in stays open.
         """
         self._parts.close()
 
     @property
     def aio(self) -> AsyncShared:
-        """The same for asyncio: `await shared.aio.dict("prices").get("tea")`."""
+        """The same parts for asyncio, as in `await shared.aio.dict("prices").get("tea")`."""
         return AsyncShared(self)
 
     def dict(self, name: str, *, is_consistent: bool = True) -> SharedDict:
-        """Return a dict. Reads show all writes before them, or else what this host has."""
+        """Return a dict, whose reads show all earlier writes.
+
+        With `is_consistent=False`, reads use this host's data. They need no leader, but may be
+        stale.
+        """
         return SharedDict(self._parts, part_of("dict", name), is_consistent=is_consistent)
 
     def counter(self, name: str) -> Counter:
@@ -143,11 +147,11 @@ class Shared:
         wait: float | None = None,
         on_lost: Callable[[], object] = lambda: None,
     ) -> Lock:
-        """Return a lock for `with`, which waits for it for at most `wait` seconds (None: no limit).
+        """Return a lock for `with` or `async with`.
 
-        While its process runs, the lock is renewed. `on_lost` is called on a thread of the library
-        if that fails. If the process ends, others get the lock at once, and after `ttl` seconds if
-        the host is lost. In coroutines use `async with`.
+        Entering waits for up to `wait` seconds, or forever with None. A background thread renews
+        the lock, and calls `on_lost` if that fails. Others get the lock at once if this process
+        dies, and after `ttl` seconds if its host is lost.
         """
         return Lock(self._parts, name, most, ttl, wait, on_lost)
 
@@ -160,7 +164,7 @@ class Shared:
         wait: float | None = None,
         on_lost: Callable[[], object] = lambda: None,
     ) -> Lock:
-        """Return a lock that `most` may hold at a time: see `lock`. The number may change."""
+        """Return a lock that up to `most` owners may hold at a time: see `lock`."""
         return Lock(self._parts, name, most, ttl, wait, on_lost, "semaphore")
 
     def run_on_one(
@@ -172,16 +176,16 @@ class Shared:
         retry: bool = False,
         ttl: float = 15.0,
     ) -> Runner:
-        """Run a job on one of all processes that call this; return at once.
+        """Run a job in one of all the processes that call this; return at once.
 
-        The job is called with a `Turn`, again when it has ended. With `every` it is called at each
-        multiple of so many seconds, as on the hour for 3600, and each due time is begun at most
-        once. If its process ends meanwhile, it is not repeated, unless `retry` is set.
+        The job is called with a `Turn`, and is called again whenever it returns. With `every`, it
+        is called at each multiple of that many seconds: on the hour for 3600. If its process dies,
+        that run is repeated only with `retry`.
         """
         return Runner(self._parts, name, job, every, retry, ttl)
 
     def queue(self, name: str, *, lease: float = 60.0) -> Queue:
-        """Return a queue, whose items are a taker's for `lease` seconds."""
+        """Return a queue. A worker may keep an item for `lease` seconds."""
         return Queue(self._parts, name, lease)
 
     def rate_limit(self, name: str, most: int, *, per: float) -> RateLimit:
@@ -197,26 +201,26 @@ class Shared:
         self, /, **options: Unpack[Options]
     ) -> Callable[[Callable[P, T]], Function[P, T]]: ...
     def durable(self, function: Any = None, /, **options: Unpack[Options]) -> Any:
-        """Have a function finish, whatever dies meanwhile: `@shared.durable`.
+        """Make a function durable, as in `@shared.durable`: docs/functions.md is the guide.
 
-        Its `start` has a worker run it, on any host. docs/functions.md is the guide.
+        A worker on any host executes each run, and another one continues it after a crash.
 
         Args:
-            name: by which the cluster knows it; its own by default.
-            tries: for each step, 5 by default. A process that dies in a step has used one.
-            pause: seconds before the second try, 1 by default. It doubles with each try.
-            most: how many runs may execute at a time in the whole cluster; any number by default.
-            every: it starts by itself at each multiple of so many seconds.
-            cron: it starts by itself at these times, as in "30 2 * * mon-fri".
-            zone: of these times, "UTC" by default.
-            keep: seconds for which the result of a run stays, a day by default.
+            name: the function's name in the cluster; its own name by default.
+            tries: for each step, 5 by default. A crash during a step counts as a try.
+            pause: seconds before the first retry, 1 by default. It doubles with each retry.
+            most: how many runs may execute at a time in the whole cluster; no limit by default.
+            every: start a run at each multiple of this many seconds.
+            cron: start a run at these times, as in "30 2 * * mon-fri".
+            zone: the time zone of `cron`, "UTC" by default.
+            keep: seconds for which the result of a run is kept, a day by default.
             remember: seconds for which the id of an ended run stays known, a week by default.
         """
         make = partial(Function, self._parts, **options)
         return make if function is None else make(function)
 
     def work(self, threads: int = 8) -> Worker:
-        """Run the durable functions of this process on so many threads; return at once."""
+        """Start threads that execute the durable functions of this process; return at once."""
         return Worker(self._parts, threads)
 
     def run(self, number: int) -> Run[Any]:
@@ -228,7 +232,7 @@ class Shared:
         return Run(self._parts, int(number))
 
     def runs(self, function: str = "", *, state: str = "", most: int = 100) -> list[Run[Any]]:
-        """Return runs of a function, or of all: those first that changed their state last."""
+        """Return the runs of a function, or of all functions, the most recently changed first."""
         return [self.run(each.number) for each in list_runs(self._parts, function, state, most)]
 
     def sizes(self) -> Mapping[str, Any]:

@@ -29,16 +29,16 @@ class Entry(NamedTuple):
 
 
 class VersionError(NotAppliedError):
-    """Somebody has changed the key since; `entry` is what it has now, None if it is gone."""
+    """The key has another version. `entry` is its current entry, None if it is gone."""
 
     entry: Entry | None = None
 
 
 class SharedDict:
-    """Keys are strings, values plain data. Made by `Shared.dict`; any thread calls.
+    """A dict of string keys and plain data. `Shared.dict` creates one; any thread may call.
 
-    Each change counts once, also if a node ends meanwhile. There is no `prices["tea"] = 3`: then
-    `prices["tea"] += 1` would look right, and lose writes.
+    Each change is applied once, even if a node restarts meanwhile. There is no `prices["tea"] = 3`,
+    because `prices["tea"] += 1` would look right and lose writes.
     """
 
     def __init__(self, parts: Parts, part: str, *, is_consistent: bool = True) -> None:
@@ -47,23 +47,24 @@ class SharedDict:
         self._is_consistent = is_consistent
 
     def get(self, key: str, default: Value = None) -> Value:
-        """Return the value of a key."""
+        """Return the value of a key, or `default` if the key does not exist."""
         return self.get_many([key]).get(key, default)
 
     def get_many(self, keys: list[str]) -> dict[str, Value]:
-        """Return the values of those keys that are there, as of one moment."""
+        """Return the values of those keys that exist, read atomically."""
         return {key: entry.value for key, entry in self._ask("get", keys).items()}
 
     def entry(self, key: str) -> Entry | None:
-        """Return a value with its version, and the seconds that it has left."""
+        """Return a value with its version and its remaining TTL, None if there is none."""
         return self._ask("get", [key]).get(key)
 
     def items(
         self, prefix: str = "", *, after: str = "", most: int | None = None
     ) -> dict[str, Value]:
-        """Return keys that begin so, in order: all, or the next `most` that come `after` one.
+        """Return the keys that begin with `prefix`, in order, with their values.
 
-        Up to 1,000 are as of one moment.
+        For paging, `after` skips keys up to that one, and `most` limits their number. Each 1,000
+        keys are read atomically.
         """
         found: dict[str, Value] = {}
         while most is None or len(found) < most:
@@ -82,10 +83,10 @@ class SharedDict:
     def set(
         self, key: str, value: Value, *, ttl: float | None = None, if_version: int | None = None
     ) -> int:
-        """Set a value, for `ttl` seconds; return its version.
+        """Set a value, which expires after `ttl` seconds; return its version.
 
-        With `if_version` only if the key still has that version (0: if it is not there). Otherwise
-        a `VersionError` has what it is now.
+        With `if_version`, raise `VersionError` unless the key still has that version. A key that
+        does not exist has version 0.
         """
         is_done, *found = self._set({key: value}, ttl, if_version)
         if is_done:
@@ -100,7 +101,7 @@ class SharedDict:
         return bool(self._set({key: value}, ttl, 0)[0])
 
     def update(self, items: Mapping[str, Value], *, ttl: float | None = None) -> int:
-        """Set several values at one moment; return their version."""
+        """Set several values atomically; return their version."""
         return int(self._set(items, ttl, None)[1])
 
     def _set(self, items: Mapping[str, Value], ttl: float | None, version: int | None) -> list[Any]:
@@ -110,10 +111,10 @@ class SharedDict:
     def change(
         self, key: str, compute: Callable[[Value], Value], *, ttl: float | None = None
     ) -> Value:
-        """Set what `compute` makes of the value, None if there is none; return that.
+        """Replace a value by `compute(value)`, and return the new one.
 
-        If somebody else was faster, it is computed again. So it should do nothing but that. The
-        value keeps its time to live, unless another is given.
+        A missing key is passed as None. On a conflict `compute` is called again, so it must have no
+        side effects. The key keeps its TTL, unless `ttl` is given.
         """
         while True:
             old, version, left = self.entry(key) or Entry(None, 0, None)
@@ -124,16 +125,16 @@ class SharedDict:
                 return value
 
     def count(self, key: str, amount: int = 1, *, ttl: float | None = None) -> int:
-        """Add to a number, which begins at 0, and keeps its time to live; return it."""
+        """Add to a number, which begins at 0; return the sum. An existing key keeps its TTL."""
         rest = check_amount(amount), check_ttl(ttl)
         return int(self._parts.do("count", self._part, key, *rest))
 
     def touch(self, key: str, ttl: float | None = None) -> bool:
-        """Let a value live for `ttl` seconds from now on; False if there is none."""
+        """Give a key a new TTL, or none; return False if the key does not exist."""
         return bool(self._parts.do("keep", self._part, key, None, check_ttl(ttl)))
 
     def delete(self, key: str, *, if_version: int | None = None) -> bool:
-        """Remove a key; tell whether it was there, with this version."""
+        """Remove a key, with `if_version` only at that version; tell whether it was removed."""
         return bool(self._parts.do("delete", self._part, [key], if_version))
 
     def clear(self) -> int:
@@ -141,10 +142,11 @@ class SharedDict:
         return int(self._parts.do("delete", self._part, None, None))
 
     def watch(self, prefix: str = "", *, since: int | None = None) -> Iterator[DictChange]:
-        """Yield changes of keys that begin so, for ever; first those after a version, if given.
+        """Yield each change of the keys that begin with `prefix`, forever.
 
-        The last value of a key is never missed. Who is slow, or was away for 10,000 changes, gets
-        how it is now (`why` is `merged`). Goes on when nodes restart.
+        With `since`, begin after that version. The latest value of a key is never missed. A watcher
+        that falls more than 10,000 changes behind gets only the current values, with `merged` as
+        `why`. Watching continues when nodes restart.
         """
         known: dict[str, int] = {}
         if since is None:
@@ -152,9 +154,9 @@ class SharedDict:
         return chain.from_iterable(self._follow(prefix, since, known))
 
     def copy(self) -> Mapping[str, Value]:
-        """Return a copy that a thread of this process keeps up to date; reads cost nothing.
+        """Return a local copy that a background thread keeps current, so reads cost nothing.
 
-        It goes on in a forked child, and as long as this client or node is open.
+        It stays current in a forked child, and until this client or node is closed.
         """
         return _Copy(self)
 

@@ -70,7 +70,7 @@ def _check_same(old: Function[..., Any] | None, new: Function[..., Any]) -> None
 
 
 class Function(Generic[P, T]):
-    """A function that finishes; see `Shared.durable`. A call runs it here and now, unrecorded."""
+    """A durable function: see `Shared.durable`. Calling it directly records nothing."""
 
     def __init__(
         self,
@@ -119,11 +119,14 @@ class Function(Generic[P, T]):
             return self._function(*args, **named)
 
     def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
-        """Have a worker run it, on any host. Returns when a majority knows of the run."""
+        """Start a run for a worker on any host. Returns when a majority has stored the run."""
         return self.using().start(*args, **named)
 
     def using(self, *, id: str | int = "", delay: float = 0.0, priority: int = 0) -> Starter[P, T]:
-        """Return what starts it once for an `id`, after `delay` seconds, or before other runs."""
+        """Return an object whose `start` uses an `id`, a `delay` in seconds, or a `priority`.
+
+        Each id starts only one run. Runs with a higher priority go first.
+        """
         key = "" if id == "" else _check_id(id)
         return Starter(self, key, check_delay("delay", delay), check_count("priority", priority))
 

@@ -23,12 +23,12 @@ _WRONG = 300.0  # seconds that a due time may be noted too early: more is a cloc
 
 
 class Turn(Lock):
-    """What a job gets: the right to run, for as long as `wait` and `is_over` say so."""
+    """The argument of a job: its lease, which lasts until `is_over` returns True."""
 
     due: float | None = None
     """The due time that this run is for, in seconds since 1970; None without `every`."""
     missed: int = 0
-    """Due times since the last run that nobody could begin."""
+    """The number of due times that were skipped since the last run."""
     stopping: threading.Event
     """Set when `Runner.stop` is called."""
 
@@ -41,11 +41,11 @@ class Turn(Lock):
         return super().take(lambda: is_over() or self.stopping.is_set())
 
     def is_over(self) -> bool:
-        """Tell whether the job must end: another process may begin."""
+        """Tell whether the job must end, because it was stopped or has lost its lease."""
         return self.stopping.is_set() or not self.is_held()
 
     def wait(self, seconds: float) -> bool:
-        """Wait, and return True; at once False if the job must end."""
+        """Sleep, and return True. Return False as soon as the job must end."""
         until = time.monotonic() + seconds
         while not self.is_over() and (left := until - time.monotonic()) > 0.0:
             self.stopping.wait(min(left, self.ttl / 10))
@@ -56,7 +56,7 @@ Job = Callable[[Turn], object]
 
 
 class Runner:
-    """Runs a job on one process of all that have called `run_on_one`; this one's part in that."""
+    """This process's candidacy for a job. `Shared.run_on_one` creates one."""
 
     def __init__(
         self, parts: Parts, name: str, job: Job, every: float | None, retry: bool, ttl: float
@@ -75,7 +75,7 @@ class Runner:
         self._thread = THREADS.spawn(f"raft-shared-job-{name}", self._run)
 
     def stop(self, timeout: float | None = None) -> bool:
-        """Have the job end here, and others take over; tell whether it has ended in time."""
+        """Stop the job here, so that others take over; tell whether it has ended in time."""
         self._stopping.set()
         if not self._has_turn:
             return True  # the thread waits, and begins nothing any more
@@ -83,9 +83,10 @@ class Runner:
         return not self._thread.is_alive()
 
     def last(self) -> str:
-        """Return what has become of the last due time: `done`, `failed`, `running` or `unknown`.
+        """Return the outcome of the last due time: `done`, `failed`, `running` or `unknown`.
 
-        It is unknown if the process has ended in it. There is none before the first.
+        The outcome is unknown if the process died during the run. There is none before the first
+        run.
         """
         while (entry := self._runs.entry(self._name)) is not None:
             state = str(entry.value[1])

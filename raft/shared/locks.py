@@ -21,23 +21,23 @@ from raft.shared.parts import Parts
 
 
 class LockTakenError(NotAppliedError, TimeoutError):
-    """Others have held the lock for as long as you wanted to wait."""
+    """The lock did not become free within `wait` seconds."""
 
 
 class LockLostError(RaftError):
-    """The lock was not renewed in time: another process may have it, and go on with its work."""
+    """The lock has expired, so another process may hold it now."""
 
 
 class Lock:
-    """One place among so many, for `with`, or for `async with`. Made by `Shared.lock`.
+    """A lock or a semaphore, for `with` or `async with`. `Shared.lock` creates one.
 
-    Any number of threads and tasks may use one object: each waits for its turn. It is not
-    reentrant. What it says of token and time is that of the caller's own block, or of the latest
-    one if the caller is in none.
+    Any number of threads and tasks may share one object, and each waits for its turn. The lock is
+    not reentrant. `token` and `check` refer to the caller's own block. Outside a block, they refer
+    to the latest one.
     """
 
     ttl: float
-    """For how many seconds the lock is taken, and renewed."""
+    """Seconds after which the lock expires unless it is renewed."""
 
     def __init__(
         self,
@@ -145,23 +145,26 @@ class Lock:
 
     @property
     def token(self) -> int:
-        """Rises from owner to owner. What you change can refuse a lower one than it has seen."""
+        """A fencing token, which is higher for each new owner.
+
+        Pass it to the system that you change, and have that system reject lower tokens.
+        """
         use = self._mine()
         return use[1].token if use else 0
 
     @property
     def until(self) -> float:
-        """Nobody else can have it before, by `THREADS.elapsed`."""
+        """The earliest moment at which the lock can expire, by `THREADS.elapsed`."""
         use = self._mine()
         return use[1].until if use else 0.0
 
     def is_held(self) -> bool:
-        """Tell whether nobody else can have the lock now."""
+        """Tell whether the lock is certainly still held."""
         use = self._mine()
         return use is not None and use[1].is_held()
 
     def check(self) -> None:
-        """Raise `LockLostError` unless nobody else can have the lock now."""
+        """Raise `LockLostError` unless the lock is certainly still held."""
         if not self.is_held():
             raise self._lost()
 

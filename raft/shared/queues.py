@@ -19,7 +19,7 @@ _EARLY_LIMITS = "rate/limits"  # where 8be7f14 has kept hits, by the name of the
 
 
 class Queue:
-    """Items in the order in which they came. Made by `Shared.queue`."""
+    """A first-in, first-out queue that all hosts share. `Shared.queue` creates one."""
 
     def __init__(self, parts: Parts, name: str, lease: float) -> None:
         self._parts = parts
@@ -27,15 +27,15 @@ class Queue:
         self._lease = check_seconds("lease", lease)
 
     def put(self, value: Value) -> int:
-        """Add an item; return its number. Numbers rise."""
+        """Add an item, and return its number. Later items have higher numbers."""
         return int(self._parts.do("put", self._part, pack(value)))
 
     def take(self, wait: float | None = None, is_over: Callable[[], bool] = lambda: False) -> Work:
         """Return the next item, for `with`; `TimeoutError` if none comes in `wait` seconds.
 
-        Others get the item when its lease has expired, or this process has ended. After an
-        exception in the block they get it at once. If it fails again they get it later with each
-        try, so that it keeps no other item waiting.
+        Another worker gets the item if its lease expires or this process dies. After an exception
+        in the block, the item is retried at once. Further retries are delayed more and more, so
+        that a bad item does not block the queue.
         """
         until = THREADS.elapsed() + (inf if wait is None else wait)
         found = self._parts.take(self._part, self._lease, 0, until, is_over)
@@ -52,7 +52,7 @@ class Queue:
 
 
 class LeaseLostError(RaftError):
-    """An item of a queue took longer than its lease: another process may work on it, too."""
+    """An item's lease has expired, so another process may work on that item, too."""
 
 
 class Work:
@@ -61,7 +61,7 @@ class Work:
     value: Value
     """What was put into the queue."""
     tries: int
-    """How often it was taken; 1 the first time."""
+    """How often the item has been taken, including this time."""
 
     def __init__(self, parts: Parts, hold: Hold) -> None:
         self._parts = parts
@@ -70,13 +70,13 @@ class Work:
         self.tries = int(hold.tries)
 
     def done(self) -> None:
-        """Remove the item; `LeaseLostError` if it took too long, and others have it."""
+        """Remove the item; `LeaseLostError` if its lease has expired."""
         hold = self._hold
         if not hold.end() or not self._parts.do("delete", hold.part, [hold.key], hold.token):
             raise LeaseLostError("the item took longer than its lease: others may work on it, too")
 
     def put_back(self, delay: float = 0.0) -> None:
-        """Have others take the item, after so many seconds."""
+        """Return the item to the queue, optionally after a delay in seconds."""
         hold = self._hold
         if delay <= 0.0:
             hold.give_back()
@@ -99,7 +99,7 @@ class Work:
 
 
 class RateLimit:
-    """So many hits of all hosts in any span of time. Made by `Shared.rate_limit`."""
+    """A sliding-window limit across all hosts. `Shared.rate_limit` creates one."""
 
     def __init__(self, parts: Parts, name: str, most: int, per: float) -> None:
         if type(most) is not int or not 0 < most <= 100_000:
@@ -112,7 +112,7 @@ class RateLimit:
         self._key = fit_key(f"{name}/{most}/{self._per:g}")
 
     def hit(self) -> float:
-        """Take a hit and return 0.0, or return the seconds until there is one."""
+        """Count a request and return 0.0 if it is allowed; else return the seconds to wait."""
         early = self._early_hits()
         if len(early) >= self._most:
             return early[-self._most]

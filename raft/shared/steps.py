@@ -94,10 +94,11 @@ def step(
 @overload
 def step(function: Callable[P, T], /, *args: P.args, **named: P.kwargs) -> T: ...
 def step(function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
-    """Call a function, and record its result. Once that is recorded, it is never called again.
+    """Call a function, and record its result. A recorded step never runs again.
 
-    The result is plain data, and comes back as it was recorded: a tuple as a list. If the process
-    dies before that, the step runs again, with the same `step_key()`. It may be an `async def`.
+    The result must be plain data, and a tuple comes back as a list. If the process dies before the
+    result is recorded, the step runs again with the same `step_key()`. The function may be an
+    `async def`.
     """
     if not callable(function):
         raise StepError(
@@ -126,7 +127,7 @@ def name_of(function: Callable[..., Any]) -> str:
 
 
 def step_key() -> str:
-    """Return a text that this step has at each try, and no other step ever: an idempotency key."""
+    """Return the current step's idempotency key, which is unique and the same for each try."""
     place = here.get()
     if place is None or not place.is_step:
         raise StepError(
@@ -137,12 +138,12 @@ def step_key() -> str:
 
 
 def sleep(seconds: float) -> None:
-    """Go on after so many seconds. No thread waits meanwhile, and processes may come and go."""
+    """Resume the function after this many seconds. No thread waits meanwhile."""
     _place("sleep").wait("sleep", check_delay("the time to sleep", seconds))
 
 
 def wait_for(name: str, timeout: float | None = None) -> Value:
-    """Return the answer that `Run.answer` has given, or will give; None after `timeout` seconds."""
+    """Wait for `Run.answer` with this name, and return its value; None after `timeout` seconds."""
     check_name("the name of an answer", name)
     seconds = None if timeout is None else check_delay("timeout", timeout)
     packed = _place("wait_for").wait(f"wait_for {name}", seconds, ANSWER + name)
