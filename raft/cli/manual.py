@@ -16,7 +16,7 @@ _HEADING = re.compile(r"^```.*?^```|^(?P<heading>#{1,3}) ", re.MULTILINE | re.DO
 _LINK = re.compile(r"\[([^]]*)\]\([^)]*\)")
 
 SECTIONS = {
-    "serve": ("servers", "A service of its own"),
+    "serve": ("install", "Run the node as a service"),
     "status": ("operating", "Reading `raft status`"),
     "doctor": ("operating", "When something is wrong"),
     "add": ("operating", "Adding a server"),

@@ -44,7 +44,7 @@ def test_whole_words_of_headings_come_first():
 
 
 def test_a_comment_in_a_program_does_not_end_a_section():
-    assert "ExecStart=" in show(["a service of its own"], {})
+    assert "gunicorn --bind" in show(["with your own state machine"], {})
 
 
 def test_each_command_has_its_arguments_an_example_and_its_section():
