@@ -29,7 +29,7 @@ from raft.errors import (
 )
 from raft.shared import Shared
 from raft.shared.parts import describe_sizes
-from raft.types import Peer, Server, ServerSuffrage, WriteTimes
+from raft.types import Configuration, Peer, Server, ServerSuffrage, WriteTimes
 
 DONE, FAILED, NO_LEADER, TROUBLE = 0, 1, 3, 4
 """Exit statuses. Scripts rely on them, so they never change. 2 stands for wrong arguments."""
@@ -329,7 +329,11 @@ def check_majority(client: RaftClient, leaver: str) -> None:
     Only the leader knows.
     """
     peers = {peer.id: peer for peer in leader_peers(client)}
-    members = client.get_configuration()
+    check_rest(client.get_configuration(), peers, leaver)
+
+
+def check_rest(members: Configuration, peers: Mapping[str, Peer], leaver: str) -> None:
+    """Do as `check_majority` does, by what the leader has said of its peers."""
     voters = [server.id for server in members.voters() if server.id != leaver]
     if not voters and members.has_vote(leaver):
         raise InvalidConfigurationError(

@@ -16,13 +16,13 @@ from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.shared import LockTakenError, Shared
 from raft.shared.dicts import SharedDict
-from raft.shared.parts import describe_sizes
+from raft.shared.parts import Parts, describe_sizes
+from raft.shared.survey import LOCKS, Holder, list_holders, list_jobs
 from raft.types import one_line, plain
 
 _TAKEN = 75  # as other commands have it that could not do their work now: EX_TEMPFAIL
 _NOT_FOUND = 127  # as a shell says it
 _PAGE = 1000
-_LOCKS = ("lock/", "semaphore/")
 
 
 def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
@@ -34,7 +34,7 @@ def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
         return _free(parts, options.free)
     if options.part:
         return _show(parts, options.part, options.prefix)
-    held, jobs = _held(parts), _jobs(parts)
+    held, jobs = _held(parts._parts), list_jobs(parts._parts)
     sizes = dict(parts.sizes())
     lines = [describe_sizes(**sizes)]
     lines += [
@@ -45,36 +45,15 @@ def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
     return Answer("\n".join(map(one_line, lines)), sizes | {"held": held, "jobs": jobs})
 
 
-def _held(parts: Shared) -> list[dict[str, Any]]:
+def _held(parts: Parts) -> list[dict[str, Any]]:
     """Return who has what."""
-    found: list[list[Any]] = []
-    while len(page := parts._parts.ask("owners", found[-1][:2] if found else [], _PAGE)) == _PAGE:
+    found: list[Holder] = []
+    while len(page := list_holders(parts, found[-1][:2] if found else [], _PAGE)) == _PAGE:
         found += page
     return [
-        {
-            "part": plain(part),
-            "key": plain(str(key)),
-            "owner": _name(client, owner),
-            "token": token,
-            "seconds": left or 0.0,
-            "tries": tries,
-        }
-        for part, key, client, owner, token, left, tries in found + page
+        each._asdict() | {"part": plain(each.part), "key": plain(str(each.key))}
+        for each in found + page
     ]
-
-
-def _name(client: bytes, owner: bytes) -> str:
-    """Return who that is: a process, or the session of a client that does not say so."""
-    known = owner.partition(b" ")[2] or b"session " + client
-    return plain(known.decode(errors="replace"))
-
-
-def _jobs(parts: Shared) -> dict[str, dict[str, Any]]:
-    """Return the last runs at due times. Processes of 8be7f14 do not note the period."""
-    return {
-        plain(name): {"state": state, "due": number * (period or [0])[0]}
-        for name, (number, state, *period) in parts.dict("raft jobs").items().items()
-    }
 
 
 def _show(parts: Shared, part: str, prefix: str) -> Answer:
@@ -86,7 +65,7 @@ def _show(parts: Shared, part: str, prefix: str) -> Answer:
 
 
 def _free(parts: Shared, part: str) -> Answer:
-    if not part.startswith(_LOCKS):
+    if not part.startswith(LOCKS):
         raise RaftError(f"{part!r} is no lock: give lock/NAME, or semaphore/NAME")
     count = parts._parts.do("delete", part, None, None)
     who = f"{count} had it, and will hear of that when they renew it" if count else "nobody had it"

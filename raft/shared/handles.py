@@ -125,10 +125,15 @@ def _show(packed: bytes) -> Value:
 
 def list_runs(parts: Parts, function: str, state: str, most: int) -> list[RunInfo]:
     """Return the runs that changed their state last, without arguments and results."""
+    return [describe_run(each) for each in list_records(parts, function, state, most)]
+
+
+def list_records(parts: Parts, function: str, state: str, most: int) -> list[RunRecord]:
+    """Return the same as the state machine has them."""
     if state not in ("", *STATES):
         raise InvalidConfigError(f"state is one of {', '.join(STATES)}, not {state!r:.100}")
     rows = parts.ask_runs("runs", function, state, check_count("most", most, 1))
-    return [describe_run(RunRecord(*row)) for row in rows]
+    return [RunRecord(*row) for row in rows]
 
 
 class Run(Generic[T]):
