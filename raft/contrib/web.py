@@ -1,9 +1,9 @@
-"""A page that shows a cluster, and lets operators change it: a WSGI application.
+"""A page for operators, with a cluster and what applications have there: a WSGI application.
 
     client = RaftClient("unix:///run/shop/raft.sock")
     application = make_page(client, token=os.environ["OPERATOR_TOKEN"])
 
-`raft web` serves it alone; a web application can mount it under a path (docs/operating.md). It
+`raft web` serves it alone; a web application can mount it under a path (docs/web.md). It
 needs Flask. `/livez` and `/readyz` are for load balancers, and open to everybody.
 """
 
@@ -11,83 +11,52 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 import secrets
 from collections import defaultdict
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
+from typing import Any
 
-from flask import Flask, Request, flash, g, redirect, render_template, request, session, url_for
+from flask import (
+    Flask,
+    Request,
+    abort,
+    flash,
+    g,
+    redirect,
+    render_template,
+    request,
+    session,
+    url_for,
+)
 from flask.sessions import SecureCookieSessionInterface
 from flask.typing import ResponseReturnValue
 from werkzeug.wrappers import Response
 
-from raft.cli.running import check_free, check_majority, leader_peers, moment
+from raft.cli.running import advise_on_socket
 from raft.client import RaftClient
-from raft.errors import InvalidConfigError, NotAppliedError, NothingNewToSnapshotError, RaftError
+from raft.contrib.web_actions import ACTIONS, act
+from raft.contrib.web_cluster import ClusterView, Watch
+from raft.contrib.web_parts import LocalParts, show_locks, show_parts
+from raft.contrib.web_runs import find_run, show_run, show_runs
+from raft.contrib.web_words import FILTERS
+from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, Throttle
-from raft.types import Peer, ServerSuffrage, plain
+from raft.shared.results import RunNotFoundError
+from raft.types import plain
 
 _log = get_logger(__name__)
 
 _SHORTEST_TOKEN = 16  # characters
-_CHANGE_SECONDS = 10.0
-_WRITE_SECONDS = 1.0  # that the page waits for a write that it times
-_MOST_EVENTS = 10
-_LATE = 1000  # entries by which a server that keeps up may be behind
 _OPEN = ("livez", "readyz")  # to everybody
+_VIEWS = ("show", "runs", "run", "locks")  # they change nothing
+_VIEW = re.compile(r"/(runs(/[0-9]+)?|locks)?(\?[!-~]*)?")  # the address of one of them
 _LONGEST_VISIT = timedelta(hours=12)  # without a look at the page
 MOST_BYTES = 64 * 1024  # of a form
 _LOG_PERIOD = 1.0  # seconds between two lines about strangers
-
-Action = Callable[[RaftClient, str, str], str]
-
-
-def _snapshot(client: RaftClient, _: str, __: str) -> str:
-    try:
-        return f"Took snapshot {client.snapshot()}."
-    except NothingNewToSnapshotError:
-        return "Nothing was applied since the last snapshot."
-
-
-def _add(client: RaftClient, server_id: str, address: str) -> str:
-    check_free(client, server_id, address)
-    client.add_voter(server_id, address, timeout=_CHANGE_SECONDS, catch_up=True)
-    return f"{server_id} has a vote."
-
-
-def _demote(client: RaftClient, server_id: str, _: str) -> str:
-    check_majority(client, server_id)
-    client.demote_voter(server_id, timeout=_CHANGE_SECONDS)
-    return f"{server_id} has no vote."
-
-
-def _remove(client: RaftClient, server_id: str, _: str) -> str:
-    check_majority(client, server_id)
-    client.remove_server(server_id, timeout=_CHANGE_SECONDS)
-    return f"{server_id} is removed. Now stop it."
-
-
-_ACTIONS: dict[str, Action] = {
-    "transfer": lambda client, server_id, _: f"{client.leadership_transfer(server_id)} leads.",
-    "snapshot": _snapshot,
-    "add": _add,
-    "demote": _demote,
-    "remove": _remove,
-}
-
-
-def _health(peer: Peer | None) -> str:
-    """Return in a word how a server is, as its leader knows it."""
-    if peer is None:
-        return "leads"
-    if peer.failures:
-        return "silent"
-    if peer.match_index is None:
-        return ""
-    if peer.counts is False and peer.suffrage is ServerSuffrage.VOTER:
-        return "does not count"
-    return "late" if (peer.lag or 0) > _LATE else "keeps up"
 
 
 def make_page(
@@ -98,8 +67,9 @@ def make_page(
 ) -> Flask:
     """Return the application. An operator is who knows the `token`, or whom `is_operator` accepts.
 
-    Operators see everything, and can change the members. Nobody else sees more than `/livez` and
-    `/readyz`. A new token ends all visits.
+    Operators see everything, also the arguments and results of runs. They can change the members,
+    free locks, and cancel and repeat runs. Nobody else sees more than `/livez` and `/readyz`. A new
+    token ends all visits.
 
     Raises `InvalidConfigError` unless there is one of the two, and the token is long.
     """
@@ -117,10 +87,14 @@ def make_page(
         PERMANENT_SESSION_LIFETIME=_LONGEST_VISIT,
         MAX_CONTENT_LENGTH=MOST_BYTES,
     )
+    app.jinja_env.filters.update(FILTERS)
     page = _Page(client, token, is_operator)
     app.before_request(page.check)
     app.after_request(page.protect)
     app.add_url_rule("/", "show", page.show)
+    app.add_url_rule("/runs", "runs", page.runs)
+    app.add_url_rule("/runs/<int:number>", "run", page.run)
+    app.add_url_rule("/locks", "locks", page.locks)
     app.add_url_rule("/login", "login", page.login, methods=["POST"])
     app.add_url_rule("/logout", "logout", page.logout, methods=["POST"])
     app.add_url_rule("/do/<action>", "act", page.act, methods=["POST"])
@@ -133,6 +107,18 @@ def make_page(
 def _slow_key(token: str) -> bytes:
     """Return what signs the cookies: who has one needs long for each guess at the token."""
     return hashlib.scrypt(token.encode(), salt=b"raft page", n=2**14, r=8, p=1)
+
+
+def _back() -> str:
+    """Return the view from which a form was sent; never another place than this page."""
+    back = request.form.get("back", "")
+    return request.script_root + back if _VIEW.fullmatch(back) else url_for("show")
+
+
+def _render(view: str, **values: Any) -> str:
+    query = request.query_string.decode(errors="replace")
+    here = f"{request.path}?{query}" if query else request.path
+    return render_template(f"page_{view}.html", here=here, **values)
 
 
 class _Visits(SecureCookieSessionInterface):
@@ -152,6 +138,7 @@ class _Page:
         self, client: RaftClient, token: str, is_operator: Callable[[Request], bool] | None
     ) -> None:
         self._client = client
+        self._watch = Watch(client)
         self._token = token
         self._is_operator = is_operator or self._has_logged_in
         self._ended: set[object] = set()  # visits; it grows only by what operators do
@@ -164,13 +151,16 @@ class _Page:
         g.nonce = secrets.token_urlsafe(16)
         if request.endpoint in _OPEN:
             return None
-        if request.endpoint not in ("login", "show") and not self._is_ours():
+        if request.endpoint not in ("login", *_VIEWS) and not self._is_ours():
             self._complain("a request")
             return "This request comes from another site, and was refused.\n", 403
-        if request.endpoint == "login" or self._is_operator(request):
+        if request.endpoint == "login":
             return None
-        if self._token and request.endpoint == "show":
-            return render_template("page.html", is_operator=False), 401
+        if self._is_operator(request):
+            session.setdefault("form", secrets.token_urlsafe(16))
+            return None
+        if self._token and request.endpoint in _VIEWS:
+            return _render("login"), 401
         self._complain("a stranger")
         return "Only operators may see this.\n", 403
 
@@ -215,12 +205,13 @@ class _Page:
     def login(self) -> ResponseReturnValue:
         """Take the token."""
         given = request.form.get("token", "").encode()
+        back = re.sub(r"[?&]wrong=1$", "", _back())
         if self._token and hmac.compare_digest(given, self._token.encode()):
             self._end_visit()
             session["is_operator"] = secrets.token_urlsafe(16)  # names the visit
-            return redirect(url_for("show"), 303)
+            return redirect(back, 303)
         self._complain("a wrong token")
-        return redirect(url_for("show", wrong=1), 303)
+        return redirect(f"{back}{'&' if '?' in back else '?'}wrong=1", 303)
 
     def logout(self) -> ResponseReturnValue:
         """End the visit, also for copies of its cookie, as long as this process runs."""
@@ -231,50 +222,58 @@ class _Page:
     # ---- the page ----
 
     def show(self) -> ResponseReturnValue:
-        """Show the cluster, as the node of this host and the leader know it."""
-        session.setdefault("form", secrets.token_urlsafe(16))
-        client = self._client
-        stats, peers = client.stats(), {peer.id: peer for peer in leader_peers(client)}
-        leader = client.leader_with_id()[1]
-        return render_template(
-            "page.html",
-            is_operator=True,
-            stats=stats,
-            leader=leader,
-            troubles=client.explain(),
-            room=client.store_stats().get("room_bytes"),
-            seconds=self._time_write() if leader else None,
-            events=[(moment(each.at), each) for each in client.history()[: -_MOST_EVENTS - 1 : -1]],
-            servers=[
-                (server, peers.get(server.id), _health(peers.get(server.id)))
-                for server in client.get_configuration().servers
-            ],
-        )
+        """Show whether the cluster is up, what applications have there, and the servers."""
+        return self._view("home", lambda parts, _: show_parts(parts))
 
-    def _time_write(self) -> float | None:
+    def runs(self) -> ResponseReturnValue:
+        """Show the runs of a function or of all, or lead to the one with an id or a number."""
+        function, state, wanted = (request.args.get(n, "") for n in ("function", "state", "find"))
+        most = request.args.get("most", 0, int)
+
+        def read(parts: LocalParts, cluster: ClusterView) -> dict[str, Any]:
+            if wanted.strip() and (number := find_run(parts, function, wanted)):
+                abort(redirect(url_for("run", number=number), 303))
+            return show_runs(parts, cluster, function, state, most)
+
+        return self._view("runs", read, function=function, wanted=wanted)
+
+    def run(self, number: int) -> ResponseReturnValue:
+        """Show a run with its steps."""
+        return self._view("run", partial(show_run, number=number), number=number)
+
+    def locks(self) -> ResponseReturnValue:
+        """Show the locks whose names begin in some way."""
+        name = request.args.get("name", "")
+        return self._view("locks", lambda parts, _: show_locks(parts, name), name=name)
+
+    def _view(
+        self, view: str, read: Callable[[LocalParts, ClusterView], dict[str, Any]], **more: Any
+    ) -> ResponseReturnValue:
+        """Show the state of the cluster, and below it what can be read of the shared parts."""
+        cluster = self._watch.look()
         try:
-            return self._client.time_write(_WRITE_SECONDS).applied
-        except (RaftError, TimeoutError):  # the troubles say why
-            return None
+            if "shared" not in cluster.stats:
+                raise InvalidConfigError("this node has no shared parts")
+            found, status = read(LocalParts(self._client), cluster), 200
+        except RunNotFoundError:
+            found, status = {"is_unknown": True}, 404
+        except (RaftError, TimeoutError) as error:
+            found, status = {"unread": str(error)}, 200
+        return _render(view, cluster=cluster, **more, **found), status
 
     def act(self, action: str) -> ResponseReturnValue:
         """Do what an operator has asked for, and show the page again."""
-        if action not in _ACTIONS:
+        if action not in ACTIONS:
             return "The page does not know this action.\n", 404
-        server_id, address = request.form.get("id", ""), request.form.get("address", "")
-        _log.info("operator asks for action=%s id=%s", action, plain(server_id))
-        try:
-            flash(_ACTIONS[action](self._client, server_id, address))
-        except (RaftError, TimeoutError) as error:
-            is_certain = isinstance(error, NotAppliedError)
-            flash(f"{'Nothing was changed' if is_certain else 'It is not known'}: {error}")
-        return redirect(url_for("show"), 303)
+        _log.info("operator asks for action=%s id=%s", action, plain(request.form.get("id", "")))
+        flash(act(self._client, action, request.form))
+        return redirect(_back(), 303)
 
     def fail(self, error: RaftError) -> ResponseReturnValue:
         """Say that the node does not answer; why, only to operators."""
         if request.endpoint in _OPEN:
             return "no answer\n", 503
-        return f"The node of this host does not answer: {error}\n", 503
+        return _render("away", why=advise_on_socket(error)), 503
 
     # ---- for load balancers ----
 

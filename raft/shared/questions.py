@@ -1,9 +1,10 @@
-"""Questions about the keys of the shared parts."""
+"""Questions about the keys of the shared parts, and about what waits there."""
 
 from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from itertools import takewhile
 from typing import Any
 
@@ -11,7 +12,8 @@ from raft.runtime import THREADS
 from raft.shared.items import Items
 from raft.shared.register import Register
 
-METHODS = {name: name for name in ("get", "watch", "sizes", "size", "owners")} | {"list": "page"}
+_NAMES = "get", "watch", "sizes", "size", "owners", "queues", "dues", "workers"
+METHODS = {name: name for name in _NAMES} | {"list": "page"}
 """Which method answers each question."""
 
 
@@ -65,3 +67,23 @@ class Questions:
             client, _, owner = item.owner.partition(b"\0")
             rows.append([part, key, client, owner, version, left, item.tries])
         return rows
+
+    def queues(self, parts: list[str]) -> dict[str, list[Any]]:
+        """Return for each queue that has items how many are taken, and the oldest one's key."""
+        owned = {at for there in self.items.held.values() for at in there}
+        taken, known = Counter(part for part, _ in owned), self.items.parts
+        return {part: [taken[part], next(iter(known[part]))] for part in parts if part in known}
+
+    def dues(self, numbers: list[int]) -> list[float | None]:
+        """Return about the seconds until each run goes on or is forgotten, None for never."""
+        late, now = THREADS.elapsed() - self.applied_at, self.items.clock.now
+        runs = map(self._register.runs.get, numbers)
+        return [max(0.0, (run.due - now) / 1e9 - late) if run and run.due else None for run in runs]
+
+    def workers(self, function: str) -> list[list[Any]]:
+        """Return the workers of a function: who that is, its `most`, and the runs that it has."""
+        return [
+            [each.about, each.functions[function], len(self._register.taken.get(each.number, ()))]
+            for each in self._register.workers.values()
+            if function in each.functions
+        ]

@@ -24,12 +24,16 @@ from examples.kv.tour import free_address
 from raft import Config, InvalidConfigError
 from raft.cli.services import allow_many_files
 from raft.client import RaftClient
-from raft.contrib.web import _ACTIONS, MOST_BYTES, make_page
+from raft.contrib.web import MOST_BYTES, make_page
+from raft.contrib.web_actions import ACTIONS
 from raft.endpoint import Endpoint
+from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import SCALE, Cluster
+from raft.testing.fsm import RecordingFSM
 from raft.transport.listening import split_address
 from tests.cluster.browser import PROGRAM, Browser
-from tests.cluster.helpers import ANSWER, apply_count, hand_over
+from tests.cluster.helpers import ANSWER, apply_count
+from tests.cluster.shop import sell, shop
 
 TOKEN = "a token of operators"
 HOST = "http://localhost"
@@ -45,7 +49,11 @@ def wait_longer(config: Config) -> None:
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     has_browser = "browser" in request.fixturenames
-    with Cluster(3, configure=wait_longer if has_browser else lambda _: None) as cluster:
+    with Cluster(
+        3,
+        configure=wait_longer if has_browser else lambda _: None,
+        make_fsm=(lambda: SharedMachine(RecordingFSM())) if has_browser else RecordingFSM,
+    ) as cluster:
         apply_count(cluster.leader(), 3)
         yield cluster
 
@@ -77,7 +85,10 @@ def test_an_operator_sees_the_cluster_and_changes_it(
     visitor: FlaskClient, cluster: Cluster
 ) -> None:
     leader, other = cluster.leader(), cluster.followers()[0]
-    assert re.search(rf"{leader.id} leads</h1>.*For \d+ s, in term", log_in(visitor), re.DOTALL)
+    page = log_in(visitor)
+    assert re.search(rf"<h1>The cluster is up.*{leader.id} has led for \d+ s", page, re.DOTALL)
+    assert "This node has no shared parts" in page
+    assert "This node has no shared parts" in visitor.get("/runs").text
 
     page = press(visitor, "transfer", id=other.id)
 
@@ -101,6 +112,36 @@ def test_the_page_of_any_host_shows_and_changes_all(cluster: Cluster, tmp_path: 
         assert page.count("keeps up") == 2
 
         assert f"{other.id} has no vote." in press(visitor, "demote", id=other.id)
+
+        cluster.stop(other)  # only the leader notices
+        cluster.wait_for(lambda: f"{leader.id} reports: {other.id} " in visitor.get("/").text)
+        assert "Give vote" not in visitor.get("/").text
+
+
+def test_a_host_that_cannot_ask_the_leader_offers_no_change(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    address = f"unix://{tmp_path}/raft.sock"  # the leader has no endpoint, as in an early release
+    with Endpoint(cluster.followers()[0].node, address), RaftClient(address) as client:
+        page = log_in(make_page(client, token=TOKEN).test_client())
+
+    assert "<h1>The cluster is up" in page
+    assert "The leader cannot be asked from here" in page
+    assert re.findall('action="/do/(.*?)"', page) == ["snapshot"]
+
+
+def test_a_node_that_is_away_is_reported_soon(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("raft.contrib.web_cluster", "raft.contrib.web_actions"):
+        monkeypatch.setattr(f"{module}.PATIENCE", 0.05)
+    with RaftClient(f"unix://{tmp_path}/raft.sock") as client:
+        visitor = make_page(client, token=TOKEN).test_client()
+        assert str(tmp_path) not in visitor.get("/").text
+
+        assert "<h1>The node of this host does not answer." in log_in(visitor)
+        assert visitor.get("/runs").status_code == 503
+        assert "Nothing was changed: the node of this host" in press(visitor, "snapshot")
 
 
 def test_a_server_without_a_vote_gets_one(
@@ -127,6 +168,11 @@ def test_a_server_that_the_majority_needs_cannot_be_removed(
     page = press(visitor, "remove", id=healthy.id)
 
     assert f"Nothing was changed: without {healthy.id} no command would work" in page
+    assert sorted(re.findall(r'<button([^>]*) aria-label="(\w+ ?\w*: .*?)"', page)) == [
+        ("", f"Make leader: {healthy.id}"),
+        (' class="destroys"', f"Remove: {lost.id}"),
+        (' class="destroys"', f"Take vote: {lost.id}"),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -161,11 +207,11 @@ def assert_refused(
 ) -> None:
     """Try every action: the page must refuse each, and log that without being flooded."""
     caplog.clear()
-    for action in _ACTIONS:
+    for action in ACTIONS:
         data = {"id": "n1", "address": "n1:1"}
         answer = visitor.post(f"/do/{action}", data=data, headers={"Origin": origin})
         assert answer.status_code == 403
-    assert caplog.text.count(f"refused {who} path=/do/{next(iter(_ACTIONS))} ") == 1
+    assert caplog.text.count(f"refused {who} path=/do/{next(iter(ACTIONS))} ") == 1
 
 
 def test_it_works_behind_a_proxy_that_names_itself_as_the_host(
@@ -416,26 +462,42 @@ def test_a_screen_reader_hears_once_what_is_wrong(
 
     client.close()
     open_page.run("update()")
-    assert open_page.run("find('old').checkVisibility()")
+    assert open_page.run("find('news').textContent").startswith("The node of this host does not")
+    assert open_page.run("document.querySelector('#live button')") is None
+
+    open_page.ask("Network.enable")
+    open_page.ask("Network.setBlockedURLs", urls=["*"])
+    open_page.run("update()")
+    assert open_page.run("find('old').checkVisibility() && find('live').inert")
 
 
 @pytest.mark.timeout(90)
-def test_the_page_fits_every_window(cluster: Cluster, open_page: Browser) -> None:
-    """With PICTURES=docs this makes the pictures of docs/operating.md."""
-    leader, folder = cluster.leader(), os.environ.get("PICTURES")
-    for target in (cluster.followers()[0], leader):  # so that there is something to tell
-        hand_over(cluster, target)
-        cluster.wait_for(lambda target=target: cluster.leader() is target)
-    for moment in range(62):
-        apply_count(leader, 4 + moment * 7 % 5)
+def test_the_page_fits_every_window(
+    client: RaftClient, open_page: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With PICTURES=docs this makes the pictures of docs/web.md."""
+    monkeypatch.setattr("socket.gethostname", lambda: "web1")
+    folder = os.environ.get("PICTURES")
+    with shop(Shared(client, timeout=ANSWER)) as runs:
         open_page.run("update()")
-    for name, width, height, is_dark in (
-        ("page", 1000, 1040, False),
-        ("page-dark", 1000, 1040, True),
-        ("page-phone", 375, 760, False),
-        ("narrowest", 320, 760, False),
-    ):
-        open_page.look(width, height, is_dark=is_dark)
-        assert open_page.run("document.documentElement.scrollWidth") <= width
-        if folder and name != "narrowest":
-            Path(folder, f"{name}.png").write_bytes(open_page.picture())
+        for name, width, height, is_dark in (
+            ("page", 1000, 1052, False),
+            ("page-dark", 1000, 1052, True),
+            ("page-phone", 390, 760, False),
+            ("narrowest", 320, 760, False),
+        ):
+            open_page.look(width, height, is_dark=is_dark)
+            assert open_page.run("document.documentElement.scrollWidth") <= width
+            if folder and name != "narrowest":
+                Path(folder, f"{name}.png").write_bytes(open_page.picture())
+        home = open_page.run("location.href")
+        for view in (f"runs/{runs['fail'].number}", "runs?function=sell"):
+            open_page.open(home + view)
+            assert open_page.run("document.documentElement.scrollWidth") <= width
+
+        # A keyboard stays at its run when the list gets another row.
+        open_page.run("document.querySelector('td a').focus()")
+        focused = open_page.run("document.activeElement.href")
+        Shared(client).durable(sell).using(delay=600).start(22, 900)
+        open_page.wait_for("update().then(() => document.querySelectorAll('td a').length == 6)")
+        assert open_page.run("document.activeElement.href") == focused
