@@ -105,9 +105,11 @@ def hide_parts(app: Any, what: str, name: str, thing: Any, options: Any, *old: s
 
 
 def finish(app: Any, error: Exception | None) -> None:
-    """Add the start page."""
+    """Add the start page, and the pictures that pages show by HTML."""
     if error is None and app.builder.name == "html":
         shutil.copy(Path(app.outdir, "README.html"), Path(app.outdir, "index.html"))
+        for picture in (ROOT / "docs").glob("page*.png"):
+            shutil.copy(picture, Path(app.outdir, "docs"))
 
 
 def setup(app: Any) -> dict[str, bool]:

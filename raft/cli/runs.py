@@ -85,7 +85,7 @@ def _import(names: Sequence[str]) -> Parts:
         raise RaftError(f"the name after the colon is that of a Shared, not of a {wrong[0]}")
     places = {each.place(): each for each in [each._parts for each in named] or defining_parts()}
     if not places:
-        raise RaftError("there is no durable function: give the modules that have @shared.durable")
+        raise RaftError("no durable function was found: give the modules with @shared.durable")
     if len(places) > 1:
         raise UsageError("these functions are for several nodes: give one MODULE:NAME of a Shared")
     ((place, parts),) = places.items()
