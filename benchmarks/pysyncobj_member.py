@@ -8,37 +8,46 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
+from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, batteries, replicated
 
-from benchmarks.member import PATIENCE, arguments, take_orders
+from benchmarks.member import PATIENCE, Orders, arguments, take_orders
 
 
 class Counter(SyncObj):  # type: ignore[misc]
     """Counts commands."""
 
-    def __init__(self, own: str, others: list[str], folder: Path, *, quick: bool) -> None:
+    def __init__(
+        self, own: str | None, others: list[str], folder: Path, *, quick: bool, ttl: float = 0.0
+    ) -> None:
+        """Join `others`, as a client if `own` is None. With a `ttl`, there are locks too."""
         config = SyncObjConf(journalFile=str(folder / "journal"), commandsQueueSize=1_000_000)
         if quick:  # it looks for new commands this often
             config.autoTickPeriod = config.appendEntriesPeriod = 0.0005
-        super().__init__(own, others, config)
-        self._commands = 0
+        self.locks = [batteries.ReplLockManager(ttl)] if ttl else []
+        super().__init__(own, others, config, consumers=self.locks)
+        self.commands = 0
 
     @replicated  # type: ignore[untyped-decorator]
     def add(self, command: bytes) -> int:
         """Count a command."""
-        self._commands += 1
-        return self._commands
+        self.commands += 1
+        return self.commands
 
 
 def main() -> None:
     """Be one node until standard input ends."""
     parser = arguments()
     parser.add_argument("--quick", action="store_true")
+    parser.add_argument(
+        "--ttl", type=float, default=0.0, help="of locks; without it there are none"
+    )
     options = parser.parse_args()
     addresses: dict[str, str] = options.addresses
     own = addresses.pop(options.node)
     options.folder.mkdir(parents=True)
-    node = Counter(own, list(addresses.values()), options.folder, quick=options.quick)
+    node = Counter(
+        own, list(addresses.values()), options.folder, quick=options.quick, ttl=options.ttl
+    )
     names = {address: name for name, address in addresses.items()} | {own: options.node}
 
     def leader() -> str:
@@ -64,7 +73,12 @@ def main() -> None:
         node.add(command, callback=answered)
         return wait
 
-    take_orders(leader, {"apply": lambda command: begin(command)()}, begin)
+    def write(_: object) -> str:
+        begin(b"x")()
+        return "acknowledged"
+
+    others: Orders = {"write": write, "count": lambda _: node.commands}
+    take_orders(leader, {"apply": lambda command: begin(command)()}, begin, others)
     node.destroy()
 
 

@@ -1,0 +1,195 @@
+"""What locks, writes and reads do under failures, here and in other systems: docs/compare.md.
+
+    python -m benchmarks.compare
+    python -m benchmarks.compare --systems ours,redis --rounds 1
+
+It needs Linux. A system that is not installed is left out, and the output says so.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import re
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from benchmarks.compare_service import Service
+from benchmarks.compare_systems import SERVICES
+from benchmarks.systems import MissingError, describe_python
+from tests.processes.hosts import PATIENCE
+
+WRITES = 100
+LAG = 0.02  # seconds for which a follower is paused
+SETTLE = 1.0  # seconds for a client to connect and to queue for a lock
+
+
+class Client:
+    """A process that waits for a lock, and then keeps it."""
+
+    def __init__(self, service: Service, address: str, name: str) -> None:
+        program = [sys.executable, "-m", "benchmarks.compare_locks"]
+        self.process = service.spawn(*program, service.lock, address, name, str(service.ttl))
+        self.expect("start")
+
+    def reports(self, seconds: float) -> bool:
+        """Wait for its next line: first that it has the lock, then that it has lost the lock."""
+        assert self.process.stdout is not None
+        while select.select([self.process.stdout], [], [], seconds)[0]:
+            line = self.process.stdout.readline()
+            if not line:
+                raise RuntimeError("a client has ended")
+            if line.strip():  # etcdctl adds an empty line
+                return True
+        return False
+
+    def expect(self, what: str) -> None:
+        """Wait for a line that must come."""
+        if not self.reports(PATIENCE):
+            raise TimeoutError(f"a client did not {what}")
+
+
+def count_syncs(service: Service) -> int:
+    """Return the sync calls of all servers while one client writes, one write after the other."""
+    if shutil.which("strace") is None:
+        raise MissingError("strace is not installed")
+    service.write()
+    pids = [pid for server in service.servers for pid in _family(server.pid)]
+    trace = service.folder / "trace"
+    calls = "trace=fsync,fdatasync,msync,sync_file_range,syncfs,sync"
+    command = ["strace", "-f", "-e", calls, "-o", str(trace), *(f"-p{pid}" for pid in pids)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as strace:
+        try:
+            assert strace.stderr is not None
+            for _ in pids:
+                line = strace.stderr.readline()
+                if not re.search("attached|No such process", line):  # children come and go
+                    raise MissingError(f"strace may not attach: {line.strip()}")
+            for _ in range(WRITES):
+                service.write()
+        finally:
+            strace.terminate()
+            strace.communicate()
+    return len(re.findall(r"sync\w*\(", trace.read_text()))
+
+
+def _family(pid: int) -> list[int]:
+    try:
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except FileNotFoundError:
+        return []
+    return [pid, *(each for child in children for each in _family(int(child)))]
+
+
+def count_stale_reads(service: Service, reads: int = WRITES) -> int:
+    """Read on a follower after each acknowledged write; the follower is paused for a moment."""
+    follower, stale = service.servers[1], 0
+    for _ in range(reads):
+        follower.send_signal(signal.SIGSTOP)
+        resume = threading.Timer(LAG, follower.send_signal, [signal.SIGCONT])
+        resume.start()
+        service.write()
+        stale += service.read() < service.written
+        resume.join()
+    return stale
+
+
+def time_takeover(service: Service, fate: signal.Signals) -> float:
+    """Send a lock's owner a signal; return the seconds until a waiting client has the lock."""
+    name, (first, second) = uuid.uuid4().hex, service.clients()
+    owner = Client(service, first, name)
+    owner.expect("get a free lock")
+    waiter = Client(service, second, name)
+    if waiter.reports(SETTLE):
+        raise RuntimeError("two owners without a failure")
+    began = time.monotonic()
+    owner.process.send_signal(fate)
+    waiter.expect("get the lock of a lost owner")
+    seconds = time.monotonic() - began
+    owner.process.kill()
+    waiter.process.kill()
+    return seconds
+
+
+def lose_server(service: Service, watch: float) -> str:
+    """Lose the server that granted a lock; tell whether a second client gets the same lock."""
+    name, (first, second) = uuid.uuid4().hex, service.prepare_loss()
+    owner = Client(service, first, name)
+    if not owner.reports(service.ttl):
+        return "no: the lock was not granted"
+    waiter = Client(service, second, name)
+    if waiter.reports(SETTLE):
+        raise RuntimeError("two owners without a failure")
+    service.lose_server()
+    if waiter.reports(watch):
+        if owner.reports(0):
+            return "yes, after the owner had noticed"
+        began = time.monotonic()
+        owner.expect("notice that it has lost the lock")
+        return f"yes: two owners for {time.monotonic() - began:.1f} s"
+    has_given_up = owner.reports(0)
+    owner.process.kill()
+    waiter.expect("get the lock at last")  # so it was the owner that kept the waiter out
+    return "no, but the owner gave the lock up" if has_given_up else "no"
+
+
+@contextmanager
+def running(name: str, ttl: float) -> Iterator[tuple[Service, str]]:
+    """Yield a system and its versions. Its processes and files are gone afterwards."""
+    with tempfile.TemporaryDirectory(prefix="compare") as top, ExitStack() as cleanup:
+        folder = Path(top, "s")
+        folder.mkdir()
+        service = SERVICES[name](folder, ttl, cleanup)
+        yield service, service.start()
+
+
+def run_trials(service: Service) -> Iterator[str]:
+    """Yield a line for each trial. The last trial costs a server."""
+    try:
+        yield f"syncs for {WRITES} writes: {count_syncs(service)}"
+    except MissingError as error:
+        yield f"syncs are left out: {error}"
+    if len(service.servers) > 1:
+        yield f"stale reads of {WRITES} on a follower: {count_stale_reads(service)}"
+    if service.lock:
+        yield f"owner killed, next owner after: {time_takeover(service, signal.SIGKILL):.2f} s"
+        yield f"owner paused, next owner after: {time_takeover(service, signal.SIGSTOP):.2f} s"
+        yield f"server lost, second owner: {lose_server(service, 2 * service.ttl)}"
+
+
+def main() -> None:
+    """Run the trials for each system, with new servers in each round."""
+    parser = argparse.ArgumentParser(description="Compare locks, writes and reads under failures.")
+    parser.add_argument("--systems", default=",".join(SERVICES), help="default: %(default)s")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--ttl", type=int, default=10, help="of locks and sessions, in seconds")
+    options = parser.parse_args()
+    names = options.systems.split(",")
+    if unknown := set(names) - set(SERVICES):
+        parser.error(f"no such system: {', '.join(sorted(unknown))}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
+    logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # it reports each try to reconnect
+    print(f"{describe_python()}; TTL {options.ttl} s")
+    for name in names:
+        try:
+            for number in range(1, options.rounds + 1):
+                with running(name, options.ttl) as (service, versions):
+                    print(f"{name}, round {number}: {versions}", flush=True)
+                    for line in run_trials(service):
+                        print(f"  {line}", flush=True)
+        except MissingError as error:
+            print(f"{name} is left out: {error}", flush=True)
+
+
+if __name__ == "__main__":
+    main()

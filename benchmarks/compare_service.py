@@ -1,0 +1,143 @@
+"""What `compare` needs of a system, and how this library provides it."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import re
+import shutil
+import subprocess
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any, TypeVar
+
+import raft
+from benchmarks.systems import MissingError
+from raft.shared import Shared
+from tests.processes.hosts import PATIENCE, ROOT, leader_of, start_hosts
+
+T = TypeVar("T")
+ENVIRONMENT = os.environ | {"PYTHONPATH": f"{ROOT}{os.pathsep}{os.environ.get('PYTHONPATH', '')}"}
+
+
+def retry(ask: Callable[[], T | None]) -> T:
+    """Return the first answer of a system that is starting; None is no answer."""
+    until = time.monotonic() + 2 * PATIENCE
+    while True:
+        try:
+            if (answer := ask()) is None:
+                raise TimeoutError("the system did not start")
+            return answer
+        except Exception:  # each has errors of its own
+            if time.monotonic() > until:
+                raise
+            time.sleep(0.2)
+
+
+def need(package: str) -> Any:
+    """Return a Python package that may not be installed."""
+    try:
+        return importlib.import_module(package)
+    except ImportError as error:
+        raise MissingError(f"Python cannot import {package}") from error
+
+
+def version_of(program: str, option: str = "--version") -> str:
+    """Return the version of a program that may not be installed."""
+    if shutil.which(program) is None:
+        raise MissingError(f"{program} is not installed")
+    return str(re.findall(r"\d+\.[\d.]+", subprocess.check_output([program, option], text=True))[0])
+
+
+class Service(ABC):
+    """Running servers. After `start`, the leader is the first of `servers` and of `addresses`."""
+
+    lock = ""  # the kind of its lock in `compare_locks`, if it has one
+
+    def __init__(self, folder: Path, ttl: float, cleanup: ExitStack) -> None:
+        self.folder, self.ttl, self.cleanup = folder, ttl, cleanup
+        self.servers: list[subprocess.Popen[bytes]] = []
+        self.addresses: list[str] = []
+        self.written = 0
+
+    @abstractmethod
+    def start(self) -> str:
+        """Start the servers and connect to them; return the versions."""
+
+    @abstractmethod
+    def store(self, number: int) -> object:
+        """Write a number at the leader."""
+
+    def read(self) -> int:
+        """Read the number at the second server, in the default way."""
+        raise NotImplementedError
+
+    def write(self) -> None:
+        """Write the next number, and wait for the acknowledgement."""
+        self.store(self.written + 1)
+        self.written += 1
+
+    def clients(self) -> Sequence[str]:
+        """Return the addresses for a lock's owner and for the next client: the two followers."""
+        return self.addresses[1:]
+
+    def prepare_loss(self) -> Sequence[str]:
+        """Prepare `lose_server`; return the addresses of the clients in that trial."""
+        return self.clients()
+
+    def lose_server(self) -> None:
+        """Lose the server that grants locks."""
+        self.servers[0].kill()
+
+    def spawn(self, *command: str) -> subprocess.Popen[bytes]:
+        """Start a process, which is killed at the end."""
+        with (self.folder / "output").open("ab") as log:
+            pipe = subprocess.PIPE
+            process = subprocess.Popen(
+                command, 0, stdin=pipe, stdout=pipe, stderr=log, cwd=self.folder, env=ENVIRONMENT
+            )
+        self.cleanup.enter_context(process)
+        self.cleanup.callback(process.kill)
+        return process
+
+    def _put_first(self, leader: int) -> None:
+        self.servers.insert(0, self.servers.pop(leader))
+        self.addresses.insert(0, self.addresses.pop(leader))
+
+
+class Ours(Service):
+    """Three times `raft serve`, with the clients at their socket files."""
+
+    lock = "ours"
+    is_consistent = True
+
+    def start(self) -> str:
+        hosts = start_hosts(self.folder)
+        for host in hosts:
+            self.cleanup.callback(host.kill)
+        self.servers = [host.process for host in hosts]
+        self.addresses = [host.address for host in hosts]
+        self._put_first(hosts.index(retry(lambda: leader_of(hosts))))
+        self._leader, self._follower = (
+            self.cleanup.enter_context(closing(Shared(address))).dict(
+                "compare", is_consistent=self.is_consistent
+            )
+            for address in self.addresses[:2]
+        )
+        return f"raft-threads {raft.__version__}"
+
+    def store(self, number: int) -> object:
+        return self._leader.set("n", number)
+
+    def read(self) -> int:
+        return int(self._follower.get("n") or 0)
+
+
+class LocalOurs(Ours):
+    """The same with local reads. They do not change the lock, so its trials are not repeated."""
+
+    lock = ""
+    is_consistent = False
