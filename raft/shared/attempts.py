@@ -9,6 +9,7 @@ from typing import Any, NoReturn, Protocol
 from raft.logs import get_logger
 from raft.runtime import THREADS, let_pass
 from raft.shared.checks import nanoseconds
+from raft.shared.cleanups import check_callers
 from raft.shared.register import DONE, FAILED, READY, WAITING, RunRecord
 from raft.shared.results import StepError, describe_failure, open_result, pack_error
 from raft.shared.runs import MOST_BYTES, MOST_STEPS, SILENCE
@@ -132,6 +133,7 @@ class Attempt(Place):
             return self.run.answers[awaits]
         if self._come_to(alarm) is None:
             self._check_room()
+            check_callers(until=Attempt.make.__code__)
             self.tries = 0
             self._leave(WAITING, seconds, awaits=awaits, alarm=alarm)
         return None

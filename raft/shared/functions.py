@@ -13,12 +13,13 @@ from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
 from raft.errors import InvalidConfigError, OperationIDError
 from raft.shared.attempts import Attempt
 from raft.shared.checks import check_count, check_delay, check_seconds, nanoseconds
+from raft.shared.cleanups import check_definition
 from raft.shared.handles import Run
 from raft.shared.parts import Parts
 from raft.shared.results import RunNotFoundError, pack_data
 from raft.shared.runs import IDS
 from raft.shared.schedules import Schedule, find_zone
-from raft.shared.steps import Place, check_finally, entered, here, name_of, step_key
+from raft.shared.steps import Place, entered, here, name_of, step_key
 from raft.types import check_name
 from raft.values import digest_value, dump_value, load_value
 
@@ -106,7 +107,7 @@ class Function(Generic[P, T]):
                 f"{self.name} has a schedule, so nobody gives it arguments: it may have one"
                 " parameter, which gets the due time"
             )
-        check_finally(function)
+        check_definition(function)
         _check_same(parts.functions.get(self.name), self)
         parts.functions[self.name], _defined[parts] = self, None
 

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import inspect
 import os
-import textwrap
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -148,43 +146,3 @@ def wait_for(name: str, timeout: float | None = None) -> Value:
     seconds = None if timeout is None else check_delay("timeout", timeout)
     packed = _place("wait_for").wait(f"wait_for {name}", seconds, ANSWER + name)
     return None if packed is None else open_result(packed)
-
-
-def check_finally(function: Callable[..., Any]) -> None:
-    """Raise for a `finally` that would act each time that the function begins to wait."""
-    inner = inspect.unwrap(function)
-    try:
-        lines, first = inspect.getsourcelines(inner)
-        tree = ast.parse(textwrap.dedent("".join(lines)))
-    except (OSError, TypeError, SyntaxError):
-        return  # it has no source
-    names = getattr(inner, "__globals__", {})
-    for block in ast.walk(tree):
-        if not isinstance(block, ast.Try | ast.TryStar):
-            continue
-        guarded = [*block.body, *block.handlers, *block.orelse]
-        if any(_named(call.func, names) in (sleep, wait_for) for call in _calls(guarded)):
-            for call in _calls(block.finalbody):
-                if _named(call.func, names) is not step:
-                    called = ast.unparse(call.func)
-                    raise StepError(
-                        f"line {first + call.lineno - 1}: this `finally` would call {called} each"
-                        f" time that {inner.__name__} begins to wait. Write step({called}, ...),"
-                        " which runs once at the end; or use `with` for what is opened each time"
-                    )
-
-
-def _calls(nodes: Any) -> Iterator[ast.Call]:
-    """Yield the calls in some code, without those in the arguments of others."""
-    for node in nodes:
-        if isinstance(node, ast.Call):
-            yield node
-        else:
-            yield from _calls(ast.iter_child_nodes(node))
-
-
-def _named(node: ast.expr, names: dict[str, Any]) -> object:
-    """Return what a name stands for, also one within a module."""
-    if isinstance(node, ast.Attribute) and inspect.ismodule(module := _named(node.value, names)):
-        return vars(module).get(node.attr)
-    return names.get(node.id) if isinstance(node, ast.Name) else None

@@ -518,6 +518,24 @@ def test_a_finally_that_would_act_at_each_wait_is_refused():
         Shared().durable(sell)
 
 
+def test_such_a_finally_around_a_helper_or_in_one_fails_the_run_at_the_first_wait(shared, acts):
+    def approval():
+        return wait_for("approved")
+
+    def reserve(then):
+        try:
+            return then()
+        finally:
+            acts.append("released")
+
+    @shared.durable
+    def sell():
+        reserve(int)  # no wait is in this one
+        reserve(approval)
+
+    assert "Write step(acts.append, ...)" in str(failure(shared, sell))
+
+
 def test_a_function_that_catches_everything_still_waits(shared, acts, act):
     @shared.durable
     def sell():
