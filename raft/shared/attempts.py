@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import random
 from collections.abc import Callable
 from typing import Any, NoReturn, Protocol
@@ -14,6 +15,7 @@ from raft.shared.register import DONE, FAILED, READY, WAITING, RunRecord
 from raft.shared.results import StepError, describe_failure, open_result, pack_error
 from raft.shared.runs import MOST_BYTES, MOST_STEPS, SILENCE
 from raft.shared.steps import Place, entered, pack_step
+from raft.values import dump_value
 
 _log = get_logger(__name__)
 
@@ -38,6 +40,16 @@ class _Left(BaseException):
     """Ends a function for now. No `except Exception` catches it."""
 
 
+def _prefix_of_keys(run: RunRecord) -> str:
+    """Return what names a run in the keys of its steps.
+
+    An id names it, if it has one: started again after a restore, it has another number.
+    """
+    if not run.id:
+        return str(run.number)
+    return hashlib.sha256(dump_value([run.function, run.id])).hexdigest()[:32]
+
+
 class Attempt(Place):
     """One thread's work on a run, until the function ends, waits, or has lost the run."""
 
@@ -53,7 +65,7 @@ class Attempt(Place):
 
         `note` returns the moment at which it asked, or None if the run is another worker's.
         """
-        super().__init__(str(run.number))
+        super().__init__(_prefix_of_keys(run))
         self.run = run
         self._code = code
         self.tries = run.tries

@@ -13,6 +13,7 @@ from functools import partial
 import pytest
 
 import raft.shared
+from raft.backup import restore_backup, save_backup
 from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError
 from raft.shared import (
     RunFailedError,
@@ -99,6 +100,22 @@ def test_finished_steps_are_not_repeated_and_a_failed_one_keeps_its_key(shared, 
     assert finish(shared, sell, 17) == [[17, 1], 1, 3]
     number = shared.runs()[0].number
     assert acts == [f"{number}-{each}" for each in ("act-1", *["flaky-1"] * 3, "act-2")]
+
+
+def test_a_run_that_a_restore_has_forgotten_gets_its_old_keys_by_its_id(
+    shared, acts, act, tmp_path
+):
+    child = shared.durable(lambda: step(act), name="child")
+    sell = shared.durable(lambda: [step(act), child.start().result()], name="sell")
+    save_backup(shared._parts.node, tmp_path / "backup")
+
+    for order in ("17", "17", "18"):
+        with shared.work():
+            sell.using(id=order).start().result(ANSWER)
+        restore_backup(shared._parts.node, tmp_path / "backup")
+
+    assert acts[:2] == acts[2:4]
+    assert len(set(acts)) == 4
 
 
 def test_a_run_that_has_failed_stays_and_goes_on_when_it_is_repeated(shared, acts, act):
