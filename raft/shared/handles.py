@@ -8,7 +8,7 @@ from math import inf
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from raft.answers import Raised, unpack_answer
-from raft.errors import InvalidConfigError, RaftError
+from raft.errors import InvalidConfigError, RaftError, ResultTimeoutError
 from raft.runtime import THREADS
 from raft.shared import tasks
 from raft.shared.attempts import FAILED_STAYS, Attempt
@@ -166,7 +166,8 @@ class Run(Generic[T]):
         Raises:
             RunFailedError: it has failed for good, or was cancelled. Its error is the cause.
             RunNotFoundError: it ended so long ago that its result is forgotten.
-            TimeoutError: it has not ended within `timeout` seconds, and goes on.
+            ResultTimeoutError: it has not ended within `timeout` seconds, and continues. This is a
+                `TimeoutError`.
         """
         seconds = None if timeout is None else check_delay("timeout", timeout)
         if isinstance(attempt := here.get(), Attempt):
@@ -174,8 +175,9 @@ class Run(Generic[T]):
         else:
             packed = self._wait(THREADS.elapsed() + (inf if seconds is None else seconds))
         if packed is None:
-            raise TimeoutError(
-                f"run {self.number} goes on: `raft run {self.number}` says where it is"
+            raise ResultTimeoutError(
+                f"run {self.number} has not ended yet: `raft run {self.number}` says what it waits"
+                " for. Is a worker running?"
             )
         if not packed:
             raise self._not_found()

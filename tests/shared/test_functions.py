@@ -14,6 +14,7 @@ import pytest
 
 import raft.shared
 from raft.backup import restore_backup, save_backup
+from raft.contrib.http import answer_to
 from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError
 from raft.shared import (
     RunFailedError,
@@ -184,6 +185,13 @@ def test_an_answer_may_come_before_or_after_the_question_and_the_first_counts(sh
         run.answer("late")
         assert run.result(ANSWER) == [1, True]
     assert not run.answer("another")
+
+
+def test_a_result_that_is_late_is_a_504_in_a_view(shared):
+    with pytest.raises(TimeoutError, match="Is a worker running") as caught:
+        shared.durable(lambda: 1, name="late").start().result(0)
+
+    assert answer_to(caught.value).status == 504
 
 
 def test_each_wait_for_one_answer_has_its_own_time(shared, acts, act):
