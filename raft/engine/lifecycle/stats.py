@@ -96,9 +96,9 @@ def _versions(core: Core) -> str:
         now, then = getattr(used, field), getattr(wanted, field)
         late = [i for i, knows in voters.items() if getattr(knows, field) < then > now]
         if late and is_leader:
-            lines.append(f"{name}: version {now}, and {then} waits for {', '.join(late)}")
+            lines.append(f"{name}: version {now:d}, and {then} waits for {', '.join(late)}")
         elif now or then:
-            lines.append(f"{name}: version {now}")
+            lines.append(f"{name}: version {now:d}")
     return "; ".join(lines)
 
 
