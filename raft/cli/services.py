@@ -229,6 +229,8 @@ def _default_node() -> Raft:
     if any(os.environ.get(name, "").strip() for name in _OF_CLUSTERS):
         return make_node()
     _log.info("one node for development; `raft help install` sets up a cluster folder=%s", _FOLDER)
+    logging.getLogger("raft").setLevel(logging.WARNING)  # its elections are of no interest
+    _log.setLevel(logging.INFO)
     try:
         return open_lone_node(_FOLDER, SharedMachine())
     except StoreLockedError:

@@ -178,6 +178,8 @@ class Switchboard:
                 client.take(piece[:count])
                 if not stream._may_hold:
                     return  # the selector knows of all that is left
+        except ConnectionError:
+            self._end(client, None)  # it has left, and has not read its last answers
         except Exception as error:  # noqa: BLE001 - it ends this connection, and no other
             self._end(client, error)
 

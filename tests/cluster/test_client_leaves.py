@@ -1,0 +1,22 @@
+"""A client whose process ends is no reason for a warning."""
+
+import select
+
+from raft.codec import dumps
+from raft.endpoint import Endpoint
+from raft.serving.frames import Address, frame
+from raft.testing.cluster import Cluster, wait_for
+
+
+def test_a_client_that_leaves_an_answer_unread_is_not_logged(tmp_path, caplog):
+    """A worker does so at each end: it always has a question for the next run open."""
+    address = f"unix://{tmp_path}/raft.sock"
+    with Cluster(1) as cluster, Endpoint(cluster.leader().node, address) as endpoint:
+        stream = Address(address).dial(10)
+        stream.send(frame(1, dumps(["is_ready"])), 10)
+        assert select.select([stream.sock], [], [], 10)[0]
+
+        stream.close()
+
+        wait_for(lambda: not endpoint.switchboard.clients)
+    assert "ended a connection" not in caplog.text
