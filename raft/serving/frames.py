@@ -77,6 +77,11 @@ class Address:
                 f"{address!r} is not an address of an endpoint: give a whole path, as in"
                 " unix:///run/app/raft.sock, or tcp://10.0.0.1:7100"
             )
+        if "," in address:
+            raise InvalidConfigError(
+                f"{address!r} has several addresses: give one that leads to all nodes, such as that"
+                " of a load balancer"
+            )
         try:
             self._target = split_address(address.removeprefix(_TCP))
         except ValueError as error:

@@ -15,6 +15,7 @@ from examples.kv.tour import free_address
 from raft.cli.certificates import Authority
 from raft.cli.main import main
 from raft.cli.probes import answering_probes
+from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
 from raft.shared import Shared
 from raft.shared.addresses import connect
@@ -127,6 +128,11 @@ def test_programs_and_commands_use_the_port_by_their_environment(
     secret.write_text("x" * 32)
     with connect(f"tcp://{port}") as client, pytest.raises(RaftError, match="secret"):
         client.is_ready(0.5)
+
+
+def test_a_list_of_nodes_gets_advice():
+    with pytest.raises(InvalidConfigError, match="give one that leads to all nodes"):
+        RaftClient("tcp://127.0.0.1:1,127.0.0.1:2", secret=b"s" * 32)
 
 
 def test_the_port_admits_named_certificates_and_reloads_its_list(start, tmp_path, monkeypatch):
