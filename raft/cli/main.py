@@ -290,7 +290,7 @@ def _add_stopped(add: _Add) -> None:
     take.add_argument("source", type=Path, help="its folder, with raft.db or a raft-wal")
     take.add_argument("folder", type=Path, help="a new one, for open_node")
     again = add("recover", _recover, where="")
-    again.add_argument("node", help="MODULE:NAME, as for serve")
+    again.add_argument("node", nargs="?", help="MODULE:NAME, if `raft serve` is given one")
     text = "do it: make a new cluster of this server"
     again.add_argument("--yes", action="store_true", help=text)
 
@@ -354,7 +354,8 @@ def _import_go(options: argparse.Namespace) -> Answer:
 
 def _recover(options: argparse.Namespace) -> Answer:
     """When a majority is lost for good: say what can be done."""
-    make_node = import_named(options.node)
+    name = options.node or "raft.shared:make_node"
+    make_node = import_named(name)
     try:
         stopped = find_stopped(make_node)
     except Exception as error:  # whatever the operator's own function raises
@@ -363,7 +364,7 @@ def _recover(options: argparse.Namespace) -> Answer:
         if isinstance(error, RaftError):
             raise
         raise RaftError(
-            f"{options.node} has raised {type(error).__name__}: {error}. Run this as the service"
+            f"{name} has raised {type(error).__name__}: {error}. Run this as the service"
             " runs: in its working directory, as its user, and with its environment variables"
         ) from error
     return recover(stopped, is_sure=options.yes)

@@ -66,10 +66,13 @@ def test_programs_and_commands_find_the_node_and_its_data_stays(monkeypatch):
 
 
 def test_with_members_it_is_a_server_of_that_cluster(monkeypatch, folder):
-    with serving(monkeypatch, HOST="n1", MEMBERS=f"n1={free_address()}") as shared:
+    members = f"n1={free_address()}"
+    with serving(monkeypatch, HOST="n1", MEMBERS=members) as shared:
         assert shared.counter("visits").add() == 1
 
     assert [each.name for each in (folder / "data").iterdir()] == ["n1"]
+    found = raft("recover", "--json", HOST="n1", MEMBERS=members)
+    assert '"id": "n1"' in found.stdout, found.stderr
 
 
 @pytest.mark.parametrize("name", ["SECRET_FILE", "RAFT_TLS", "RAFT_LISTEN"])
