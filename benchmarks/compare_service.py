@@ -24,7 +24,7 @@ ENVIRONMENT = os.environ | {"PYTHONPATH": f"{ROOT}{os.pathsep}{os.environ.get('P
 
 
 def retry(ask: Callable[[], T | None]) -> T:
-    """Return the first answer of a system that is starting; None is no answer."""
+    """Poll a system that is starting, until `ask` returns something other than None."""
     until = time.monotonic() + 2 * PATIENCE
     while True:
         try:
