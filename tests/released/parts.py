@@ -63,7 +63,7 @@ def look(node: Raft) -> dict[str, Any]:
         "items that nobody has": items,
         "limit is reached": shared.rate_limit("login", 2, per=LONG).hit() > 0,
         "cache": repr(RaftCache(node).get("session")),
-        "jobs": [state for _, state in shared.dict("raft jobs").items().values()],
+        "jobs": [job[1] for job in shared.dict("raft jobs").items().values()],
     }
 
 
