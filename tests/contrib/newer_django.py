@@ -1,5 +1,7 @@
 """Run the suites of caches and tasks with Django 6: `python -m tests.contrib.newer_django FOLDER`.
 
+It also runs the released programs that need Django 6 (tests/released/README.md).
+
 Django 6 needs Python 3.12 or newer. If this one is older, FOLDER gets an environment with a newer
 one: from PATH, or from conda-forge by `micromamba`. Exit status: 1 if a test failed. If there is no
 newer Python, that is a failure only where the environment variable CI is set.
@@ -59,7 +61,9 @@ def main(folder: Path) -> int:
     install = [python, "-m", "pip", "install", "--quiet", "--no-compile"]
     subprocess.run([*install, "django>=6,<7", *needed], env=env, check=True)
     suite = [python, "-m", "tests.contrib.suites", "django", "django-tasks"]
-    return subprocess.run(suite, cwd=ROOT, env=env, check=False).returncode
+    released = [python, "-m", "tests.released.django6"]  # which `make released` could not run
+    done = [subprocess.run(each, cwd=ROOT, env=env, check=False) for each in (suite, released)]
+    return int(any(each.returncode for each in done))
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ from raft.client import RaftClient
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
-from tests.released.nodes import ROOT, unpack
+from tests.released.nodes import ROOT, unpack_sources
 
 VOTERS, REPLICA = ("n1", "n2", "n3"), "n4"
 PATIENCE = 40.0  # seconds for each step
@@ -233,7 +233,7 @@ def deploy_all(archive: Path) -> None:
     """Raise `AssertionError` if a deployment does not go as docs/upgrading.md says."""
     for steps in (change_rules, bring_in_parts):
         with tempfile.TemporaryDirectory() as base:
-            hosts = Hosts(Path(base), unpack(archive, Path(base)))
+            hosts = Hosts(Path(base), unpack_sources(archive, Path(base)))
             try:
                 steps(hosts)
             finally:

@@ -3,11 +3,12 @@
     python -m tests.released.hosts 2236290 --back
 
 Three hosts run `raft serve` with the released sources. On each, a client of then and one of now
-count, each command once. If the released state has the shared parts, each also holds a lock. The
+count, each command once. If the released state has the shared parts, each also holds a lock. If it
+has durable functions, each also starts runs and is a worker for the runs of all. The
 services are replaced one after the other, over their folders. With `--back` they become those of
 then again in the same way.
 
-Ends with 1 if a command is lost or counts twice, or if a lock was lost.
+Ends with 1 if a command is lost or counts twice, if a lock was lost, or if a run does not finish.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from examples.kv.tour import free_address
 from raft import Raft
 from raft.client import RaftClient
 from raft.folder import open_node
-from tests.released.nodes import ROOT, Ledger, machine_for, unpack
+from tests.released.nodes import ROOT, Ledger, machine_for, unpack_sources
 
 NAMES = ("n1", "n2", "n3")
 PATIENCE = 60.0  # seconds for each step, and for each call of a client
@@ -50,22 +51,37 @@ def make_node() -> Raft:
     return open_node(f"data/{name}", machine_for(how, Counting()), name, members)
 
 
+def add_two(number: int) -> int:
+    """A durable function. After its sleep, a worker of the other version may continue it."""
+    from raft.shared import sleep, step  # not every released state has them
+
+    number = step(sum, [number, 1])
+    sleep(0.2)
+    return step(sum, [number, 1])
+
+
 def work(name: str) -> None:
     """Count until a file is there, and print how many commands were acknowledged."""
     count = 0
     with ExitStack() as stack:
         client = stack.enter_context(RaftClient(os.environ["RAFT_SOCKET"]))
-        lock = None
+        lock = function = None
         if "SHARED" in os.environ:
             from raft.shared import Shared  # not every released state has it
 
-            lock = stack.enter_context(Shared(client, timeout=PATIENCE).lock(name, ttl=TTL))
+            shared = Shared(client, timeout=PATIENCE)
+            lock = stack.enter_context(shared.lock(name, ttl=TTL))
+            if "DURABLE" in os.environ:
+                function = shared.durable(add_two)
+                stack.enter_context(shared.work(threads=1))
         print("up", flush=True)
         while not Path("over").exists():
             client.call(b"%d" % count, PATIENCE, operation_id=f"{name}-{count}")
             count += 1
             if lock is not None:
                 lock.check()
+            if function is not None:
+                assert function.start(count).result(PATIENCE) == count + 2
     print(count, flush=True)
 
 
@@ -81,6 +97,8 @@ class Hosts:
         self._env = os.environ | {"MEMBERS": json.dumps(members)}
         if (released / "raft" / "shared").exists():
             self._env["SHARED"] = "yes"
+            if "def durable" in (released / "raft" / "shared" / "__init__.py").read_text():
+                self._env["DURABLE"] = "yes"
         self.services = {name: self.serve(name, released) for name in NAMES}
         self.workers = {
             f"{name}-{which}": self._start(
@@ -144,7 +162,7 @@ class Hosts:
 def replace_all(archive: Path, *, back: bool = False) -> tuple[str, list[str]]:
     """Return the figures of a run in a sentence, and what is wrong with them."""
     with tempfile.TemporaryDirectory() as base:
-        hosts = Hosts(Path(base), unpack(archive, Path(base)))
+        hosts = Hosts(Path(base), unpack_sources(archive, Path(base)))
         try:
             for worker in hosts.workers.values():
                 worker.stdout.readline()

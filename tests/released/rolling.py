@@ -29,7 +29,7 @@ from pathlib import Path
 from examples.kv.tour import free_address
 from raft.cli import certificates
 from raft.testing.cluster import wait_for
-from tests.released.nodes import ROOT, unpack
+from tests.released.nodes import ROOT, unpack_sources
 
 PATIENCE = 30.0  # seconds for each step
 
@@ -237,7 +237,7 @@ def roll(archive: Path, *, tls: bool = False, rounds: int = 1) -> tuple[str, lis
     """Return the figures of a run in a sentence, and what is wrong with them."""
     with tempfile.TemporaryDirectory() as base:
         temp = Path(base)
-        cluster = Cluster(temp, unpack(archive, temp), tls=tls)
+        cluster = Cluster(temp, unpack_sources(archive, temp), tls=tls)
         client = cluster.client
         try:
             for name in ("n1", "n2", "n3"):
