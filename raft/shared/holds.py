@@ -33,14 +33,24 @@ class Hold:
         self.until = asked_at + _SURE * ttl  # nobody else can have it before
         self.also: Hold | None = None
         """Something that is taken and given back together with this."""
+        self.handover_timeout = 0.0
+        """Seconds that the owner waits for another thread to release this, if it asks again."""
         self._left = threading.Event()
         self._pid = os.getpid()
 
     def is_held(self) -> bool:
         """Tell whether nobody else can have it now."""
-        if self._left.is_set() or self._pid != os.getpid() or THREADS.elapsed() >= self.until:
+        if self._left.is_set() or self.is_inherited() or THREADS.elapsed() >= self.until:
             return False
         return self.also is None or self.also.is_held()
+
+    def wait_until_released(self, timeout: float) -> bool:
+        """Return True if this is no longer held, after waiting for up to `timeout` seconds."""
+        return not self.is_held() or self._left.wait(timeout) or not self.is_held()
+
+    def is_inherited(self) -> bool:
+        """Return True in a forked child of the process that this belongs to."""
+        return self._pid != os.getpid()
 
     def keep(self, on_lost: Callable[[], object]) -> None:
         """Have it live on until it is left, by a thread of its own; tell if that fails."""
@@ -64,7 +74,7 @@ class Hold:
         """Have it no longer; tell whether it is to be given back."""
         is_first = not self._left.is_set()
         self._left.set()
-        return is_first and self._pid == os.getpid()
+        return is_first and not self.is_inherited()
 
     def give_back(self) -> None:
         """Have others take it."""

@@ -7,9 +7,12 @@ says no before anybody else can have the lock.
 
 from __future__ import annotations
 
+import inspect
+import sys
 from collections.abc import Callable
 from copy import copy
 from math import inf
+from types import CodeType
 from typing import Self
 
 from raft.errors import InvalidConfigError, NotAppliedError, RaftError
@@ -18,6 +21,8 @@ from raft.shared import tasks
 from raft.shared.checks import check_seconds, part_of
 from raft.shared.holds import Hold
 from raft.shared.parts import Parts
+
+_HANDOVER_TIMEOUT = 15.0  # seconds that a thread waits for a lock that it may have handed over
 
 
 class LockTakenError(NotAppliedError, TimeoutError):
@@ -33,7 +38,8 @@ class Lock:
 
     Any number of threads and tasks may share one object, and each waits for its turn. The lock is
     not reentrant. `token` and `check` refer to the caller's own block. Outside a block, they refer
-    to the latest one.
+    to the latest one. `with lock as held` yields a separate object that stays tied to that block,
+    so a thread that is given `held` never sees the token of a later owner.
     """
 
     ttl: float
@@ -62,6 +68,7 @@ class Lock:
         self._wait = wait
         self._on_lost = on_lost
         self._uses: list[tuple[object, Hold]] = []  # who is in a block, and what that has
+        self._latest: Hold | None = None  # of the block that was entered last, even if it has ended
 
     # ---- taking it, whoever runs when it is given back ----
 
@@ -92,11 +99,15 @@ class Lock:
     def __enter__(self) -> Self:
         """Wait for the lock; `LockTakenError` after `wait` seconds."""
         self._refuse_own()
-        return self._begin(self.take())
+        hold = self.take()
+        if _may_hand_over(sys._getframe(1).f_code):
+            hold.handover_timeout = _HANDOVER_TIMEOUT
+        return self._begin(hold)
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         """Give the lock to others; `LockLostError` if that has happened already."""
-        self._end(error).give_back()
+        if hold := self._end(error):
+            hold.give_back()
 
     async def __aenter__(self) -> Self:
         """Wait for the lock, while other tasks go on."""
@@ -105,27 +116,41 @@ class Lock:
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         """Give the lock to others, as `__exit__` does."""
-        await tasks.in_thread(self._end(error).give_back)
+        if hold := self._end(error):
+            await tasks.in_thread(hold.give_back)
 
     def _refuse_own(self) -> None:
-        own = self._parts.blocks.get((tasks.who_runs(), self.part))
-        if self._wait is None and self._most == 1 and own is not None and own.is_held():
-            raise LockTakenError(f"the caller has {self.part} already: it would wait for itself")
+        """Raise `LockTakenError` if the caller would wait forever for a lock that it holds."""
+        who = tasks.who_runs()
+        own = self._parts.blocks.get((who, self.part))
+        if own is None or self._wait is not None or self._most > 1:
+            return
+        may_wait = (who, own) not in self._uses and not tasks.runs_loop()
+        if not own.wait_until_released(own.handover_timeout if may_wait else 0.0):
+            raise LockTakenError(
+                f"the caller has {self.part} already: it would wait for itself. If another thread"
+                " will release the lock, pass wait=SECONDS"
+            )
 
     def _begin(self, hold: Hold) -> Self:
         """Note that the caller is in a block; return what tells of that block alone."""
         who = tasks.who_runs()
         self._uses.append((who, hold))
-        self._parts.blocks[who, self.part] = hold
+        self._parts.blocks[who, self.part] = self._latest = hold
         use = copy(self)
-        use._uses = [(None, hold)]
+        use._uses, use._latest = [(None, hold)], hold
         return use
 
-    def _end(self, error: object) -> Hold:
-        """Note that the caller leaves its block; raise if that had the lock no longer."""
+    def _end(self, error: object) -> Hold | None:
+        """End the caller's block, and return the hold to release, if there is one.
+
+        Raise `LockLostError` if the block no longer had the lock, unless that would hide `error`.
+        """
         use = self._mine()
         if use is None:
-            raise LockLostError(f"{self.part} was not taken")
+            if error is None:
+                raise LockLostError(f"{self.part} was not taken")
+            return None
         self._uses.remove(use)
         who, hold = use
         if self._parts.blocks.get((who, self.part)) is hold:
@@ -141,6 +166,11 @@ class Lock:
         found = own or uses
         return found[-1] if found else None
 
+    def _current(self) -> Hold | None:
+        """Return the hold of the caller's block, or else of the latest block."""
+        use = self._mine()
+        return use[1] if use else self._latest
+
     # ---- what a block may ask ----
 
     @property
@@ -149,14 +179,16 @@ class Lock:
 
         Pass it to the system that you change, and have that system reject lower tokens.
         """
-        use = self._mine()
-        return use[1].token if use else 0
+        hold = self._current()
+        # A semaphore of size one also takes the lock of its name, and only the token of that second
+        # step is higher than those of the lock's earlier owners.
+        return (hold.also or hold).token if hold else 0
 
     @property
     def until(self) -> float:
         """The earliest moment at which the lock can expire, by `THREADS.elapsed`."""
-        use = self._mine()
-        return use[1].until if use else 0.0
+        hold = self._current()
+        return hold.until if hold else 0.0
 
     def is_held(self) -> bool:
         """Tell whether the lock is certainly still held."""
@@ -173,3 +205,13 @@ class Lock:
             f"{self.part} was not renewed for {self.ttl:g} s, because this process or its node"
             " stood still, or a parent process has it: others may have it"
         )
+
+
+def _may_hand_over(caller: CodeType) -> bool:
+    """Return True if a lock that this code enters may be released by another thread.
+
+    That takes an explicit call of `__enter__`, as in `ExitStack`, or a generator, which any thread
+    can resume. A `with` block of a plain function always ends on its own thread. The answer only
+    decides how soon a self-deadlock is reported, never who gets the lock.
+    """
+    return "__enter__" in caller.co_names or bool(caller.co_flags & inspect.CO_GENERATOR)

@@ -27,8 +27,8 @@ def runs_loop() -> bool:
 
 
 def who_runs() -> object:
-    """Return the task that calls, or else the thread."""
-    return asyncio.current_task() if runs_loop() else threading.get_ident()
+    """Return the calling task, or else the thread. Thread ids won't do, as they are reused."""
+    return asyncio.current_task() if runs_loop() else threading.current_thread()
 
 
 async def in_thread(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
