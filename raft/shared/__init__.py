@@ -98,7 +98,8 @@ class Shared:
 
     Without an address, the first call uses `RAFT_SOCKET`, or else the socket of a `raft serve` in
     the working directory. A `tcp://` address needs `SECRET_FILE` or `RAFT_TLS` in the environment.
-    You can also pass a `RaftClient`, or a `Raft` of this process.
+    You can also pass a `RaftClient`, or a `Raft` of this process. A malformed address raises
+    `InvalidConfigError` at once.
 
     Threads, tasks and forked processes may use one object, and all objects with the same address
     share a connection. Each call times out after `timeout` seconds, and raises the errors of
@@ -117,7 +118,8 @@ class Shared:
     def close(self) -> None:
         """Close the connection, unless other objects use it. Calls in progress get an error.
 
-        A node or a client that was passed in stays open.
+        A node or a client that was passed in stays open, and locks, dicts and queues keep working
+        through it. The workers and durable functions of this object end in either case.
         """
         self._parts.close()
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError
 from raft.runtime import THREADS, Deadline
+from raft.serving.frames import Address
 from raft.shared.environment import read_credentials
 
 LOCAL_SOCKET = "data/raft.sock"
@@ -47,6 +48,13 @@ def await_address(given: str | None = None, timeout: float | None = None) -> str
             raise InvalidConfigError(NO_NODE)
         threading.Event().wait(_LOOK)
     return address
+
+
+def check_address(address: str) -> None:
+    """Raise `InvalidConfigError` if an address is malformed. An empty one selects the default."""
+    if address and not redirected:
+        # Only the form is checked. A port's real credentials are read when it is first used.
+        Address(address, secret=os.urandom(32) if "tcp://" in address else None)
 
 
 def connect(address: str) -> RaftClient:

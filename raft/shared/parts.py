@@ -30,7 +30,7 @@ from raft.logs import get_logger
 from raft.node import Raft
 from raft.runtime import THREADS, start_thread
 from raft.shared import tasks
-from raft.shared.addresses import await_address, connect, find_address, redirected
+from raft.shared.addresses import await_address, check_address, connect, find_address, redirected
 from raft.shared.checks import check_key
 from raft.shared.table import MARK, RUNS_MARK
 from raft.types import plain
@@ -114,6 +114,7 @@ class Parts:
         self, node: str | Raft | RaftClient | None = None, timeout: float | None = 10.0
     ) -> None:
         self.address = node if isinstance(node, str) else ""
+        check_address(self.address)
         self.timeout = timeout
         self.is_closed = False
         self._node = None if isinstance(node, str) else node
@@ -133,14 +134,18 @@ class Parts:
     @property
     def node(self) -> Raft | RaftClient:
         """The node, or a client of it; without an address that of `find_address`."""
-        if self.is_closed:
-            raise TransportShutdownError("the shared parts were closed")
+        if not self._is_given:
+            self._check_open()
         if (node := self._node) is None:
             node = self._node = client_at(await_address(self.address, self.timeout))
             _users[id(self)] = weakref.ref(self, partial(_forget_user, id(self)))
         if node not in _with_parts and isinstance(node, Raft | RaftClient):
             self._look_for_parts(node)
         return node
+
+    def _check_open(self) -> None:
+        if self.is_closed:
+            raise TransportShutdownError("the shared parts were closed")
 
     def place(self) -> object:
         """Return what is equal for all who use one node, without connecting."""
@@ -162,7 +167,10 @@ class Parts:
         _with_parts.add(node)
 
     def close(self) -> None:
-        """Have each later call raise, and end the connection if nobody else uses it."""
+        """Make later calls raise, and end the connection if nobody else uses it.
+
+        A node or client that was passed in stays usable, except for durable functions.
+        """
         self.is_closed = True
         client = self._node
         if self._is_given or not isinstance(client, RaftClient):
@@ -205,6 +213,7 @@ class Parts:
 
     def _node_with_runs(self) -> Raft | RaftClient:
         """Return the node; raise if it lacks runs. Each connection may be with another program."""
+        self._check_open()
         node = self.node
         way = node._link if isinstance(node, RaftClient) else node
         if way not in _with_runs:
@@ -309,7 +318,9 @@ class Parts:
 
     def has_ended(self, error: Exception) -> bool:
         """Tell whether no later call can succeed."""
-        if self.is_closed or isinstance(error, InvalidConfigError):
+        if self.is_closed and (not self._is_given or isinstance(error, TransportShutdownError)):
+            return True
+        if isinstance(error, InvalidConfigError):
             return True
         if isinstance(self._node, RaftClient):
             return self._node._is_closed
