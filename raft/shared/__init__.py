@@ -186,8 +186,8 @@ class Shared:
         """
         return Runner(self._parts, name, job, every, retry, ttl)
 
-    def queue(self, name: str, *, lease: float = 60.0) -> Queue:
-        """Return a queue. A worker may keep an item for `lease` seconds."""
+    def queue(self, name: str, *, lease: float | None = 60.0) -> Queue:
+        """Return a queue. A worker may keep an item for `lease` seconds, or forever with None."""
         return Queue(self._parts, name, lease)
 
     def rate_limit(self, name: str, most: int, *, per: float) -> RateLimit:

@@ -112,7 +112,7 @@ class AsyncShared:
         """Return a number that all hosts add to."""
         return AsyncCounter(self._shared.counter(name))
 
-    def queue(self, name: str, *, lease: float = 60.0) -> AsyncQueue:
+    def queue(self, name: str, *, lease: float | None = 60.0) -> AsyncQueue:
         """Return a queue: see `Shared.queue`."""
         return AsyncQueue(self._shared.queue(name, lease=lease))
 

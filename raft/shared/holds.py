@@ -52,6 +52,10 @@ class Hold:
         """Return True in a forked child of the process that this belongs to."""
         return self._pid != os.getpid()
 
+    def adopt(self) -> None:
+        """Make this process the owner, as when a parent passes a queue item to a forked child."""
+        self._pid = os.getpid()
+
     def keep(self, on_lost: Callable[[], object]) -> None:
         """Have it live on until it is left, by a thread of its own; tell if that fails."""
         start_thread("raft-shared-lock", partial(self._renew, on_lost))

@@ -243,7 +243,7 @@ class Parts:
     def take(
         self,
         part: str,
-        ttl: float,
+        ttl: float | None,
         most: int = 0,
         until: float = inf,
         is_over: Callable[[], bool] = lambda: False,

@@ -21,10 +21,10 @@ _EARLY_LIMITS = "rate/limits"  # where 8be7f14 has kept hits, by the name of the
 class Queue:
     """A first-in, first-out queue that all hosts share. `Shared.queue` creates one."""
 
-    def __init__(self, parts: Parts, name: str, lease: float) -> None:
+    def __init__(self, parts: Parts, name: str, lease: float | None) -> None:
         self._parts = parts
         self._part = part_of("queue", name)
-        self._lease = check_seconds("lease", lease)
+        self._lease = None if lease is None else check_seconds("lease", lease)
 
     def put(self, value: Value) -> int:
         """Add an item, and return its number. Later items have higher numbers."""
@@ -41,7 +41,7 @@ class Queue:
         found = self._parts.take(self._part, self._lease, 0, until, is_over)
         if not found:
             raise TimeoutError(f"{self._part} had nothing to take for {wait or 0:g} s")
-        return Work(self._parts, Hold(self._parts, self._part, self._lease, found))
+        return Work(self._parts, Hold(self._parts, self._part, self._lease or inf, found))
 
     def __len__(self) -> int:
         """Return how many items there are, those that are taken included."""
@@ -66,17 +66,29 @@ class Work:
     def __init__(self, parts: Parts, hold: Hold) -> None:
         self._parts = parts
         self._hold = hold
+        self._is_put_back = False  # by a call of `put_back`, which a block's end must not undo
         self.value = unpack(hold.part, hold.value)
         self.tries = int(hold.tries)
 
     def done(self) -> None:
-        """Remove the item; `LeaseLostError` if its lease has expired."""
+        """Remove the item; `LeaseLostError` if another worker has taken it, or it is gone.
+
+        After a `NotAppliedError` the item is still yours: call `done` again, or `put_back`.
+        """
         hold = self._hold
-        if not hold.end() or not self._parts.do("delete", hold.part, [hold.key], hold.token):
+        if self._is_put_back:
+            raise LeaseLostError("the item was put back: others may work on it")
+        is_removed = self._parts.do("delete", hold.part, [hold.key], hold.token)
+        hold.end()
+        if not is_removed:
             raise LeaseLostError("the item took longer than its lease: others may work on it, too")
 
     def put_back(self, delay: float = 0.0) -> None:
         """Return the item to the queue, optionally after a delay in seconds."""
+        self._is_put_back = True
+        self._release(delay)
+
+    def _release(self, delay: float = 0.0) -> None:
         hold = self._hold
         if delay <= 0.0:
             hold.give_back()
@@ -87,25 +99,28 @@ class Work:
                 _log.warning("an item comes back when its lease expires cause=%s", error)
 
     def __enter__(self) -> Work:
+        self._hold.adopt()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         if error is None:
+            if self._hold.is_inherited():
+                raise LeaseLostError("this block began before a fork: the parent has the item")
             self.done()
         elif self.tries == 1:
-            self.put_back()
+            self._release()
         else:
-            self.put_back(min(_LONGEST_PAUSE, _PAUSE * 2 ** min(self.tries - 2, 20)))
+            self._release(min(_LONGEST_PAUSE, _PAUSE * 2 ** min(self.tries - 2, 20)))
 
 
 class RateLimit:
     """A sliding-window limit across all hosts. `Shared.rate_limit` creates one."""
 
-    def __init__(self, parts: Parts, name: str, most: int, per: float) -> None:
+    def __init__(self, parts: Parts, name: object, most: int, per: float) -> None:
         if type(most) is not int or not 0 < most <= 100_000:
             raise InvalidConfigError(f"a rate limit is 1 to 100,000 hits, not {most!r}")
-        if not name:
-            raise ValueError("the name of a rate limit is empty: give it one")
+        if name is None:
+            raise ValueError("the name of a rate limit is None: give it a string")
         self._parts = parts
         self._name, self._most, self._per = name, most, check_seconds("per", per)
         # Visitors may type a part of the name. Another `most` or `per` is another limit.
@@ -124,9 +139,9 @@ class RateLimit:
         """Return for how many seconds each hit counts yet that 8be7f14 has kept, oldest first."""
         if self._parts.is_abandoned(_EARLY_LIMITS):
             return []
-        name = fit_key(self._name)
+        name = self._name if isinstance(self._name, bytes) else fit_key(f"{self._name}")
         row = self._parts.ask("get", _EARLY_LIMITS, [name], is_consistent=False).get(name)
-        times = unpack(name, row[0]) if row else None
+        times = unpack(self._key, row[0]) if row else None
         if not isinstance(times, list):  # the package `limits` has its counters there
             return []
         return [left for at in times if (left := row[2] - (times[-1] - at) / 1e9) > 0.0]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections import Counter
@@ -10,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raft.errors import InvalidConfigError
+from raft.errors import InvalidConfigError, NotAppliedError
 from raft.shared import LeaseLostError, Shared, SharedMachine, Turn
 from raft.testing.cluster import Cluster, wait_for
 
@@ -79,7 +80,84 @@ def test_who_waits_gets_an_item_at_once(shared: Shared) -> None:
     assert time.monotonic() - began < 5.0
 
 
+@pytest.mark.parametrize(("end", "left"), [("done", []), ("put_back", ["a"])])
+def test_an_item_is_still_held_after_done_was_not_applied(shared, monkeypatch, end, left):
+    def refuse(*_):
+        raise NotAppliedError("no leader")
+
+    mails = shared.queue("mails", lease=600)
+    mails.put("a")
+    work = mails.take(0)
+    with monkeypatch.context() as patch:
+        patch.setattr(shared._parts, "do", refuse)
+        with pytest.raises(NotAppliedError):
+            work.done()
+
+    getattr(work, end)()
+
+    assert [mails.take(0).value for _ in range(len(mails))] == left
+
+
+def test_an_item_that_failed_can_be_discarded_but_only_once(shared):
+    mails = shared.queue("mails")
+    mails.put("a")
+    with pytest.raises(ZeroDivisionError), mails.take(0) as work:
+        raise ZeroDivisionError
+
+    work.done()
+
+    assert len(mails) == 0
+    with pytest.raises(LeaseLostError):
+        work.done()
+
+
+def test_the_end_of_a_block_does_not_undo_put_back(shared):
+    mails = shared.queue("mails")
+    mails.put("a")
+
+    with pytest.raises(LeaseLostError), mails.take(0) as work:
+        work.put_back(60)
+
+    assert len(mails) == 1
+
+
+def test_a_forked_child_finishes_only_a_block_that_it_has_entered(shared, monkeypatch):
+    mails = shared.queue("mails")
+    mails.put("inherited")
+    mails.put("passed on")
+    inherited, passed_on = mails.take(0).__enter__(), mails.take(0)
+    for work in (inherited, passed_on):
+        monkeypatch.setattr(work._hold, "_pid", os.getppid())  # as a child sees it
+
+    with pytest.raises(LeaseLostError):
+        inherited.__exit__(None, None, None)
+    with passed_on:
+        pass
+
+    assert len(mails) == 1
+
+
+def test_a_lease_of_none_does_not_expire(shared):
+    mails = shared.queue("mails", lease=None)
+    mails.put("a")
+
+    with mails.take(0):
+        ((*_, seconds_left, _),) = shared._parts.ask("owners", [], 10)
+
+    assert seconds_left is None
+    assert len(mails) == 0
+
+
 # ---- rate limits ----
+
+
+@pytest.mark.parametrize("name", ["", b"ann", 0, 17])
+def test_a_rate_limit_takes_any_input_as_its_name(shared, name):
+    shared._parts.do("hit", "rate/limits", "of 8be7f14", 1, 600, 1)
+    limit = shared.rate_limit(name, 1, per=600)
+
+    assert limit.hit() == 0.0
+    assert limit.hit() > 500
 
 
 def test_a_rate_limit_says_when_to_come_again(shared: Shared) -> None:
