@@ -23,7 +23,7 @@ _log = get_logger(__name__)
 _LONGEST = 100 * 365 * 86400.0  # seconds
 _LONGEST_KEY = 16 * 1024  # bytes
 _KEPT = 200  # characters of a longer key, in front of its digest
-_MOST_COUNTED = 1 << 62
+_MAX_AMOUNT_BITS = 128_000  # keeps sums within the 16 KiB of a number that `load_value` reads
 
 
 def part_of(kind: str, name: str) -> str:
@@ -83,13 +83,17 @@ def unpack(key: str, data: bytes) -> Value:
         return None
 
 
-def check_amount(amount: object) -> int:
-    """Return what is added to a number; raise for parts of one."""
-    if not isinstance(amount, int):
+def check_amount(amount: Any) -> int:
+    """Return a whole number, such as 2 or 2.0, as an int; `TypeError` for anything else."""
+    try:
+        whole = int(amount)
+    except (TypeError, ValueError, OverflowError):  # not a number, NaN or infinity
+        whole = None
+    if whole is None or whole != amount:
         raise TypeError(f"only whole numbers are counted, not {amount!r:.100}")
-    if abs(amount) >= _MOST_COUNTED:
-        raise ValueError(f"{amount!r:.100} is too much to be counted")
-    return int(amount)
+    if whole.bit_length() > _MAX_AMOUNT_BITS:
+        raise ValueError(f"an amount of more than {_MAX_AMOUNT_BITS:,} bits is too much to count")
+    return whole
 
 
 def check_seconds(what: str, seconds: Any) -> float:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import chain
 from typing import Any, NamedTuple
 
 from raft.errors import NotAppliedError, RaftError
@@ -141,8 +140,10 @@ class SharedDict:
         """Remove all keys; return how many there were."""
         return int(self._parts.do("delete", self._part, None, None))
 
-    def watch(self, prefix: str = "", *, since: int | None = None) -> Iterator[DictChange]:
-        """Yield each change of the keys that begin with `prefix`, forever.
+    def watch(
+        self, prefix: str = "", *, since: int | None = None
+    ) -> Generator[DictChange, None, None]:
+        """Yield each change of the keys that begin with `prefix`, until the generator is closed.
 
         With `since`, begin after that version. The latest value of a key is never missed. A watcher
         that falls more than 10,000 changes behind gets only the current values, with `merged` as
@@ -151,12 +152,13 @@ class SharedDict:
         known: dict[str, int] = {}
         if since is None:
             since, _ = self._learn(self._now(prefix), known)
-        return chain.from_iterable(self._follow(prefix, since, known))
+        return (change for changes in self._follow(prefix, since, known) for change in changes)
 
     def copy(self) -> Mapping[str, Value]:
         """Return a local copy that a background thread keeps current, so reads cost nothing.
 
-        It stays current in a forked child, and until this client or node is closed.
+        It stays current in a forked child, and until this client or node is closed. Copying or
+        pickling it gives a plain dict of its current contents.
         """
         return _Copy(self)
 
@@ -224,6 +226,10 @@ class _Copy(dict[str, Any]):
         while True:
             with suppress(RuntimeError):  # it was changed meanwhile
                 return dict(super().items())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Copy and pickle the contents as a plain dict, without the connection."""
+        return dict, (self._now(),)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._now())

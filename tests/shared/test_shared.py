@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pickle
 import threading
 import time
 from argparse import Namespace
 from collections.abc import Iterator
+from contextlib import closing
+from copy import deepcopy
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -125,6 +129,44 @@ def test_a_watcher_and_a_copy_follow_all_hosts(hosts: list[Shared]) -> None:
         ("d2", None, "set"),
     ]
     wait_for(lambda: copy == {"other": 1, "d2": None}, ANSWER, "the copy")
+
+
+def test_a_copy_is_copied_and_pickled_as_a_plain_dict(hosts):
+    flags = hosts[0].dict("flags")
+    flags.set("beta", [1])
+    local = flags.copy()
+
+    for frozen in (deepcopy(local), pickle.loads(pickle.dumps(local))):
+        assert (type(frozen), frozen) == (dict, {"beta": [1]})
+        assert frozen["beta"] is not local["beta"]
+
+
+def test_a_watcher_begins_at_the_call_and_can_be_closed(hosts):
+    flags = hosts[0].dict("flags")
+    with closing(flags.watch()) as changes:
+        flags.set("dark", True)
+        assert next(changes).key == "dark"
+
+    assert list(changes) == []
+
+
+@pytest.mark.parametrize("amount", [2.0, Decimal("2.00"), True, 2**62, -(10**400)], ids=type)
+def test_any_whole_number_is_counted_exactly(hosts, amount):
+    counter = hosts[0].counter("bytes")
+    counter.add(2**60 + 1)
+
+    assert counter.add(amount) == counter.get() == 2**60 + 1 + int(amount)
+
+
+def test_an_amount_that_would_be_cut_or_unreadable_is_refused(hosts):
+    counter = hosts[0].counter("bytes")
+    for amount in (0.5, Decimal("1.5"), float("nan"), float("inf"), "2", None):
+        with pytest.raises(TypeError, match="only whole numbers"):
+            counter.add(amount)
+    with pytest.raises(ValueError, match="too much"):
+        counter.add(1 << 200_000)
+
+    assert counter.get() == 0
 
 
 @pytest.mark.parametrize("ttl", [0, -1, float("nan"), 1e12, "3"])
