@@ -41,7 +41,9 @@ def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
         f"{row['part']}: {row['owner']}, {row['seconds']:.0f} s until it must be renewed"
         for row in held
     ]
-    lines += [f"job {name}: {job['state']}, due {moment(job['due'])}" for name, job in jobs.items()]
+    for name, job in jobs.items():
+        due = "time unknown" if job["due"] is None else moment(job["due"])
+        lines.append(f"job {name}: {job['state']}, due {due}")
     return Answer("\n".join(map(one_line, lines)), sizes | {"held": held, "jobs": jobs})
 
 

@@ -43,8 +43,11 @@ def _name(client: bytes, owner: bytes) -> str:
 
 
 def list_jobs(parts: Parts, most: int | None = None) -> dict[str, dict[str, Any]]:
-    """Return the last runs at due times. Processes of 8be7f14 do not note the period."""
+    """Return the state and the due time of each job's last run.
+
+    The due time is None if 8be7f14 ran the job, because that release did not store the period.
+    """
     return {
-        plain(name): {"state": state, "due": number * (period or [0])[0]}
+        plain(name): {"state": state, "due": number * period[0] if period else None}
         for name, (number, state, *period) in SharedDict(parts, JOBS).items(most=most).items()
     }

@@ -113,3 +113,10 @@ def test_no_answer_or_error_of_a_node_controls_the_terminal(
     assert r"x\x1b[2J\nall is well" in run("doctor")[1]
     assert r"x\x1b[2J" in run("status")[1]
     assert r"x\x1b[2J" in run("history")[2]
+
+
+def test_a_job_of_8be7f14_has_no_due_time(run: Run, address: str) -> None:
+    Shared(address).dict("raft jobs").set("clean", [20_000, "done"])
+
+    assert "job clean: done, due time unknown" in run("shared")[1]
+    assert json.loads(run("shared", "--json")[1])["jobs"]["clean"]["due"] is None
