@@ -36,7 +36,9 @@ class RaftCache(BaseCache):
         super().__init__(*options, **more)
         form = serializer and _NumbersAsTheyAre(serializer)
         part = part_of("dict", name)
-        self._cache = Cache(address, part, form, wait=wait, ignore_errors=ignore_errors)
+        self._cache = Cache(
+            address, part, form, wait=wait, ignore_errors=ignore_errors, reads_plain=True
+        )
 
     def _ttl(self, timeout: Any) -> float | None:
         return float(self._normalize_timeout(timeout)) or None

@@ -41,6 +41,8 @@ _MOST_NAMES = 1000  # in a command
 
 _PICKLED = b"\xdaraft"
 """In front of a pickle: a tag of CBOR, with which no plain data begins, whoever has typed it."""
+_SERIALIZED = b"\xd9\xd9\xf7"
+"""Marks a serializer's output. All releases read it: decoders skip this CBOR tag, 55799."""
 _PLAIN = (type(None), bool, int, float, str, bytes, Decimal, date)
 
 
@@ -82,6 +84,8 @@ class Cache:
     It has a part for itself, unless `own_names` says which names there are its own. With `most` it
     keeps so many keys; when there are more, it drops those that were set first, at least `share`.
 
+    With `reads_plain`, a cache that has a serializer also returns values stored without one.
+
     A node that does not answer in `wait` seconds is not asked for some more. Then calls raise, or
     with `ignore_errors` do what they would do in an empty cache that stores nothing.
     """
@@ -94,6 +98,7 @@ class Cache:
         *,
         wait: float = WAIT,
         ignore_errors: bool = False,
+        reads_plain: bool = False,
         own_names: Callable[[], OwnNames] | None = None,
         most: int | None = None,
         share: int = 0,
@@ -101,7 +106,7 @@ class Cache:
         self.place = (node, part)
         self._part = part
         self._parts = Parts(node, check_seconds("the time to wait for a cache", wait))
-        self._form = _AnyValue() if serializer is None else _Serialized(serializer)
+        self._form = _AnyValue() if serializer is None else _Serialized(serializer, reads_plain)
         self._ignores_errors = ignore_errors
         self._own_names = own_names
         self._limits = most, share
@@ -273,23 +278,32 @@ class _AnyValue:
     def load(self, data: bytes) -> Any:
         if data.startswith(_PICKLED):
             return pickle.loads(load_value(data[len(_PICKLED) :]))
-        value = load_value(data)
-        if _is_pickle(value):
+        if data.startswith(_SERIALIZED):
             raise ValueError("a serializer has written it that is not set any more")
-        return value
+        return load_value(data)
 
 
 class _Serialized:
     """What a serializer makes of values."""
 
-    def __init__(self, serializer: Any) -> None:
+    def __init__(self, serializer: Any, reads_plain: bool) -> None:
         self._serializer = serializer
+        self._reads_plain = reads_plain
 
     def dump(self, value: Any) -> bytes:
-        return dump_value(self._serializer.dumps(value))
+        output = self._serializer.dumps(value)
+        return (_SERIALIZED if isinstance(output, bytes | str) else b"") + dump_value(output)
 
     def load(self, data: bytes) -> Any:
-        return self._serializer.loads(load_value(data))
+        stored = load_value(data)
+        try:
+            return self._serializer.loads(stored)
+        except Exception:
+            # Unmarked bytes may be the output of another serializer, written by an earlier release.
+            is_plain = not data.startswith((_SERIALIZED, _PICKLED)) and type(stored) is not bytes
+            if self._reads_plain and is_plain:
+                return stored
+            raise
 
 
 def _is_plain(value: Any) -> bool:
@@ -307,5 +321,9 @@ def _is_key(key: Any) -> bool:
 
 
 def _is_pickle(value: Any) -> bool:
-    """Tell whether these are bytes that look like a pickle."""
+    """Return True for bytes that look like a pickle.
+
+    Those are not stored bare: a cache whose serializer is pickle would load them, and 0.1.0 would
+    report a miss.
+    """
     return type(value) is bytes and value[:1] == pickle.PROTO and value[-1:] == pickle.STOP

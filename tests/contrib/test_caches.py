@@ -83,7 +83,7 @@ def test_bytes_that_somebody_typed_are_never_unpickled(node: Raft) -> None:
     evil = caches._PICKLED + pickle.dumps("run")
     Shared(node).dict("cache").update({"early": evil, "pickle": pickle.dumps("run")})
 
-    assert RaftCache(node).get_many("early", "pickle") == [evil, None]
+    assert RaftCache(node).get_many("early", "pickle") == [evil, pickle.dumps("run")]
 
 
 def test_what_another_serializer_has_written_is_missing(node: Raft) -> None:
@@ -99,6 +99,29 @@ def test_what_another_serializer_has_written_is_missing(node: Raft) -> None:
     assert pickled.add("a", 2)
     assert not pickled.add("a", 3)
     assert pickled.get("a") == 2
+
+
+def test_a_serializer_also_reads_plain_values(node: Raft) -> None:
+    values = {"text": "tea", "list": [1], "price": 1.5, "number": 3}
+    Shared(node).dict("cache").update(values)
+
+    for serializer in (pickle, json):
+        assert RaftCache(node, serializer=serializer).get_dict(*values) == values
+
+
+def test_earlier_releases_and_this_one_read_each_others_serialized_values(node: Raft) -> None:
+    early, cache = Shared(node).dict("cache"), RaftCache(node, serializer=pickle)
+    early.set("old", pickle.dumps({1}))
+    cache.set("new", {2})
+
+    assert cache.get("old") == {1}
+    assert early.get("new") == pickle.dumps({2})
+
+
+def test_a_serializer_that_is_added_later_does_not_unpickle_cached_bytes(node: Raft) -> None:
+    RaftCache(node).set("upload", pickle.dumps("run"))
+
+    assert not RaftCache(node, serializer=pickle).has("upload")
 
 
 def test_any_key_will_do(node: Raft) -> None:
