@@ -20,7 +20,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from raft.client import RaftClient
-from raft.errors import EnqueueTimeoutError, FSMError, InvalidConfigError, RaftError
+from raft.errors import EnqueueTimeoutError, FSMError, RaftError
 from raft.logs import get_logger
 from raft.node import Raft
 from raft.shared import table
@@ -84,6 +84,9 @@ class Cache:
     It has a part for itself, unless `own_names` says which names there are its own. With `most` it
     keeps so many keys; when there are more, it drops those that were set first, at least `share`.
 
+    If `own_names` may miss some of its names, `clear_marker` names a key that `clear` writes.
+    Older values count as missing. They take up memory until they expire or are replaced.
+
     With `reads_plain`, a cache that has a serializer also returns values stored without one.
 
     A node that does not answer in `wait` seconds is not asked for some more. Then calls raise, or
@@ -99,7 +102,8 @@ class Cache:
         wait: float = WAIT,
         ignore_errors: bool = False,
         reads_plain: bool = False,
-        own_names: Callable[[], OwnNames] | None = None,
+        own_names: Callable[[], OwnNames | None] | None = None,
+        clear_marker: Callable[[], str | None] = lambda: None,
         most: int | None = None,
         share: int = 0,
     ) -> None:
@@ -109,6 +113,7 @@ class Cache:
         self._form = _AnyValue() if serializer is None else _Serialized(serializer, reads_plain)
         self._ignores_errors = ignore_errors
         self._own_names = own_names
+        self._clear_marker = clear_marker
         self._limits = most, share
         self._known = _Known()
         if isinstance(node, str):
@@ -116,7 +121,24 @@ class Cache:
 
     def get(self, names: list[str]) -> dict[str, Any]:
         """Return the values that are there, and can be read."""
-        return self._read(self._try({}, lambda: self._parts.ask("get", self._part, names)))
+        rows, _ = self._fetch(names)
+        return self._read(rows)
+
+    def _fetch(self, names: list[str]) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the rows of the current values, and those of values that `clear` has hidden."""
+        marker = self._clear_marker()
+        asked = names if marker is None else [*names, marker]
+        rows = self._try({}, lambda: self._parts.ask("get", self._part, asked))
+        _, cleared_at, *_ = rows.pop(marker, (None, 0))
+        hidden = {name: rows.pop(name) for name, row in list(rows.items()) if row[1] < cleared_at}
+        return rows, hidden
+
+    def _delete_if_hidden(self, name: str) -> None:
+        """Delete a value that `clear` has hidden, so that the next command does not revive it."""
+        if self._clear_marker() is not None:
+            _, hidden = self._fetch([name])
+            if hidden:
+                self._do(0, "delete", [name], hidden[name][1])
 
     def _read(self, rows: Mapping[str, Any]) -> dict[str, Any]:
         found = {}
@@ -133,6 +155,7 @@ class Cache:
 
     def add(self, name: str, value: Any, ttl: float | None) -> bool:
         """Set a value if there is none that can be read; tell whether it was stored."""
+        self._delete_if_hidden(name)
         is_done, *found = self._set({name: value}, ttl, 0)
         if found and not is_done and not self._read({name: found}):
             is_done, *_ = self._set({name: value}, ttl, found[1])
@@ -148,24 +171,32 @@ class Cache:
         self, name: str, amount: int, ttl: float | None = None, *, must_exist: bool = False
     ) -> int | None:
         """Add to a number, and return it; None if it must exist, and does not."""
+        self._delete_if_hidden(name)
         rest = amount, _fit(ttl), must_exist
         number: int | None = self._grow(None, _OVERHEAD, "count", name, *rest)
         return number
 
     def touch(self, name: str, ttl: float | None) -> bool:
         """Let a value live for so many seconds from now on; tell whether it was there."""
+        self._delete_if_hidden(name)
         return bool(self._do(False, "keep", name, None, _fit(ttl)))
 
     def delete(self, names: list[str]) -> bool:
         """Delete values; tell whether there was any."""
-        return bool(self._do(0, "delete", names, None))
+        has_current = self._clear_marker() is None or bool(self._fetch(names)[0])
+        return bool(self._do(0, "delete", names, None)) and has_current
 
     def clear(self) -> bool:
         """Delete all values of this cache, and of no other one; False if the node is silent."""
         if self._own_names is None:
             return self._do(None, "delete", None, None) is not None
-        names = self._own_names()
-        return self._try(None, lambda: self._drop(names)) is not None
+        names, marker = self._own_names(), self._clear_marker()
+        if names is not None and self._try(None, lambda: self._drop(names)) is None:
+            return False
+        if marker is None:
+            return True
+        values = {marker: dump_value(None)}
+        return bool(self._grow([False], _OVERHEAD, "set", values, None, None)[0])
 
     # ---- how it is asked ----
 
@@ -221,8 +252,8 @@ class Cache:
     def _make_room(self, size: float) -> None:
         """Drop values of this cache that take so much: each time those that come next by name."""
         self._known.warn("the shared parts are nearly full: a cache drops keys part=%s", self._part)
-        with suppress(InvalidConfigError):  # it does not know which are its own
-            names = OwnNames("", "") if self._own_names is None else self._own_names()
+        names = OwnNames("", "") if self._own_names is None else self._own_names()
+        if names is not None:  # else it does not know which are its own
             at = self._part, names.start
             last = self._drop(names, self._known.dropped.get(at, ""), size)
             self._known.dropped[at] = last or self._drop(names, "", size)

@@ -13,7 +13,6 @@ from django.core.cache.backends.base import CacheKeyWarning
 
 from raft import Raft
 from raft.contrib.django.cache import RaftCache
-from raft.errors import InvalidConfigError
 from raft.shared import Shared
 
 settings.configure()  # else it raises in tests that look at all objects of the process
@@ -74,19 +73,63 @@ def test_clear_finds_what_a_key_function_has_named(node: Raft) -> None:
     assert (pages.get("a"), sessions.get("a")) == (None, 1)
 
 
-def test_clear_says_what_to_do_if_names_have_nothing_in_common(node: Raft) -> None:
-    def digest(*parts: object) -> str:
-        return hashlib.sha256(repr(parts).encode()).hexdigest()
+def digest(key: str, prefix: str, version: int) -> str:
+    return hashlib.sha256(repr((key, prefix, version)).encode()).hexdigest()
 
-    pages, named = cache(node, function=digest), cache(node, function=digest, NAME="pages")
-    pages.set("a", 1)
+
+def digest_if_long(key: str, prefix: str, version: int) -> str:
+    return digest(key, prefix, version) if len(key) > 5 else f"{prefix}:{version}:{key}"
+
+
+@pytest.mark.parametrize("function", [digest, digest_if_long])
+def test_clear_with_hashed_keys_spares_other_caches(node: Raft, function: Any) -> None:
+    pages, sessions = (cache(node, name, function=function) for name in ("pages", "sessions"))
+    plain, values = cache(node), {"a": 1, "a-long-key": 2}
+    Shared(node).dict("django cache").set(pages.make_key("of-8be7f14"), 3)
+    for each in (pages, sessions, plain):
+        each.set_many(values)
+        each.set_many(values, version=2)
+
+    cache(node, "pages", function=function).clear()
+    plain.clear()
+
+    assert pages.get_many([*values, "of-8be7f14"]) == pages.get_many(values, 2) == {}
+    assert sessions.get_many(values) == sessions.get_many(values, 2) == values
+    pages.set_many(values)
+    assert pages.get_many(values) == values
+
+
+def test_no_operation_revives_a_hashed_key_after_clear(node: Raft) -> None:
+    pages = cache(node, function=digest)
+    pages.set_many(dict.fromkeys(["add", "incr", "touch", "delete"], 1))
+
+    pages.clear()
+
+    with pytest.raises(ValueError, match="not found"):
+        pages.incr("incr")
+    assert not pages.touch("touch")
+    assert not pages.delete("delete")
+    assert pages.add("add", 5)
+    assert not pages.add("add", 7)
+    assert (pages.incr("add", 2.0), pages.touch("add"), pages.delete("add")) == (7, True, True)
+
+
+def test_clear_frees_the_memory_of_a_named_cache_with_hashed_keys(node: Raft) -> None:
+    named = cache(node, function=digest, NAME="pages")
     named.set("a", 1)
 
-    with pytest.raises(InvalidConfigError, match=r'"OPTIONS": {"NAME": "pages"}'):
-        pages.clear()
     named.clear()
 
-    assert (pages.get("a"), named.get("a")) == (1, None)
+    assert Shared(node).sizes()["keys"] == {}
+
+
+def test_a_key_function_need_not_accept_every_key(node: Raft) -> None:
+    users = cache(node, function=lambda key, *_: f"user:{int(key)}")
+    users.set("17", 1)
+
+    assert (users.incr("17"), users.get("17")) == (2, 2)
+    users.clear()
+    assert users.get("17") is None
 
 
 def test_a_limit_counts_for_one_cache(node: Raft) -> None:

@@ -21,11 +21,10 @@ from collections.abc import Iterable, Mapping
 from os.path import commonprefix
 from typing import Any
 
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 from django.utils.module_loading import import_string
 
 from raft.contrib.caches import WAIT, Cache, OwnNames
-from raft.errors import InvalidConfigError
 from raft.shared.checks import check_amount, fit_key
 
 _PART = "dict/django cache"
@@ -45,6 +44,7 @@ class RaftCache(BaseCache):
         share = self._max_entries // (self._cull_frequency or 1)  # that go when it is full
         # Another limit is another place: a small cache would empty a large one.
         name = options.get("NAME") or (f"{self.key_prefix}:{self._max_entries}" if has_most else "")
+        self._needs_marker = not name and self.key_func is not default_key_func
         self._cache = Cache(
             address,
             f"{_PART} {name}" if name else _PART,
@@ -52,6 +52,7 @@ class RaftCache(BaseCache):
             wait=options.get("WAIT", WAIT),
             ignore_errors=options.get("IGNORE_ERRORS", False),
             own_names=None if name else self._own_names,
+            clear_marker=self._clear_marker,
             most=self._max_entries if has_most else None,
             share=min(share, _MOST_AT_ONCE) if self._cull_frequency else share,
         )
@@ -69,21 +70,34 @@ class RaftCache(BaseCache):
     def _names(self, keys: Iterable[Any], version: Any) -> dict[str, Any]:
         return {self._name(key, version): key for key in keys}
 
-    def _own_names(self) -> OwnNames:
-        """Look how names begin, also if a KEY_FUNCTION makes them; `InvalidConfigError` if anyhow.
+    def _own_names(self) -> OwnNames | None:
+        """Return how this cache's names begin, or None if a KEY_FUNCTION gives them no prefix.
 
         As a rule a version comes next. Then the names of `shop` are not those of `shop:sessions`.
         """
-        names = [self.make_key(letter, version=n) for n, letter in enumerate("abcdefghij")]
+        names = self._sample_names("abcdefghij")
         start = commonprefix(names)  # noqa: RUF071 - they are no paths
-        if all(name.startswith(f"{start}{n}") for n, name in enumerate(names)):
+        if names and all(name.startswith(f"{start}{n}") for n, name in enumerate(names)):
             return OwnNames(start, rf"\d|{re.escape(str(self.version))}")
-        if start:
-            return OwnNames(start, "")
-        raise InvalidConfigError(
-            "nothing tells the keys of this KEY_FUNCTION from those of other caches: give the cache"
-            ' a place of its own, as in "OPTIONS": {"NAME": "pages"}'
-        )
+        return OwnNames(start, "") if start else None
+
+    def _clear_marker(self) -> str | None:
+        """Return the key that records the last `clear`, if this cache needs one.
+
+        A KEY_FUNCTION may hash all keys or only some, and `clear` cannot tell those from the keys
+        of other caches. Caches share a marker if they give the same name to a sample key.
+        """
+        if not self._needs_marker:
+            return None
+        (sample,) = self._sample_names("a") or [self.key_prefix]
+        return fit_key(f"\0cleared {sample}")
+
+    def _sample_names(self, keys: Iterable[str]) -> list[str]:
+        """Return the names of sample keys at versions 0, 1, ...; none if they are rejected."""
+        try:
+            return [self.make_key(key, version=n) for n, key in enumerate(keys)]
+        except Exception:  # noqa: BLE001 - a KEY_FUNCTION need only accept the application's keys
+            return []
 
     def meets(self, other: RaftCache) -> bool:
         """Tell whether one of two caches would change or clear what the other has."""
@@ -93,10 +107,8 @@ class RaftCache(BaseCache):
         return self._is_alone or mine == others or self._has(others) or other._has(mine)
 
     def _has(self, name: str) -> bool:
-        try:
-            return self._own_names().have(name)
-        except InvalidConfigError:
-            return False
+        names = self._own_names()
+        return names is not None and names.have(name)
 
     # ---- what Django calls ----
 
