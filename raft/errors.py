@@ -66,11 +66,16 @@ class NotLeaderError(NotAppliedError):
     """
 
     def __init__(
-        self, message: str = "node is not the leader", leader_id: str = "", leader_address: str = ""
+        self,
+        message: str = "node is not the leader",
+        leader_id: str = "",
+        leader_address: str = "",
+        *,
+        advice: str = "",
     ) -> None:
         if leader_id:
             message = f"{message}; the leader is {leader_id} at {leader_address}"
-        super().__init__(message)
+        super().__init__(f"{message}. {advice}" if advice else message)
         self.leader_id = leader_id
         self.leader_address = leader_address
 
