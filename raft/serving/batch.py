@@ -20,6 +20,7 @@ from raft.messages import ReadIndexRequest, ReadIndexResponse, Response
 from raft.node import Raft
 from raft.runtime import THREADS, Deadline
 from raft.serving.inside import inside
+from raft.serving.submissions import Submissions
 from raft.waiting import Relay, take_out
 
 _MOST = 512  # requests that one waits for
@@ -92,6 +93,7 @@ class Batch:
         self._line = self._core.line
         self._calls: _Group[Call] = _Group()
         self._questions: _Group[_Question] = _Group()
+        self.submissions = Submissions(node, _PROMPT)
 
     def call(
         self,
@@ -146,7 +148,7 @@ class Batch:
         questions_wait = self._questions.patience()
         if questions_wait is None:
             self._ask()
-        waits = (calls_wait, questions_wait)
+        waits = (calls_wait, questions_wait, self.submissions.flush())
         return min((each for each in waits if each is not None), default=None)
 
     def _ask(self) -> None:
