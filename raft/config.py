@@ -33,8 +33,9 @@ _HIGHEST_PRIORITY = 1000
 class Config:
     """The settings of one node. Durations are seconds, sizes are bytes.
 
-    Only `local_id` must be set. Settings up to `no_legacy_telemetry` have the names and the
-    defaults of hashicorp/raft.
+    Only `local_id` must be set. Settings up to `no_legacy_telemetry` have the names of
+    hashicorp/raft. They also have its defaults, except for `max_append_entries`: 512 here, and 64
+    in Go.
 
     Attributes:
         local_id: The server's id: unique in the cluster, and the same after every restart.

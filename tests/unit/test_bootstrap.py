@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raft import (
+    CantBootstrapError,
     Config,
     Configuration,
     InvalidConfigError,
@@ -24,9 +25,11 @@ from raft import (
     recover_cluster,
 )
 from raft.snapshots import InmemSnapshotStore
+from raft.stores import InmemStore
 from raft.testing.fsm import RecordingFSM
 from raft.testing.manual import ManualRuntime
 from raft.testing.script import ScriptedStore, configuration_entry, entries, servers
+from raft.transport import InmemTransport
 from raft.types import LogType
 
 MEMBERS, BIGGER, OTHER = servers("n1", "n2"), servers("n1", "n2", "n3"), servers("n4")
@@ -280,3 +283,45 @@ def test_a_configuration_that_cannot_work_is_refused_offline(configuration, loca
     for call in given_offline(configuration, local_id):
         with pytest.raises(InvalidConfigurationError, match=said):
             call()
+
+
+# ---- what a user of hashicorp/raft writes ----
+
+
+@pytest.fixture
+def stores():
+    store = InmemStore()
+    return store, store, InmemSnapshotStore()
+
+
+def test_a_transport_in_its_go_position_is_rejected_with_the_call_to_write(stores):
+    config, transport = Config("n1"), InmemTransport("n1:1")
+
+    with pytest.raises(TypeError, match=r"no transport: call bootstrap_cluster\(config, logs"):
+        bootstrap_cluster(config, *stores, transport, MEMBERS)
+    with pytest.raises(TypeError, match=r"no transport: call recover_cluster\(config, fsm"):
+        recover_cluster(config, RecordingFSM(), *stores, transport, MEMBERS)
+    with pytest.raises(TypeError, match=r"Write Configuration\(\[Server"):
+        bootstrap_cluster(config, *stores, list(MEMBERS.servers))
+    assert get_configuration(config, RecordingFSM(), *stores, transport) == Configuration()
+
+
+def test_bootstrapping_a_survivor_names_recover_cluster(stores):
+    bootstrap_cluster(Config("n1"), *stores, MEMBERS)
+
+    with pytest.raises(CantBootstrapError, match="call `recover_cluster`"):
+        bootstrap_cluster(Config("n1"), *stores, servers("n1"))
+
+
+@pytest.mark.parametrize(
+    ("read", "text", "right"),
+    [
+        (read_peers_json, '[{"id": "n1", "address": "a:1"}]', "read_config_json"),
+        (read_config_json, '["a:1"]', "read_peers_json"),
+    ],
+)
+def test_the_wrong_reader_names_the_right_one(tmp_path, read, text, right):
+    (tmp_path / "peers.json").write_text(text)
+
+    with pytest.raises(InvalidConfigurationError, match=f"Use {right}"):
+        read(tmp_path / "peers.json")

@@ -27,6 +27,11 @@ from raft.types import (
 
 FIRST_INDEX = 1
 FIRST_TERM = 1
+BOOTSTRAP_ADVICE = (
+    "Bootstrap at the first start only: `if not has_existing_state(logs, stable, snapshots)`. To"
+    " change the members, use `add_voter` and `remove_server`. If a majority of the servers is"
+    " lost, stop this node and call `recover_cluster`"
+)
 
 
 def has_existing_state(logs: LogStore, stable: StableStore, snapshots: SnapshotStore) -> bool:
@@ -49,7 +54,8 @@ def check_offline(configuration: Configuration, local_id: ServerID) -> None:
     if configuration.server(local_id) is None:
         raise InvalidConfigurationError(
             f"{local_id}, the server of these stores, is not in {configuration}: give each server"
-            " the configuration of all, and Config.local_id as it is named there"
+            " the configuration of all, and Config.local_id as it is named there. Note that"
+            " read_peers_json uses the addresses as ids, and read_config_json reads ids"
         )
 
 
@@ -113,8 +119,7 @@ def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | N
     if not is_blank or core.cluster_id not in (None, chosen):
         raise CantBootstrapError(
             "bootstrap only works on new clusters: this node has state, of cluster"
-            f" {core.cluster_id} with {core.membership.latest}. Bootstrap at the first start only:"
-            " `if not node.last_index()`"
+            f" {core.cluster_id} with {core.membership.latest}. {BOOTSTRAP_ADVICE}"
         )
     # One that was bootstrapped before this one may have asked for a vote already.
     hard_state = core.hard_state if core.hard_state.term else HardState(FIRST_TERM)
