@@ -30,14 +30,20 @@ from raft.cli.backups import backup, inspect_backup, restore
 from raft.cli.certificate_arguments import add_actions
 from raft.cli.completion import complete
 from raft.cli.doctor import examine
-from raft.cli.folders import describe, is_damaged, look_into, recover, write_log, write_log_as_json
+from raft.cli.folders import (
+    describe,
+    is_damaged,
+    look_into,
+    recover_node,
+    write_log,
+    write_log_as_json,
+)
 from raft.cli.manual import show
 from raft.cli.running import DONE, FAILED, NO_SOCKET, Answer, UsageError, check_served, for_json
 from raft.cli.services import PrintableFormatter, import_named, serve, web
 from raft.cli.shared import lock, shared
 from raft.cli.watch import watch
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
-from raft.folder import find_stopped
 from raft.shared.addresses import connect, find_address, local_address
 from raft.shared.register import STATES
 from raft.types import printable
@@ -355,9 +361,13 @@ def _import_go(options: argparse.Namespace) -> Answer:
 def _recover(options: argparse.Namespace) -> Answer:
     """When a majority is lost for good: say what can be done."""
     name = options.node or "raft.shared:make_node"
-    make_node = import_named(name)
+    # The import is intercepted, too, because a module may build its node at import time.
+    return recover_node(partial(_build_node, name), is_sure=options.yes)
+
+
+def _build_node(name: str) -> object:
     try:
-        stopped = find_stopped(make_node)
+        return import_named(name)()
     except Exception as error:  # whatever the operator's own function raises
         if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
             raise RaftError(f"{error.strerror}. Stop this service first") from error
@@ -367,7 +377,6 @@ def _recover(options: argparse.Namespace) -> Answer:
             f"{name} has raised {type(error).__name__}: {error}. Run this as the service"
             " runs: in its working directory, as its user, and with its environment variables"
         ) from error
-    return recover(stopped, is_sure=options.yes)
 
 
 if __name__ == "__main__":

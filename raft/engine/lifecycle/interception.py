@@ -1,0 +1,69 @@
+"""Lets `raft recover` run the user's function that builds a node, without starting that node.
+
+Only that function knows the node's stores, state machine and transport. While it runs under
+`intercepted`, every entry point that would start a node or write to its log asks `handler` first.
+The handler is global to the process, so it also covers nodes that another thread builds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple, NoReturn
+
+from raft.config import Config
+from raft.interfaces import FSM, LogStore, SnapshotStore, StableStore, Transport
+from raft.types import ServerAddress, ServerID
+
+
+class Stores(NamedTuple):
+    """The open stores of one server."""
+
+    logs: LogStore
+    stable: StableStore
+    snapshots: SnapshotStore
+
+
+class NodeParts(NamedTuple):
+    """The arguments that a node would have been started with."""
+
+    config: Config
+    fsm: FSM
+    storage: Path | Stores  # the folder given to `open_node`, or the stores given to `Raft`
+    address: ServerAddress
+    members: Mapping[ServerID, ServerAddress]  # as given to `open_node`; empty for `Raft`
+    transport: Transport | None  # still open
+
+
+class Interrupted(BaseException):
+    """Ends the user's function. It is no `Exception`, so that the function does not catch it."""
+
+
+Handler = Callable[[NodeParts | None], None]
+"""Gets the parts of the node, or None if the function calls `recover_cluster` itself."""
+
+_handlers: list[Handler] = []
+
+
+def is_active() -> bool:
+    """Return True if no node may start, and no log may be written, in this process."""
+    return bool(_handlers)
+
+
+def interrupt(parts: NodeParts | None) -> NoReturn:
+    """Pass the parts to the handler while the stores are open, then end the user's function."""
+    _handlers[-1](parts)
+    raise Interrupted
+
+
+@contextmanager
+def intercepted(handler: Handler) -> Iterator[None]:
+    """Call `handler` instead of starting a node, for the duration of the block."""
+    _handlers.append(handler)
+    try:
+        yield
+    except Interrupted:
+        pass
+    finally:
+        _handlers.pop()

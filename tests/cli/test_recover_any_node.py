@@ -1,0 +1,131 @@
+"""`raft recover` with nodes that are built from `Raft(...)`: it never starts one."""
+
+import sys
+import textwrap
+
+import pytest
+
+from examples.kv.tour import free_address
+from raft import Config, Configuration, Log, Raft, Server, bootstrap_cluster
+from raft.cli.folders import look_into
+from raft.cli.main import main
+from raft.snapshots import FileSnapshotStore
+from raft.testing.fsm import RecordingFSM
+from raft.transport import TCPTransport
+from raftsqlite import SQLiteStore
+
+HEAD = """
+from concurrent.futures import ThreadPoolExecutor
+from raft import *
+from raft.snapshots import FileSnapshotStore
+from raft.testing.fsm import RecordingFSM
+from raft.transport import TCPTransport
+from raftsqlite import SQLiteStore
+
+config, alone = Config("n1"), Configuration([Server("n1", ADDRESS)])
+store = SQLiteStore("raft.db")
+stores = store, store, FileSnapshotStore(".")
+
+def build():
+    return Raft(config, RecordingFSM(), *stores, TCPTransport(ADDRESS))
+"""
+PROGRAMS = {
+    "function": "make_node = build",
+    "at import": "make_node = build()",
+    "bootstraps first": """
+        def make_node():
+            bootstrap_cluster(config, *stores, alone)
+            return build()
+    """,
+    "on a thread": """
+        def make_node():
+            with ThreadPoolExecutor() as pool:
+                return pool.submit(build).result()
+    """,
+    "closes its store on errors, and hides them": """
+        def make_node():
+            try:
+                return build()
+            except BaseException:
+                store.close()
+                raise RuntimeError("cannot start")
+    """,
+}
+
+
+@pytest.fixture
+def address(tmp_path, monkeypatch):
+    """Leave the stores of n1, the survivor of three servers, in the working directory."""
+    members = Configuration([Server(name, free_address()) for name in ("n1", "n2", "n3")])
+    with SQLiteStore(tmp_path / "raft.db") as store:
+        bootstrap_cluster(Config("n1"), store, store, FileSnapshotStore(tmp_path), members)
+        store.store_log(Log(2, 1, data=b"kept").sealed())
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    return members.servers[0].address
+
+
+@pytest.fixture
+def recover(tmp_path, address, monkeypatch):
+    def run(program, *options):
+        text = f"ADDRESS = {address!r}\n{HEAD}{textwrap.dedent(program)}\n"
+        (tmp_path / "handmade.py").write_text(text)
+        opened = []
+        with monkeypatch.context() as patch:
+            patch.setattr(Raft, "_start", lambda *_: pytest.fail("a node was started"))
+            for kind in (SQLiteStore, TCPTransport):  # the end of the process would close them
+                patch.setattr(kind, "__init__", remembering(kind.__init__, opened))
+            try:
+                return main(["recover", "handmade:make_node", *options])
+            finally:
+                sys.modules.pop("handmade", None)
+                for each in opened:
+                    each.close()
+
+    return run
+
+
+def remembering(init, opened):
+    def wrapper(self, *args, **kwargs):
+        init(self, *args, **kwargs)
+        opened.append(self)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
+def test_without_yes_it_reports_and_changes_nothing(recover, program, tmp_path, capsys):
+    before = look_into(tmp_path)
+
+    assert recover(program) == 0
+
+    assert "n1 has everything up to entry 2 of term 1" in capsys.readouterr().out
+    assert look_into(tmp_path) == before
+
+
+@pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
+def test_with_yes_the_survivor_leads_alone_and_keeps_its_data(recover, program, tmp_path, address):
+    assert recover(program, "--yes") == 0
+
+    fsm, snapshots = RecordingFSM(), FileSnapshotStore(tmp_path)
+    with (
+        SQLiteStore(tmp_path / "raft.db") as store,
+        Raft(Config("n1"), fsm, store, store, snapshots, TCPTransport(address)) as node,
+    ):
+        node.call(b"new", 20)
+    assert fsm.commands() == [b"kept", b"new"]
+
+
+def test_a_function_that_recovers_by_itself_is_stopped_first(recover, tmp_path, capsys):
+    before = look_into(tmp_path)
+
+    assert recover("recover_cluster(config, RecordingFSM(), *stores, alone)") == 1
+
+    assert "calls recover_cluster itself" in capsys.readouterr().err
+    assert look_into(tmp_path) == before
+
+
+def test_a_function_that_builds_no_node_is_reported(recover, capsys):
+    assert recover("make_node = lambda: None") == 1
+
+    assert "must call raft.Raft or open_node" in capsys.readouterr().err
