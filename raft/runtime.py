@@ -169,6 +169,8 @@ class Runtime(Protocol):
 
 # Linux stops CLOCK_MONOTONIC while the machine is suspended, and macOS does not.
 _ELAPSED = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+# The clock behind `time.monotonic`: macOS has the first, other systems the second.
+_MONOTONIC = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 
 
 class ThreadRuntime:
@@ -182,9 +184,11 @@ class ThreadRuntime:
     current = staticmethod(threading.current_thread)
     lock = staticmethod(threading.Lock)
     event = staticmethod(threading.Event)
-    monotonic = staticmethod(time.monotonic)
+    # freezegun replaces `time.monotonic` and `time.time_ns`, but not `clock_gettime`. So these are
+    # the real clocks, even if this module is first imported under `freeze_time`.
+    monotonic = staticmethod(partial(time.clock_gettime, _MONOTONIC))
     elapsed = staticmethod(partial(time.clock_gettime, _ELAPSED))
-    wall_time_ns = staticmethod(time.time_ns)
+    wall_time_ns = staticmethod(partial(time.clock_gettime_ns, time.CLOCK_REALTIME))
     random = staticmethod(random.SystemRandom().random)  # a program's random.seed() ties no nodes
     random_bytes = staticmethod(secrets.token_bytes)
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from raft.errors import DiskFullError, StoreError, StoreLockedError
 from raft.files import open_file
 from raft.logs import get_logger
+from raft.runtime import THREADS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -82,13 +83,13 @@ class LockFile:
         return os.pread(self._descriptor, 100, 0).decode(errors="replace").strip()
 
     def _lock(self, store_path: str, timeout: float) -> None:
-        began = time.monotonic()
+        began = THREADS.monotonic()
         is_noted = False
         while True:
             try:
                 return fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                waited = time.monotonic() - began
+                waited = THREADS.monotonic() - began
                 if waited >= timeout:
                     raise
             if waited > _LONG_WAIT and not is_noted:
@@ -137,12 +138,12 @@ class FilesInPlace:
 
     def check_when_due(self) -> None:
         """Raise what `check` does, unless somebody has just looked."""
-        if time.monotonic() >= self._due:
+        if THREADS.monotonic() >= self._due:
             self.check()
 
     def check(self) -> None:
         """Raise `StoreError` if one was removed or replaced."""
-        self._due = time.monotonic() + self.period
+        self._due = THREADS.monotonic() + self.period
         for name, identity in self._found.items():
             if identity is not None and _identity(name) != identity:
                 self._due = 0.0

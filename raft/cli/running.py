@@ -27,6 +27,7 @@ from raft.errors import (
     RaftError,
     ResultTimeoutError,
 )
+from raft.runtime import THREADS
 from raft.shared import Shared
 from raft.shared.parts import describe_sizes
 from raft.types import Configuration, Peer, Server, ServerSuffrage, WriteTimes
@@ -228,9 +229,9 @@ def _give_vote(client: RaftClient, server_id: str, options: argparse.Namespace) 
 
 def wait_for(is_so: Callable[[], bool], seconds: float) -> bool:
     """Ask the node until something is so: it cannot tell us by itself. False after `seconds`."""
-    until, pause = time.monotonic() + seconds, threading.Event()
+    until, pause = THREADS.monotonic() + seconds, threading.Event()
     while not is_so():
-        if time.monotonic() > until:
+        if THREADS.monotonic() > until:
             return False
         pause.wait(_PAUSE)
     return True
@@ -289,11 +290,11 @@ def move(client: RaftClient, options: argparse.Namespace) -> Answer:
     change = client.add_voter if has_vote else client.add_nonvoter
     change(server_id, address, timeout=_CHANGE_SECONDS)
     # An answer that is on its way comes from the old address.
-    began, error = time.monotonic() + _PAUSE, ""
+    began, error = THREADS.monotonic() + _PAUSE, ""
 
     def is_there() -> bool:
         nonlocal error
-        seconds = time.monotonic() - began
+        seconds = THREADS.monotonic() - began
         peer = next((peer for peer in leader_peers(client) if peer.id == server_id), None)
         if peer is None:
             return True  # the node at the socket is not a peer of its own

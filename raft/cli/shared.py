@@ -7,13 +7,13 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from typing import Any
 
 from raft.cli.running import Answer, UsageError, moment
 from raft.client import RaftClient
 from raft.errors import RaftError
+from raft.runtime import THREADS
 from raft.shared import LockTakenError, Shared
 from raft.shared.dicts import SharedDict
 from raft.shared.parts import Parts, describe_sizes
@@ -87,7 +87,7 @@ def lock(client: RaftClient, options: argparse.Namespace) -> Answer:
 
     make = Shared(client).lock if options.places == 1 else Shared(client).semaphore
     taking = make(options.name, options.places, ttl=options.ttl, wait=options.wait, on_lost=end)
-    began = time.monotonic()
+    began = THREADS.monotonic()
     try:
         with taking as turn:
             environment = os.environ | {"RAFT_LOCK_TOKEN": str(turn.token)}
@@ -104,7 +104,7 @@ def lock(client: RaftClient, options: argparse.Namespace) -> Answer:
                 signal.signal(signal.SIGTERM, before)
             return Answer("", {"status": status, "token": turn.token}, status)
     except LockTakenError:
-        text = f"others have {options.name}, for {time.monotonic() - began:.0f} s now"
+        text = f"others have {options.name}, for {THREADS.monotonic() - began:.0f} s now"
         if not options.quiet:  # as a rule cron starts the same on all hosts, and one gets it
             print(f"raft: {text}: `raft shared` says who", file=sys.stderr)
         return Answer("", {"status": _TAKEN}, _TAKEN)

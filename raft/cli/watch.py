@@ -18,6 +18,7 @@ from typing import NamedTuple
 from raft.cli.running import Answer, leader_peers
 from raft.client import RaftClient
 from raft.errors import RaftError
+from raft.runtime import THREADS
 from raft.types import Peer, Server, ServerID, printable
 
 _PERIOD = 1.0  # seconds between two pictures
@@ -45,7 +46,7 @@ class Sight(NamedTuple):
     def of(cls, client: RaftClient, before: Sight | None = None) -> Sight:
         """Ask a node, and have a write timed."""
         sight = cls(
-            time.monotonic(),
+            THREADS.monotonic(),
             client.stats(),
             client.leader_with_id()[1],
             client.get_configuration().servers,

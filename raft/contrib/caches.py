@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import pickle
 import re
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime
@@ -23,6 +22,7 @@ from raft.client import RaftClient
 from raft.errors import EnqueueTimeoutError, FSMError, RaftError
 from raft.logs import get_logger
 from raft.node import Raft
+from raft.runtime import THREADS
 from raft.shared import table
 from raft.shared.checks import check_seconds
 from raft.shared.parts import Parts
@@ -69,8 +69,8 @@ class _Known:
 
     def warn(self, message: str, *arguments: object) -> None:
         """Write a record now and then."""
-        if time.monotonic() >= self.next_record:
-            self.next_record = time.monotonic() + _LOG_PERIOD
+        if THREADS.monotonic() >= self.next_record:
+            self.next_record = THREADS.monotonic() + _LOG_PERIOD
             _log.warning(message, *arguments)
 
 
@@ -207,11 +207,11 @@ class Cache:
         """Return the answer, or what an empty cache answers if the node is silent."""
         known = self._known
         error: Exception = EnqueueTimeoutError("the node did not answer the cache a moment ago")
-        if time.monotonic() >= known.silent_until:
+        if THREADS.monotonic() >= known.silent_until:
             try:
                 return call()
             except TimeoutError as caught:
-                known.silent_until = time.monotonic() + _SILENCE
+                known.silent_until = THREADS.monotonic() + _SILENCE
                 error = caught
             except RaftError as caught:
                 if isinstance(caught, ValueError):  # the caller is wrong, not the node

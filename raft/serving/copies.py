@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from raft.backup import Place, open_backup, open_state, write_backup
 from raft.errors import LogNotFoundError, NotAppliedError, RaftError, SnapshotError
 from raft.messages import SnapshotReader
 from raft.node import Raft
+from raft.runtime import THREADS
 from raft.serving.inside import inside
 from raft.snapshots import FileSnapshotStore
 from raft.snapshots.metadata import decode_metadata, encode_metadata, with_checksum
@@ -77,7 +77,7 @@ class Copies:
     def _add(self, begin: Callable[[], tuple[SnapshotMeta, object]]) -> tuple[bytes, SnapshotMeta]:
         """Begin a copy if there is room for one more; return its number, and what it covers."""
         for number, copy in list(self._copies.items()):
-            if time.monotonic() - copy.used_at > _LONGEST_PAUSE:
+            if THREADS.monotonic() - copy.used_at > _LONGEST_PAUSE:
                 self._drop(number)
         if not self._places.acquire(blocking=False):
             raise NotAppliedError(
@@ -90,7 +90,7 @@ class Copies:
             self._places.release()
             raise
         number = os.urandom(16)
-        self._copies[number] = _Copy(meta, content, time.monotonic())
+        self._copies[number] = _Copy(meta, content, THREADS.monotonic())
         return number, meta
 
     def _drop(self, number: bytes) -> None:
@@ -107,7 +107,7 @@ class Copies:
         copy = self._copies.get(number)
         if copy is None:
             raise SnapshotError(_UNKNOWN)
-        copy.used_at = time.monotonic()
+        copy.used_at = THREADS.monotonic()
         return copy
 
     def open_state(self) -> list[bytes]:

@@ -46,8 +46,8 @@ class Turn(Lock):
 
     def wait(self, seconds: float) -> bool:
         """Sleep, and return True. Return False as soon as the job must end."""
-        until = time.monotonic() + seconds
-        while not self.is_over() and (left := until - time.monotonic()) > 0.0:
+        until = THREADS.monotonic() + seconds
+        while not self.is_over() and (left := until - THREADS.monotonic()) > 0.0:
             self.stopping.wait(min(left, self.ttl / 10))
         return not self.is_over()
 

@@ -304,14 +304,16 @@ class Parts:
 
     def await_answer(self, timeout: float, *question: Any, is_consistent: bool = True) -> Any:
         """Return an answer that may come later, as `watch` does."""
-        began = time.monotonic()
+        began = THREADS.monotonic()
         try:
             node = self.node if question[0] == "watch" else self._node_with_runs()
             return node.query(MARK + dump_value(question), timeout, is_consistent=is_consistent)
         except (RaftError, TimeoutError) as error:
             if self.has_ended(error):
                 raise
-            if time.monotonic() - began < min(timeout, _LATER):  # it was no question without news
+            if THREADS.monotonic() - began < min(
+                timeout, _LATER
+            ):  # it was no question without news
                 _log.info("no news for a moment about=%s cause=%s", question[1], error)
                 time.sleep(_PAUSE)
         return None

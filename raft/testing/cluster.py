@@ -18,7 +18,6 @@ from __future__ import annotations
 import inspect
 import os
 import threading
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -29,6 +28,7 @@ from raft.config import Config
 from raft.errors import TransportShutdownError
 from raft.interfaces import FSM, LogStore, SnapshotStore, StableStore
 from raft.node import Raft
+from raft.runtime import THREADS
 from raft.snapshots.inmem import InmemSnapshotStore
 from raft.stores.inmem import InmemStore
 from raft.testing.determinism import snapshot_bytes
@@ -71,10 +71,10 @@ def wait_for(
 ) -> Any:
     """Return the predicate's first true value; fail when there is none in time (times SCALE)."""
     seconds = (_PATIENCE if timeout is None else timeout) * SCALE
-    until = time.monotonic() + seconds
+    until = THREADS.monotonic() + seconds
     pause = threading.Event()
     while not (value := predicate()):
-        if time.monotonic() >= until:
+        if THREADS.monotonic() >= until:
             raise AssertionError(f"waited {seconds:g} s in vain for {what}")
         pause.wait(_POLL_PERIOD)
     return value

@@ -23,6 +23,7 @@ from concurrent.futures import ProcessPoolExecutor
 from itertools import zip_longest
 from typing import NamedTuple
 
+from raft.runtime import THREADS
 from raft.logs import write_directly
 from raft.testing.simulation.nemesis import Topic
 from raft.testing.simulation.runtime import SimulationError
@@ -69,7 +70,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         Run(seed, options.nodes[seed % len(options.nodes)], options.seconds, options.about)
         for seed in seeds
     ]
-    began = time.monotonic()
+    began = THREADS.monotonic()
     results, failed = [], 0
     for outcome in _outcomes(runs, options.jobs):
         if outcome.result is None:
@@ -78,7 +79,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         else:
             results.append(outcome.result)
             print(outcome.result.line(), flush=True)
-    print(summary(results, failed, time.monotonic() - began), flush=True)
+    print(summary(results, failed, THREADS.monotonic() - began), flush=True)
     quiet = too_quiet(results) if options.strict else []
     for text in quiet:
         print(f"FAILED: idle time proves nothing: {text}")

@@ -1,0 +1,35 @@
+"""Timeouts use the real clock under freezegun."""
+
+import subprocess
+import sys
+
+import pytest
+from freezegun import freeze_time
+
+from raft import StoreLockedError
+from raft.testing.cluster import wait_for
+from raftsqlite import SQLiteStore
+
+FIRST_IMPORT = """
+from freezegun import freeze_time
+
+with freeze_time("2040-01-01"):
+    from raft.testing import Cluster
+
+    with Cluster(3) as cluster:
+        cluster.leader().node.apply(b"frozen").result(20)
+with Cluster(3) as cluster:
+    cluster.leader().node.apply(b"thawed").result(20)
+"""
+
+
+def test_a_cluster_elects_a_leader_if_raft_is_first_imported_under_freeze_time():
+    subprocess.run([sys.executable, "-c", FIRST_IMPORT], check=True, timeout=25)
+
+
+@freeze_time("2040-01-01")
+def test_waiting_for_a_predicate_or_a_locked_store_ends(tmp_path):
+    with pytest.raises((TimeoutError, AssertionError)):
+        wait_for(lambda: False, 0.01)
+    with SQLiteStore(tmp_path / "raft.db"), pytest.raises(StoreLockedError):
+        SQLiteStore(tmp_path / "raft.db", lock_timeout=0.01)
