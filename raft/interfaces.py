@@ -195,6 +195,10 @@ class PartsFSM(ABC):
     def behind_restore(self, token: int, now: int) -> bytes:
         """Return the command after which tokens are above one; empty if none is needed."""
 
+    def advance_clock(self, passed: int, stamp: int) -> bytes:
+        """Return the command that says: `passed` nanoseconds are over, and it is now `stamp`."""
+        return b""
+
 
 class WrappingFSM:
     """To inherit from: an FSM round another one, whose inherited contracts count, too."""

@@ -11,6 +11,7 @@ Nothing in `raft` may block but on objects made here (sockets and disks have sim
 from __future__ import annotations
 
 import _thread
+import calendar
 import mmap
 import os
 import queue
@@ -21,6 +22,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Protocol, TypeVar
@@ -272,6 +274,28 @@ def refuse_green_threads() -> None:
 
 THREADS: Runtime = ThreadRuntime()
 """The runtime used when none is given."""
+
+
+def frozen_time_ns() -> int | None:
+    """Return the time that a test has set with freezegun, or None outside `freeze_time`.
+
+    This asks freezegun's `datetime`, because its `time.time` returns the real time to callers near
+    the root of a thread. freezegun leaves this module alone with `ignore=["raft"]`.
+    """
+    clock = datetime  # read once: another thread may end the freeze
+    if clock.__module__ != "freezegun.api":
+        return None
+    try:
+        now = clock.utcnow()
+    except IndexError:  # the freeze has just ended
+        return None
+    return calendar.timegm(now.timetuple()) * 10**9 + now.microsecond * 1000
+
+
+def calendar_time() -> float:
+    """Return `time.time()` for schedules, following freezegun on every thread."""
+    frozen = frozen_time_ns()
+    return (THREADS.wall_time_ns() if frozen is None else frozen) / 1e9
 
 
 def slowness(runtime: Runtime) -> float:

@@ -245,6 +245,12 @@ class Items:
             raise ValueError(f"{token!r:.100} is not a token")
         self.version = max(self.version, token + 1)
 
+    def advance(self, passed: int, stamp: int) -> None:
+        """Move the clock as a test has moved its own with freezegun (version 4)."""
+        if type(passed) is not int or type(stamp) is not int or not 0 <= passed < 1 << 63:
+            raise ValueError("the arguments are not those of this command")
+        self.clock = LogClock(self.clock.now + passed, self.clock.term, stamp)
+
     def put(self, part: str, value: bytes) -> int:
         """Add an item to a queue; return its number."""
         key = f"{self.version:020d}"

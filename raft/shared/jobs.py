@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from raft.errors import RaftError
 from raft.logs import get_logger
-from raft.runtime import THREADS, let_pass
+from raft.runtime import THREADS, calendar_time, let_pass
 from raft.shared.checks import check_seconds
 from raft.shared.dicts import Entry, SharedDict, VersionError
 from raft.shared.holds import Hold
@@ -106,7 +105,7 @@ class Runner:
                         self._do(turn)
                     self._stopping.wait(_PAUSE)
                 elif now == seen:  # not for long: somebody may set the clock
-                    self._stopping.wait(min(_PAUSE, self._every - time.time() % self._every))
+                    self._stopping.wait(min(_PAUSE, self._every - calendar_time() % self._every))
                 else:
                     self._begin(now, self._every)
                     seen = now
@@ -130,7 +129,7 @@ class Runner:
 
     def _now(self) -> int:
         """Return the number of this period."""
-        return 0 if self._every is None else int(time.time() // self._every)
+        return 0 if self._every is None else int(calendar_time() // self._every)
 
     def _begin(self, due: int, every: float) -> None:
         """Run the job for a due time that nobody has begun, unless the one before still runs."""

@@ -48,8 +48,14 @@ _MOST_BYTES = 1 << 30  # of all keys and values; all of it is in the memory of e
 _ADDING = ("set", "count", "put", "hit", "slide")  # commands that need room
 _FREEING = ("delete", "keep", "leave", "take")
 _SECOND = b"\x00raft.shared 2\n"
+_FOURTH = b"\x00raft.shared 4\n"
 # By the mark of each version, oldest first. A version never gets another name: 8be7f14 halts at it.
-_COMMANDS = {MARK: _ADDING + _FREEING, _SECOND: ("above",), RUNS_MARK: tuple(COMMANDS)}
+_COMMANDS = {
+    MARK: _ADDING + _FREEING,
+    _SECOND: ("above",),
+    RUNS_MARK: tuple(COMMANDS),
+    _FOURTH: ("advance",),
+}
 # How the commands of each version begin, behind the mark and the length of their list.
 _NAMES = {mark: tuple(map(dump_value, names)) for mark, names in _COMMANDS.items()}
 _HIT = dump_value("hit")
@@ -183,6 +189,9 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         if not token:
             return b""
         return _TICK if token < now // 1000 else _SECOND + dump_value(["above", token])
+
+    def advance_clock(self, passed: int, stamp: int) -> bytes:
+        return _FOURTH + dump_value(["advance", passed, stamp])
 
     def wake(self) -> Wake | None:
         """Have the log go on also while nobody writes, so that what is due ends; any thread."""

@@ -6,7 +6,6 @@ import inspect
 import os
 import socket
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -16,7 +15,7 @@ from typing import Any
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.node import Raft
-from raft.runtime import THREADS, Throttle, after_fork_in_child, start_thread
+from raft.runtime import THREADS, Throttle, after_fork_in_child, calendar_time, start_thread
 from raft.shared.attempts import Attempt
 from raft.shared.checks import check_count, nanoseconds
 from raft.shared.functions import Function, functions_at
@@ -160,14 +159,14 @@ class Worker:
         """Tell the latest due time, unless that is done; return the seconds until the next look."""
         if (schedule := function.schedule) is None:
             return inf
-        due, following = schedule.around(time.time())
+        due, following = schedule.around(calendar_time())
         if told.get(function.name) != due:
             key, data = datetime.fromtimestamp(due, UTC).isoformat(), dump_value([[], {}, due])
             how = function.name, schedule.text, key, data, nanoseconds(due)
             if early := self._parts.do_runs("due", *how):  # by the leader's clock
                 return float(early / 1e9)
             told[function.name] = due
-        return max(0.0, following - time.time())
+        return max(0.0, following - calendar_time())
 
     # ---- runs ----
 

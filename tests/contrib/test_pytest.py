@@ -73,4 +73,4 @@ def test_each_test_of_the_guide_and_of_others_has_a_fresh_node(tmp_path: Path) -
     )
 
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "7 passed" in done.stdout
+    assert "8 passed" in done.stdout

@@ -24,6 +24,7 @@ class Due:
         self._term = term
         self._dispatch = dispatch
         self._begin = core.runtime.wall_time_ns() - self._elapsed()
+        self.frozen_at: int | None = None  # a test's time; `FrozenClock` sets it
         self._last: IndexFuture[object] | None = None  # for the entry that was added last
         self._machines = [each for each in core.machines if isinstance(each, TimedFSM)]
         self._giving = [each for each in core.machines if isinstance(each, FarewellFSM)]
@@ -33,9 +34,13 @@ class Due:
 
     def now(self) -> int:
         """Return the time for an entry, in nanoseconds since 1970."""
+        return self.real_now() if self.frozen_at is None else self.frozen_at
+
+    def real_now(self) -> int:
+        """Return the time that an entry would get outside `freeze_time`."""
         return self._begin + self._elapsed()
 
-    def _wanted(self) -> Wake | None:
+    def wanted(self) -> Wake | None:
         """Return the entry that the state machine wants first, if it wants any."""
         found = []
         for machine in list(self._machines):
@@ -56,13 +61,13 @@ class Due:
 
     def moments(self) -> list[float]:
         """Return when to look again."""
-        if not self._machines or (wanted := self._wanted()) is None:
+        if not self._machines or (wanted := self.wanted()) is None:
             return []
         return [self._core.runtime.monotonic() + max(self._left(wanted), _LEAST_PAUSE)]
 
     def on_tick(self, *, is_refused: bool) -> None:
         """Add an entry if the state machine wants one now, and has got the last one."""
-        wanted = self._wanted()
+        wanted = self.wanted()
         if is_refused or not (self._last is None or self._last.done()):
             return
         if wanted is not None and self._left(wanted) <= 0.0:

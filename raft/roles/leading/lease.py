@@ -215,9 +215,17 @@ class Reads:
     restore that is not committed is not read.
     """
 
-    def __init__(self, core: Core, start_index: int, peers: Peers, commitment: Commitment) -> None:
+    def __init__(
+        self,
+        core: Core,
+        start_index: int,
+        peers: Peers,
+        commitment: Commitment,
+        sync_clock: Callable[[], int],
+    ) -> None:
         self._core = core
-        self._start_index = start_index
+        self._start_index = start_index  # no read is answered before this entry is committed
+        self._sync_clock = sync_clock
         self._peers = peers
         self._commitment = commitment
         self._confirmed: list[ReadBarrier] = []
@@ -230,6 +238,7 @@ class Reads:
         Those who may read by the lease are answered at once while it holds.
         """
         reads = [message, *self._core.inbox.take_reads()]
+        self._start_index = max(self._start_index, self._sync_clock())
         leased = [read for read in reads if isinstance(read, ReadBarrier) and read.lease]
         if leased and not self.lease.holds():
             leased = []

@@ -29,7 +29,7 @@ class SetClock:
 
         Not while the leader is busy with a transfer or a user restore.
         """
-        core, wrong = self._core, abs(self._core.runtime.wall_time_ns() - self._due.now())
+        core, wrong = self._core, abs(self._core.runtime.wall_time_ns() - self._due.real_now())
         if wrong < _MOST_WRONG or now < self._next_at or is_busy:
             return ""
         if not core.membership.latest.has_other_voter(core.local_id):

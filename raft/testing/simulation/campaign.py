@@ -17,14 +17,13 @@ import multiprocessing
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from itertools import zip_longest
 from typing import NamedTuple
 
-from raft.runtime import THREADS
 from raft.logs import write_directly
+from raft.runtime import THREADS
 from raft.testing.simulation.nemesis import Topic
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.scenario import SECONDS, Result, run_seed

@@ -1,0 +1,129 @@
+"""A test moves the time of entries, TTLs, sleeps and schedules with freezegun."""
+
+import queue
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from freezegun import freeze_time
+
+from raft.client import RaftClient
+from raft.endpoint import Endpoint
+from raft.shared import Shared, SharedMachine, sleep, step
+from raft.testing.cluster import Cluster, wait_for
+from raft.testing.fsm import RecordingFSM
+
+ANSWER = 20.0  # seconds
+DAY = 86400
+
+
+class Dated(RecordingFSM):
+    def apply(self, log):
+        super().apply(log)
+        return log.appended_at
+
+    def digest(self):
+        return b""  # so that the shared parts are compared
+
+
+def nanoseconds(text):
+    moment = datetime.fromisoformat(text).replace(tzinfo=UTC)
+    return int(moment.timestamp()) * 10**9 + moment.microsecond * 1000
+
+
+@pytest.fixture
+def cluster():
+    with Cluster(3, make_fsm=lambda: SharedMachine(Dated())) as cluster:
+        cluster.leader()
+        yield cluster
+
+
+@pytest.fixture(params=["leader", "follower", "client"])
+def shared(request, cluster, tmp_path):
+    node = (cluster.followers()[0] if request.param == "follower" else cluster.leader()).node
+    if request.param != "client":
+        yield Shared(node, timeout=ANSWER)
+        return
+    address = f"unix://{tmp_path}/s"
+    with Endpoint(node, address), RaftClient(address) as client:
+        yield Shared(client, timeout=ANSWER)
+
+
+@pytest.fixture
+def alone():
+    with Cluster(1, make_fsm=SharedMachine) as cluster:
+        yield Shared(cluster.leader().node, timeout=ANSWER)
+
+
+@pytest.mark.parametrize("start", ["2001-02-03 04:05:06.000007", "2040-01-01 12:00"])
+def test_entries_carry_exactly_the_frozen_time_and_then_the_real_time_again(start):
+    with Cluster(1, make_fsm=Dated) as cluster:
+        node = cluster.leader().node
+        term, real = node.current_term(), node.apply(b"").result(ANSWER)
+        with freeze_time(start, tz_offset=2) as clock:
+            assert node.apply(b"").result(ANSWER) == nanoseconds(start)
+            clock.tick(DAY)
+            assert node.call(b"", ANSWER) == nanoseconds(start) + DAY * 10**9
+        assert 0 < node.apply(b"").result(ANSWER) - real < 60 * 10**9
+        assert node.current_term() == term
+
+
+def test_freezegun_can_be_told_to_leave_the_library_alone(cluster):
+    with freeze_time("2040-01-01", ignore=["raft"]):
+        assert cluster.leader().node.call(b"", ANSWER) < nanoseconds("2039-01-01")
+
+
+@pytest.mark.parametrize("start", ["2001-01-01", "2040-01-01"])
+def test_a_ttl_expires_when_the_clock_passes_it_and_not_before(shared, cluster, start):
+    offers = shared.dict("offers")
+    with freeze_time(start) as clock:
+        offers.set("tea", 3, ttl=365 * DAY)
+        clock.tick(364 * DAY)
+        assert offers.get("tea") == 3
+        clock.tick(DAY)
+        assert offers.get("tea") is None
+        assert not cluster.leader().node.compare_replicas(ANSWER).different
+
+
+def test_a_write_sees_that_the_clock_has_moved(shared):
+    limit = shared.rate_limit("login", 1, per=3600)
+    with freeze_time("2040-01-01") as clock:
+        assert (limit.hit(), limit.hit() > 0) == (0, True)
+        clock.tick(3600)
+        assert limit.hit() == 0
+
+
+def test_setting_the_clock_back_neither_expires_nor_prolongs_a_ttl(alone):
+    offers = alone.dict("offers")
+    offers.set("tea", 3, ttl=3600)
+    with freeze_time("2001-01-01") as clock:
+        assert offers.get("tea") == 3
+        clock.tick(3600)
+        assert offers.get("tea") is None
+
+
+def test_a_short_sleep_passes_in_real_time_and_a_long_one_by_the_clock(alone):
+    @alone.durable
+    def trial():
+        sleep(0.01)
+        began = step(datetime.now, UTC)
+        sleep(30 * DAY)
+        return began
+
+    with freeze_time("2040-01-01") as clock, alone.work():
+        run = trial.start()
+        wait_for(lambda: len((info := run.look()).steps) == 2 and info.state == "waiting", ANSWER)
+        clock.tick(timedelta(days=30))
+        assert run.result(ANSWER) == datetime(2040, 1, 1, tzinfo=UTC)
+
+
+def test_a_schedule_fires_when_the_clock_reaches_its_time(alone):
+    fired = queue.Queue()
+
+    @alone.durable(every=DAY)
+    def daily(due):
+        fired.put(due)
+
+    with freeze_time("2001-01-01 12:00") as clock, alone.work():
+        wait_for(lambda: any("schedules" in name for name in alone.sizes()["keys"]), ANSWER)
+        clock.tick(DAY)
+        assert fired.get(timeout=ANSWER) == datetime(2001, 1, 2, tzinfo=UTC)
