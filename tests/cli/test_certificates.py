@@ -8,6 +8,7 @@ import sys
 from contextlib import closing
 
 import pytest
+from freezegun import freeze_time
 
 from raft.cli.certificates import main
 from raft.cli.main import main as raft
@@ -80,6 +81,16 @@ def test_a_renewal_keeps_the_key_so_that_files_can_be_replaced_one_by_one(folder
     assert (files / "server.key").read_bytes() == key
     assert (files / "server.crt").read_bytes() != certificate
     assert ask(folder) == RESPONSE
+
+
+def test_the_list_counts_down_the_days_of_a_certificate(folder, capsys):
+    with freeze_time() as clock:
+        assert main(["issue", str(folder), "c", "--days", "30"]) == 0
+        clock.tick(20.5 * 86400)
+        capsys.readouterr()
+        assert main(["list", str(folder)]) == 0
+
+    assert " 9 days left" in capsys.readouterr().out
 
 
 def test_a_revoked_server_is_refused_until_it_gets_a_new_key(folder, capsys):

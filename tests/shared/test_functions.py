@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
+from freezegun import freeze_time
 
 import raft.shared
 from raft.backup import restore_backup, save_backup
@@ -449,12 +450,18 @@ def test_a_node_without_functions_gets_no_command_of_them(shared, monkeypatch):
 
 def test_each_due_time_has_one_run_which_gets_it_with_its_zone(shared):
     times = []
-    shared.durable(lambda due: times.append(due), name="tick", every=0.2, zone="Asia/Tokyo")
-    with shared.work(), shared.work():
-        until(lambda: len(times) >= 3, ANSWER)
+    shared.durable(lambda due: times.append(due), name="tick", every=3600, zone="Asia/Tokyo")
+    with freeze_time("2040-01-01 00:30") as clock, shared.work(), shared.work():
+        until(lambda: any("schedules" in name for name in shared.sizes()["keys"]), ANSWER)
+        for count in (1, 2):
+            clock.tick(3600)
+            until(lambda count=count: len(times) >= count, ANSWER)
 
-    assert times == sorted(set(times))
-    assert {(str(each.tzinfo), each.microsecond % 200_000) for each in times} == {("Asia/Tokyo", 0)}
+    assert [each.isoformat() for each in times] == [
+        "2040-01-01T10:00:00+09:00",
+        "2040-01-01T11:00:00+09:00",
+    ]
+    assert {str(each.tzinfo) for each in times} == {"Asia/Tokyo"}
 
 
 @pytest.mark.parametrize(

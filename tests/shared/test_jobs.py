@@ -10,12 +10,19 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from freezegun import freeze_time
 
 from raft.errors import InvalidConfigError, NotAppliedError
 from raft.shared import LeaseLostError, Shared, SharedMachine, Turn
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds
+
+
+@pytest.fixture
+def clock():
+    with freeze_time("2040-01-01") as clock:
+        yield clock
 
 
 @pytest.fixture
@@ -51,8 +58,8 @@ def test_each_item_is_for_one_taker_and_in_order(shared: Shared) -> None:
     assert len(mails) == 0
 
 
-def test_an_item_comes_back_after_an_exception_and_after_its_lease(shared: Shared) -> None:
-    mails = shared.queue("mails", lease=0.3)
+def test_an_item_comes_back_after_an_exception_and_after_its_lease(shared: Shared, clock) -> None:
+    mails = shared.queue("mails", lease=600)
     mails.put("a")
     mails.put("b")
 
@@ -64,7 +71,8 @@ def test_an_item_comes_back_after_an_exception_and_after_its_lease(shared: Share
     other.done()
     slow = mails.take(wait=ANSWER)
     assert (slow.value, slow.tries) == ("a", 3)
-    with mails.take(wait=ANSWER) as again:
+    clock.tick(600)
+    with mails.take(wait=0) as again:
         assert (again.value, again.tries) == ("a", 4)
         with pytest.raises(LeaseLostError):
             slow.done()
@@ -160,15 +168,16 @@ def test_a_rate_limit_takes_any_input_as_its_name(shared, name):
     assert limit.hit() > 500
 
 
-def test_a_rate_limit_says_when_to_come_again(shared: Shared) -> None:
-    limit = shared.rate_limit("login/10.0.0.1", 3, per=0.5)
+def test_a_rate_limit_says_when_to_come_again(shared: Shared, clock) -> None:
+    limit = shared.rate_limit("login/10.0.0.1", 3, per=600)
     assert [limit.hit() for _ in range(3)] == [0.0, 0.0, 0.0]
 
     wait = limit.hit()
 
-    assert 0.0 < wait <= 0.5
-    assert shared.rate_limit("login/10.0.0.2", 3, per=0.5).hit() == 0.0
-    wait_for(lambda: limit.hit() == 0.0, ANSWER, "a hit")
+    assert 0.0 < wait <= 600
+    assert shared.rate_limit("login/10.0.0.2", 3, per=600).hit() == 0.0
+    clock.tick(wait + 0.001)
+    assert limit.hit() == 0.0
     with pytest.raises(InvalidConfigError, match="1 to 100,000 hits"):
         shared.rate_limit("x", 0, per=1)
 
@@ -217,17 +226,22 @@ def test_one_process_has_the_loop_and_another_takes_over(shared: Shared) -> None
         assert runner.stop(ANSWER)  # type: ignore[attr-defined]
 
 
-def test_each_due_time_is_begun_once(shared: Shared) -> None:
+def test_each_due_time_is_begun_once(shared: Shared, clock) -> None:
     begun: list[int] = []
 
     def job(turn: Turn) -> None:
         assert turn.token
-        begun.append(int(time.time() // 0.3))
+        begun.append(turn.due)
         if len(begun) == 2:
             raise ZeroDivisionError
 
     runners = [shared.run_on_one("each", job, every=0.3) for _ in range(3)]
-    wait_for(lambda: len(begun) >= 5, ANSWER, "five due times")
+
+    def has_begun_five() -> bool:
+        clock.tick(0.1)
+        return len(begun) >= 5
+
+    wait_for(has_begun_five, ANSWER, "five due times")
     for runner in runners:
         assert runner.stop(ANSWER)
 

@@ -13,6 +13,7 @@ from decimal import Decimal
 from pathlib import Path
 
 import pytest
+from freezegun import freeze_time
 
 from examples.kv.tour import free_address
 from raft.cli.running import status
@@ -105,9 +106,11 @@ def test_what_has_a_time_to_live_ends_though_nobody_writes(hosts: list[Shared]) 
 
     wait_for(lambda: hosts[1].dict("codes").get("a") is None, ANSWER, "its end")
 
-    assert codes.touch("b", 0.2)
-    assert not codes.touch("a", 0.2)
-    wait_for(lambda: codes.items() == {"c": 3}, ANSWER, "the next end")
+    with freeze_time() as clock:
+        assert codes.touch("b", 30)
+        assert not codes.touch("a", 30)
+        clock.tick(30)
+        assert codes.items() == {"c": 3}
 
 
 def test_a_watcher_and_a_copy_follow_all_hosts(hosts: list[Shared]) -> None:
