@@ -14,6 +14,7 @@ from django.utils.html import format_html
 from django.views.decorators.http import require_GET, require_POST
 
 from examples.board import PAGE
+from raft import NotLeaderError
 from raft.contrib.django import client
 
 
@@ -36,16 +37,20 @@ def show(request: HttpRequest) -> HttpResponse:
 
 @require_POST
 def count(request: HttpRequest) -> HttpResponse:
-    """Count one up. The form has an id, so a double click counts once."""
+    """Count one up. `call` takes the form's id, so a double click counts once."""
     client().call(b'{"count": 1}', operation_id=request.POST["operation"])
     return HttpResponseRedirect("/")
 
 
 @require_POST
 def set_flag(request: HttpRequest) -> HttpResponse:
-    """Turn a feature on or off."""
-    command = {"flag": request.POST["flag"], "is_on": bool(request.POST.get("is_on"))}
-    client().call(json.dumps(command).encode())
+    """Turn a feature on or off with `apply`, which only the leader accepts."""
+    change = {"flag": request.POST["flag"], "is_on": bool(request.POST.get("is_on"))}
+    command = json.dumps(change).encode()
+    try:
+        client().apply(command, timeout=10).result(10)
+    except NotLeaderError:  # the command had no effect, so it is safe to forward it
+        client().call(command)
     return HttpResponseRedirect("/")
 
 

@@ -10,6 +10,7 @@ from flask import Flask, jsonify, redirect, render_template_string, request
 from flask.typing import ResponseReturnValue
 
 from examples.board import PAGE
+from raft import NotLeaderError
 from raft.client import RaftClient
 from raft.contrib.flask import handle_errors
 
@@ -34,7 +35,7 @@ def show() -> ResponseReturnValue:
 
 @app.post("/count")
 def count() -> ResponseReturnValue:
-    """Count one up. The form has an id, so a double click counts once."""
+    """Count one up. `call` takes the form's id, so a double click counts once."""
     operation = request.headers.get("Idempotency-Key") or request.form.get("operation", "")
     total = cluster.call(b'{"count": 1}', operation_id=operation)
     return jsonify(total) if "Idempotency-Key" in request.headers else redirect("/", 303)
@@ -42,7 +43,11 @@ def count() -> ResponseReturnValue:
 
 @app.post("/flags")
 def set_flag() -> ResponseReturnValue:
-    """Turn a feature on or off."""
-    command = {"flag": request.form["flag"], "is_on": bool(request.form.get("is_on"))}
-    cluster.call(json.dumps(command).encode())
+    """Turn a feature on or off with `apply`, which only the leader accepts."""
+    change = {"flag": request.form["flag"], "is_on": bool(request.form.get("is_on"))}
+    command = json.dumps(change).encode()
+    try:
+        cluster.apply(command, timeout=10).result(10)
+    except NotLeaderError:  # the command had no effect, so it is safe to forward it
+        cluster.call(command)
     return redirect("/", 303)

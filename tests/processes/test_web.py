@@ -65,3 +65,5 @@ def test_what_one_host_is_told_all_hosts_show(tmp_path: Path, app: str) -> None:
         assert "dark &lt;mode&gt;" in page
         assert ">on</button>" in visitor.look(hosts[2])
         assert '<span class="count">1</span>' in visitor.look(hosts[2])
+        for host in hosts:  # the leader applies the command, and the followers forward it
+            assert f"set on {host.name}" in visitor.send(host, "flags", flag=f"set on {host.name}")
