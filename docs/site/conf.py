@@ -16,14 +16,11 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 import raft  # noqa: E402 - of this checkout
+from raft.cli.manual import CONTENTS  # noqa: E402
 
-NAVIGATION = {
-    "Use it": "functions shared servers asyncio testing state-machines faq compare",
-    "Run it": "install containers operating web backup upgrading security transports metrics"
-    " performance /CHANGELOG",
-    "API": "site/api-shared site/api-functions site/api-client site/api-node site/api-errors",
-    "From hashicorp/raft": "porting interop",
-    "Contribute": "/CONTRIBUTING architecture stores verification references /SECURITY",
+NAVIGATION = CONTENTS | {
+    "API": "site/api-node site/api-client site/api-errors site/api-shared site/api-functions",
+    "Project": "/CHANGELOG /CONTRIBUTING /SECURITY",
 }
 # Pages that others link to, and that need no place in the navigation.
 LINKED = ["examples/README", "benchmarks/README", "tests/scenarios", "tests/released/README"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from importlib.metadata import PackageNotFoundError, files
 from itertools import pairwise
 from pathlib import Path
@@ -14,6 +14,15 @@ from raft.errors import RaftError
 _PACKAGE = "raft-threads"
 _HEADING = re.compile(r"^```.*?^```|^(?P<heading>#{1,3}) ", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\[([^]]*)\]\([^)]*\)")
+
+CONTENTS = {
+    "The library": "tutorial porting state-machines servers testing interop faq compare",
+    "Built on top": "shared functions asyncio",
+    "Running a cluster": "install containers operating web backup upgrading security transports"
+    " metrics performance",
+    "Contributing": "architecture stores verification references",
+}
+"""The parts of the manual and their pages, in the order of `raft help`, the site and the README."""
 
 SECTIONS = {
     "serve": ("install", "Run the node as a service"),
@@ -48,7 +57,9 @@ def find_pages() -> dict[str, Path]:
         except PackageNotFoundError:
             installed = []
         found = sorted(Path(str(path.locate())) for path in installed)
-    return {path.stem: path for path in found}
+    paths = {path.stem: path for path in found}
+    listed = " ".join(CONTENTS.values()).split()
+    return {topic: paths[topic] for topic in [*listed, *paths] if topic in paths}
 
 
 def _has_our_sources(root: Path) -> bool:
@@ -70,12 +81,11 @@ def show(words: list[str], commands: Mapping[str, str]) -> str:
     if not pages:
         raise RaftError("the manual is not installed: it is in docs/ of the sources")
     if not wanted:
-        titles = (f"  {topic:16}{text.partition(chr(10))[0][2:]}" for topic, text in pages.items())
         names = ", ".join(name for name in commands if " " not in name)
         return "\n".join(
             [
                 "raft help TOPIC shows a page, or what its headings name:",
-                *titles,
+                *_list_pages(pages),
                 "\nraft help COMMAND shows a command:",
                 textwrap.fill(names, initial_indent="  ", subsequent_indent="  "),
             ]
@@ -88,6 +98,16 @@ def show(words: list[str], commands: Mapping[str, str]) -> str:
     if there := [topic for topic, text in pages.items() if wanted.lower() in text.lower()]:
         raise RaftError(f"no heading names {wanted!r}; these pages do: {', '.join(there)}")
     raise RaftError(f"the manual does not name {wanted!r}. Its pages are {', '.join(pages)}")
+
+
+def _list_pages(pages: Mapping[str, str]) -> Iterator[str]:
+    """Yield a line for each page, and a caption before the first page of each part."""
+    captions = {topics.split()[0]: caption for caption, topics in CONTENTS.items()}
+    for topic, text in pages.items():
+        if topic in captions:
+            yield f"\n{captions[topic]}:"
+        title = text.partition("\n")[0].removeprefix("# ")
+        yield f"  {topic:16}{title}"
 
 
 def _show_command(name: str, usage: str, pages: Mapping[str, str]) -> str:

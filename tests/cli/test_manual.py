@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raft.cli.main import _parser, _usages, main
-from raft.cli.manual import SECTIONS, find_pages, show
+from raft.cli.manual import CONTENTS, SECTIONS, find_pages, show
 from raft.errors import RaftError
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -18,6 +18,24 @@ def test_every_page_is_listed_with_its_title():
     assert "stores" in find_pages()
     for topic, path in find_pages().items():
         assert re.search(rf"^  {topic} +\w", listed, re.MULTILINE), path
+
+
+def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_library_first():
+    order = " ".join(CONTENTS.values()).split()
+    table = (ROOT / "README.md").read_text().partition("\n## Documentation\n")[2]
+    listed = show([], {})
+
+    assert sorted(order) == sorted(path.stem for path in ROOT.glob("docs/*.md"))
+    assert re.findall(r"\(docs/([\w-]+)\.md\)", table) == order
+    assert re.findall(r"^  (\S+) ", listed, re.MULTILINE) == order
+    assert listed.splitlines()[2:4] == ["The library:", "  tutorial        Tutorial"]
+
+
+@pytest.mark.parametrize(
+    "word", ["add_voter", "add_nonvoter", "recover_cluster", "peers.json", "freezegun", "choose"]
+)
+def test_a_user_of_the_go_library_finds_a_section_by_a_name(word):
+    assert word in show([word], {}).partition("\n")[0]
 
 
 def test_a_page_is_shown_by_its_name():

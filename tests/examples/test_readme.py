@@ -1,4 +1,4 @@
-"""What the README prints runs as printed."""
+"""The programs of the README, and those with `open_node` in the manual, run as printed."""
 
 from __future__ import annotations
 
@@ -14,6 +14,10 @@ from examples.kv.tour import free_address
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
+
+
+def python_blocks(text: str) -> list[str]:
+    return re.findall(r"```python\n(.*?)```", text, re.DOTALL)
 
 
 def run(*arguments: str, folder: Path) -> str:
@@ -32,11 +36,11 @@ def run(*arguments: str, folder: Path) -> str:
 
 @pytest.fixture
 def programs(tmp_path: Path) -> None:
-    """Save the programs as the README says, with ports that nobody uses."""
-    text = README
+    """Save the programs as docs/state-machines.md says, with ports that nobody uses."""
+    text = (ROOT / "docs/state-machines.md").read_text()
     for number in "123":
         text = text.replace(f"127.0.0.1:700{number}", free_address())
-    _, _, program, three = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    program, three = [each for each in python_blocks(text) if "open_node(" in each]
     (tmp_path / "program.py").write_text(program)
     (tmp_path / "three.py").write_text(three)
 
@@ -91,10 +95,18 @@ def test_three_servers_add_up_together(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(60)  # two starts with an election each
 @pytest.mark.usefixtures("programs")
-def test_the_first_program_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
-
+def test_the_program_with_open_node_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
     assert run("program.py", folder=tmp_path).split() == ["3"]
     assert run("program.py", folder=tmp_path).split() == ["6"]
+
+
+@pytest.mark.timeout(60)  # two starts with an election each
+def test_the_first_program_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
+    program, _, _ = python_blocks(README)  # tests/shared/test_guide.py runs the other two
+    (tmp_path / "counter.py").write_text(program.replace("127.0.0.1:7001", free_address()))
+
+    assert run("counter.py", folder=tmp_path) == "3\n"
+    assert run("counter.py", folder=tmp_path) == "6\n"
 
 
 @pytest.mark.timeout(60)  # two starts with an election each

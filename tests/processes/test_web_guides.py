@@ -34,7 +34,8 @@ def post(address: str, path: str) -> str:
 )
 def test_the_application_counts_its_visits(tmp_path, page, where, more):
     text = (ROOT / f"docs/{page}.md").read_text()
-    name, program = re.findall(r"```python\n# (\S+\.py)\n(.*?)```", text, re.DOTALL)[0]
+    programs = re.findall(r"```python\n# (\S+\.py)\n(.*?)```", text, re.DOTALL)
+    name, program = next(each for each in programs if '"/visit"' in each[1])
     (tmp_path / name).write_text(program)
     (command,) = re.findall(r"`raft serve &` and `(.*?)`", text)
     host, address = Host(tmp_path), free_address()

@@ -34,7 +34,7 @@ def known(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
 
 
 @pytest.mark.timeout(60)
-@pytest.mark.parametrize(("number", "wanted"), [(0, "visits: 1"), (1, "step 1\nlift-off")])
+@pytest.mark.parametrize(("number", "wanted"), [(1, "visits: 1"), (2, "step 1\nlift-off")])
 def test_the_programs_of_the_readme_run(known, capsys, number, wanted):
     exec(blocks("README.md")[number].replace("0.5", "0"), known)
 
