@@ -1,15 +1,30 @@
-"""A threaded, synchronous Raft library with the API of hashicorp/raft.
+"""hashicorp/raft for Python: a threaded, synchronous Raft library with the same API.
 
-What programs import:
+Write a state machine (`FSM`), build a node, and replicate commands through the leader:
 
-- `raft.shared`: locks, dicts, queues and jobs that are ready to use;
-- `raft.folder.open_node`, or `raft serve` and `raft.client.RaftClient`: a node in one line;
-- `raft`: `Raft`, `Config`, errors, and the contracts of state machines, stores and transports;
-- `raft.stores`, `raft.snapshots`, `raft.transport`, `raftsqlite`: what a node is built of;
-- `raft.sessions.ExactlyOnce`, `raft.contrib`, `raft.prometheus`: around it;
-- `raft.testing`: clusters in memory, simulated faults.
+    node = Raft(Config("n1"), machine, store, store, snapshots, transport)
+    node.bootstrap_cluster(Configuration([Server("n1", address)])).result()
+    node.wait_for_leader()
+    result = node.apply(b"command").result()
 
-All other modules are the inside. docs/architecture.md is the way in: begin with `engine/core.py`.
+The command `raft help tutorial` shows complete programs, and says which way to choose.
+
+The library:
+
+- `raft`: `Raft`, `Config`, `bootstrap_cluster`, `recover_cluster`, the errors, and the interfaces
+  of state machines, stores and transports;
+- `raftsqlite`, `raft.stores`, `raft.snapshots`, `raft.transport`: the parts of a node;
+- `raft.folder.open_node`: a node with the default parts, in one call;
+- `raft.client.RaftClient`: a node in another process, which `raft serve` runs;
+- `raft.sessions.ExactlyOnce`: retries that apply a command only once;
+- `raft.contrib`, `raft.prometheus`: Flask, Django, pytest and monitoring;
+- `raft.testing`: clusters in memory, and simulated faults.
+
+Built on top:
+
+- `raft.shared`: locks, dicts, queues and durable functions.
+
+All other modules are internal. docs/architecture.md describes them; begin with `engine/core.py`.
 """
 
 from raft.bootstrap import (
