@@ -224,7 +224,7 @@ def main() -> None:
     parser.add_argument("--runs", action="store_true", help="measure durable functions instead")
     options = parser.parse_args()
     if options.runs:
-        sys.exit(bench_runs.main())
+        sys.exit(bench_runs.main(options.rounds))
     loads = [Load.parse(text) for text in options.loads.split(",")]
     wanted = options.systems.split(",") if options.systems else [""]
     folder = Path(tempfile.mkdtemp(prefix="raft-bench-", dir=options.folder))

@@ -1,10 +1,15 @@
-"""What durable functions cost: writes and processor time, also beside many sleeping runs.
+"""Measure durable functions: runs per second, and the log entries and CPU time of each run.
 
     make bench ARGS=--runs
 
-Three hosts on this machine, with default settings and a worker each. Tasks are started while the
-workers are paused, so that each report brings the next task; an idle worker needs one more write.
-The state machine is then measured alone, with and without sleeping runs in turns.
+Three nodes and three workers run on this machine, with default settings. One thread calls `start()`
+through a follower. Each case is timed from the first `start()` until the last run has finished.
+
+The rate depends on whether the workers run during the calls. Running workers take each run as it
+arrives, which needs extra rounds of replication. Paused workers resume with a backlog, so the
+command that reports one run also takes the next.
+
+The state machine is then measured alone, without a cluster, with and without sleeping runs.
 """
 
 from __future__ import annotations
@@ -17,16 +22,20 @@ import sys
 import time
 import tracemalloc
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
+from benchmarks.systems import describe_python
 from raft.client import RaftClient
 from raft.shared import Shared, step
 from raft.shared.table import MARK, RUNS_MARK, Table
 from raft.types import Log, LogType
 from raft.values import dump_value
 from tests.processes.crew import Crew, check, until
+from tests.processes.hosts import leader_of
 
-TASKS = 1000
+RUNS = {0: 500, 4: 125}  # runs per round, by their number of steps
+AWAITED_RUNS = 50  # in the case that waits for each result
 SECOND = 10**9
 shared = Shared()
 
@@ -51,37 +60,65 @@ def _seconds(crew: Crew) -> float:
     return ticks / os.sysconf("SC_CLK_TCK") + time.process_time()
 
 
-def on_hosts(crew: Crew) -> list[str]:
-    """Print what a task and a step cost the whole cluster."""
-    parts, client = crew.shared(), RaftClient(crew.hosts[0].address)
+class Cost(NamedTuple):
+    """The cost of one run, averaged over a round."""
+
+    writes: float  # log entries
+    cpu: float  # seconds, summed over the nodes, the workers and the caller
+    seconds: float
+
+
+def on_hosts(crew: Crew, rounds: int) -> list[str]:
+    """Print the median rate and cost of each case. The cases take turns in each round."""
+    leader = until(partial(leader_of, crew.hosts))
+    parts = crew.shared(next(host for host in crew.hosts if host is not leader))
+    client = RaftClient(leader.address)
     function = parts.durable(task)
     held = function.start(0)
     crew.add_workers(__spec__.name)
     held.result(30)
 
-    def measure(name: str, count: int, work: Callable[[], object]) -> None:
+    def measure(count: int, work: Callable[[int], None]) -> Cost:
         before = int(client.stats()["commit_index"]), _seconds(crew), time.monotonic()
-        work()
+        work(count)
         after = int(client.stats()["commit_index"]), _seconds(crew), time.monotonic()
-        writes, busy, took = ((b - a) / count for a, b in zip(before, after, strict=True))
-        print(f"{name}: {writes:.2f} writes, {1000 * busy:.2f} ms of CPU, {1 / took:.0f} a second")
+        return Cost(*((b - a) / count for a, b in zip(before, after, strict=True)))
 
-    def backlog(steps: int) -> None:
+    def signal_workers(number: signal.Signals) -> None:
         for worker in crew.processes:
-            worker.process.send_signal(signal.SIGSTOP)
-        last = [function.start(steps) for _ in range(TASKS)][-1]
-        for worker in crew.processes:
-            worker.process.send_signal(signal.SIGCONT)
+            worker.process.send_signal(number)
+
+    def start_all(count: int, *, steps: int, pause_workers: bool) -> None:
+        if pause_workers:
+            signal_workers(signal.SIGSTOP)
+        last = [function.start(steps) for _ in range(count)][-1]
+        if pause_workers:
+            signal_workers(signal.SIGCONT)
         last.result(60)
         until(lambda: not parts.runs(state="running"))
 
-    measure("a task", TASKS, lambda: backlog(0))
-    measure("a function of four steps", TASKS, lambda: backlog(4))
-    measure(
-        "a task for idle workers, until its result",
-        200,
-        lambda: [function.start(0).result() for _ in range(200)],
-    )
+    def await_each(count: int) -> None:
+        for _ in range(count):
+            function.start(0).result(60)
+
+    cases: dict[str, tuple[int, Callable[[int], None]]] = {
+        f"{steps} steps, workers {'paused' if paused else 'running'} during start()": (
+            count,
+            partial(start_all, steps=steps, pause_workers=paused),
+        )
+        for paused in (False, True)
+        for steps, count in RUNS.items()
+    }
+    cases["0 steps, the caller waits for each result"] = AWAITED_RUNS, await_each
+    costs = [[measure(*case) for case in cases.values()] for _ in range(rounds)]
+    for name, samples in zip(cases, zip(*costs, strict=True), strict=True):
+        median = Cost(*map(statistics.median, zip(*samples, strict=True)))
+        rates = sorted(1 / sample.seconds for sample in samples)
+        print(
+            f"{name}: {1 / median.seconds:.0f} runs a second ({rates[0]:.0f} to {rates[-1]:.0f}),"
+            f" {median.writes:.2f} writes and {1000 * median.cpu:.1f} ms of CPU per run",
+            flush=True,
+        )
     return []
 
 
@@ -138,9 +175,10 @@ def beside_sleepers(sleepers: int) -> None:
         )
 
 
-def main() -> int:
+def main(rounds: int = 5) -> int:
     """Print all figures."""
-    status = check("bench-runs", on_hosts)
+    print(describe_python())
+    status = check("bench-runs", partial(on_hosts, rounds=rounds))
     tracemalloc.start()
     kept = Machine(2000)
     print(f"a sleeping run of three steps: {tracemalloc.get_traced_memory()[0] // 2000} bytes")
