@@ -23,12 +23,12 @@ from typing import Any, NamedTuple
 from benchmarks import bench_runs
 from benchmarks.member import SOCKET
 from benchmarks.systems import (
-    NAMES,
     REFERENCE,
     MissingError,
     System,
     describe_python,
     prepare,
+    select,
     slow_disk,
 )
 from examples.kv.tour import free_address
@@ -218,7 +218,12 @@ def main() -> None:
     parser.add_argument(
         "--sync-delay", type=float, default=0.0, help="ms that each sync of the disk takes longer"
     )
-    parser.add_argument("--systems", help="parts of names, separated by commas; all by default")
+    parser.add_argument(
+        "--switch-interval", type=float, help="seconds, for sys.setswitchinterval in our nodes"
+    )
+    parser.add_argument(
+        "--systems", help="names or parts of names, separated by commas; all by default"
+    )
     parser.add_argument("--folder", type=Path, help="where to write; a temporary one by default")
     parser.add_argument("--json", type=Path, help="also write all results to this file")
     parser.add_argument("--runs", action="store_true", help="measure durable functions instead")
@@ -226,19 +231,20 @@ def main() -> None:
     if options.runs:
         sys.exit(bench_runs.main(options.rounds))
     loads = [Load.parse(text) for text in options.loads.split(",")]
-    wanted = options.systems.split(",") if options.systems else [""]
     folder = Path(tempfile.mkdtemp(prefix="raft-bench-", dir=options.folder))
     try:
         print(describe_python())
         systems = []
         slower = slow_disk(options.sync_delay, folder)
-        for name in NAMES:
-            if any(part in name for part in wanted):
-                try:
-                    system = prepare(name, folder)
-                    systems.append(System(name, (*slower, *system.command)))
-                except MissingError as error:
-                    print(f"left out: {name}: {error}")
+        for name in select(options.systems or ""):
+            try:
+                command = (*slower, *prepare(name, folder).command)
+            except MissingError as error:
+                print(f"left out: {name}: {error}")
+                continue
+            if options.switch_interval and name.startswith("ours"):
+                command = (*command, "--switch-interval", str(options.switch_interval))
+            systems.append(System(name, command))
         systems = [s for s in systems if any(s.can(load.operation, load.place) for load in loads)]
         rounds: Rounds = {system.name: [] for system in systems}
         fsyncs = [measure_fsync(folder)]

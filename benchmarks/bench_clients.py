@@ -4,7 +4,7 @@
 
 Three nodes on this machine serve `raft.shared`, with default settings. Four processes use the
 leader's with 16 threads each, and so do they with other systems. Then there are more connections,
-and more open requests.
+and more open requests. The reads ask for keys that do not exist.
 """
 
 from __future__ import annotations

@@ -105,7 +105,9 @@ def main(
     parser.add_argument("--keep-log", action="store_true", help="take snapshots when told to")
     parser.add_argument("--window", type=int, default=Config("").max_inflight_appends)
     parser.add_argument("--log", action="store_true", help="write what it logs to a file, too")
+    parser.add_argument("--switch-interval", type=float, default=sys.getswitchinterval())
     options = parser.parse_args()
+    sys.setswitchinterval(options.switch_interval)
     addresses: dict[str, str] = options.addresses
     first = min(addresses)
     if options.one_core:  # as docs/performance.md says; the first, which will lead, is alone there

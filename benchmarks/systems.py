@@ -52,6 +52,17 @@ NAMES = (*_PYTHON, *_GO)
 REFERENCE = "hashicorp/raft, boltdb"
 
 
+def select(wanted: str) -> list[str]:
+    """Return the systems that a comma-separated list names.
+
+    A whole name, such as "ours", selects that system alone. Any other item selects all systems
+    whose names contain it.
+    """
+    items = wanted.split(",")
+    parts = [item for item in items if item not in NAMES]
+    return [name for name in NAMES if name in items or any(part in name for part in parts)]
+
+
 def describe_python() -> str:
     """Return which Python runs this, and whether it was built to be fast."""
     arguments = str(sysconfig.get_config_var("CONFIG_ARGS"))
