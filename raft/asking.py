@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from raft.engine.lifecycle.advice import is_led
+from raft.compat.texts import names_a_leader
 from raft.errors import ClusterMismatchError, RaftError
 from raft.interfaces import Transport, WithPreVote
 from raft.messages import KnownVoters, RequestPreVoteRequest, RPCHeader
@@ -58,7 +58,7 @@ def ask_everybody(
             if answer.voters:
                 heard.voters[server_id] = answer.voters
                 asked.add(server_id)
-            if is_led(answer.reason):
+            if names_a_leader(answer.reason):
                 heard.led.append(server_id)
     return heard
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, wait
@@ -13,6 +12,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from raft.cli.running import check_rest
 from raft.client import RaftClient
+from raft.compat.texts import voters_without
 from raft.errors import DiskFullError, RaftError
 from raft.runtime import start_thread
 from raft.types import Configuration, LeadershipEvent, Peer, Server, ServerSuffrage
@@ -24,7 +24,6 @@ PATIENCE = 1.0
 
 _MOST_EVENTS = 10
 _LATE = 1000  # entries by which a server that keeps up may be behind
-_HELD_BACK = re.compile(r"raft\.shared: version \d+, and 3 waits for (.*)")
 
 
 class _Report(NamedTuple):
@@ -129,7 +128,7 @@ class Watch:
             troubles += [f"{leader} reports: {each}" for each in others]  # it says "this server"
         peers = {peer.id: peer for peer in (client.peers() if report is None else report.peers)}
         verdict, mood = _judge(leader, write, is_ready, troubles)
-        held_back = _HELD_BACK.search(report.versions if report else "")
+        held_back = voters_without("raft.shared", 3, report.versions if report else "")
         return ClusterView(
             stats=stats,
             leader=leader,
@@ -146,7 +145,7 @@ class Watch:
                 for server in members.servers
             ],
             has_report=report is not None,
-            too_old=held_back[1] if held_back else "",
+            too_old=held_back,
             write_seconds=write.seconds,
             room=client.store_stats().get("room_bytes"),
             events=client.history()[: -_MOST_EVENTS - 1 : -1],

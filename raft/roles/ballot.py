@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from raft.compat.texts import UNEXPECTED_COMMAND
 from raft.engine.core import Core
 from raft.engine.inbox_messages import VoteReceived
 from raft.errors import ClusterMismatchError, NoThreadError, RaftError, RemoteError, describe_error
@@ -13,8 +14,6 @@ from raft.messages import Note, RequestPreVoteRequest, RequestVoteRequest
 from raft.metrics import measure
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, Server
-
-_UNKNOWN_COMMAND = "unexpected command"  # how the original refuses RPCs that it does not know
 
 
 class Vote(NamedTuple):
@@ -54,7 +53,7 @@ class Ballot:
         except RemoteError as error:
             # A peer that knows no pre-vote cannot object to one.
             is_pre_vote = isinstance(self.request, RequestPreVoteRequest)
-            is_granted = is_pre_vote and _UNKNOWN_COMMAND in str(error)
+            is_granted = is_pre_vote and UNEXPECTED_COMMAND in str(error)
             vote = Vote(self.request.term, is_granted, reason=str(error))
         except (RaftError, OSError) as error:
             self.core.log.debug("vote request failed peer=%s error=%s", self.server.id, error)

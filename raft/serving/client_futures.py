@@ -9,6 +9,7 @@ from concurrent import futures
 from typing import Any
 
 from raft.answers import Raised, unpack_answer
+from raft.compat.texts import is_unknown_method
 from raft.errors import AnswerLostError, ForkedProcessError, NotAppliedError, ProtocolError
 from raft.futures import STANDALONE, IndexFuture
 from raft.runtime import THREADS, start_thread
@@ -55,7 +56,7 @@ def complete(future: IndexFuture[Any], _client: object, reply: futures.Future[An
     Binding `_client` keeps the client alive, and so its connection open, until the reply is there.
     """
     error = reply.exception(0)
-    if isinstance(error, NotAppliedError) and "does not offer" in str(error):
+    if isinstance(error, NotAppliedError) and is_unknown_method(error):
         error = NotAppliedError(f"{error}: upgrade the node, or use `call` and `query`")
     if error is not None:
         future.fail(error)

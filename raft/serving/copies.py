@@ -65,9 +65,15 @@ class Copies:
 
     def methods(self) -> dict[str, Callable[..., Any]]:
         """Return what clients may ask for."""
-        reading = self.open_state, self.describe_state, self.read_state
-        writing = self.begin_restore, self.write_restore, self.restore, self.drop_copy
-        return {method.__name__: method for method in (*reading, *writing)}
+        return {
+            "open_state": self.open_state,
+            "describe_state": self.describe_state,
+            "read_state": self.read_state,
+            "begin_restore": self.begin_restore,
+            "write_restore": self.write_restore,
+            "restore": self.restore,
+            "drop_copy": self.drop_copy,
+        }
 
     def close(self) -> None:
         """Drop all copies."""

@@ -14,6 +14,7 @@ from typing import Any
 from msgpack import OutOfData, Unpacker
 from msgpack.exceptions import BufferFull, UnpackException
 
+from raft.compat.texts import UNEXPECTED_COMMAND
 from raft.errors import (
     ConnectionLostError,
     ProtocolError,
@@ -357,6 +358,6 @@ class HashicorpTransport(NetworkTransport):
         try:
             return super().request_pre_vote(server_id, address, request, timeout)
         except RemoteError as error:
-            if "unexpected command" not in str(error):
+            if UNEXPECTED_COMMAND not in str(error):
                 raise
             return RequestPreVoteResponse(RPCHeader(server_id, address), request.term, True)

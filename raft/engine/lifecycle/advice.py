@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import re
 
+from raft.compat.texts import NOT_A_VOTER
+
 _SILENCE = (
     "Connection refused|timed out|timeout|in time|No route|unreachable|reset by peer|no answer"
 )
@@ -22,7 +24,7 @@ _ADVICE = (
         "This host cannot look that name up: mend DNS, or correct the address.",
     ),
     (
-        "not a voter in the configuration",
+        NOT_A_VOTER,
         "If this server was removed, stop it. To have it join again, empty its folder first.",
     ),
     ("not yet valid", "Compare the clocks of both machines."),
@@ -49,11 +51,6 @@ _ADVICE = (
 def is_silence(error: str) -> bool:
     """Tell by an error whether the other server did not answer at all."""
     return re.search(_SILENCE, error) is not None
-
-
-def is_led(refusal: str) -> bool:
-    """Tell by a refused vote whether the voter hears a leader."""
-    return re.fullmatch("leader .* is known", refusal) is not None
 
 
 def advise(error: str) -> str:

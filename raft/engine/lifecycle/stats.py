@@ -6,6 +6,7 @@ has really applied.
 
 from __future__ import annotations
 
+from raft.compat.texts import VERSION_HELD_BACK
 from raft.engine.core import Core
 from raft.engine.fsm.versions import Versions, known_by
 from raft.engine.state import Published
@@ -96,7 +97,9 @@ def _versions(core: Core) -> str:
         now, then = getattr(used, field), getattr(wanted, field)
         late = [i for i, knows in voters.items() if getattr(knows, field) < then > now]
         if late and is_leader:
-            lines.append(f"{name}: version {now:d}, and {then} waits for {', '.join(late)}")
+            lines.append(
+                VERSION_HELD_BACK.format(name=name, used=now, wanted=then, voters=", ".join(late))
+            )
         elif now or then:
             lines.append(f"{name}: version {now:d}")
     return "; ".join(lines)

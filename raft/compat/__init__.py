@@ -1,0 +1,1 @@
+"""Texts, names and pickles that released versions depend on."""
