@@ -27,10 +27,10 @@ from typing import Any, NamedTuple
 
 from benchmarks.systems import describe_python
 from raft.client import RaftClient
+from raft.encoding.values import dump_value
 from raft.shared import Shared, step
-from raft.shared.table import MARK, RUNS_MARK, Table
+from raft.shared.fsm.machine import MARK, RUNS_MARK, Table
 from raft.types import Log, LogType
-from raft.values import dump_value
 from tests.processes.crew import Crew, check, until
 from tests.processes.hosts import leader_of
 

@@ -23,10 +23,10 @@ from pathlib import Path
 
 from raft import Log, Raft
 from raft.client import RaftClient
+from raft.encoding.values import dump_value
 from raft.folder import open_node
 from raft.shared import Shared, SharedMachine
-from raft.shared.table import MARK
-from raft.values import dump_value
+from raft.shared.fsm.machine import MARK
 from tests.processes.hosts import ROOT, leader_of, start_hosts
 
 PROCESSES, WATCHERS = 16, 1000

@@ -14,10 +14,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from raft.encoding.values import dump_value
 from raft.interfaces import take_view
-from raft.shared.table import MARK, Table
+from raft.shared.fsm.machine import MARK, Table
 from raft.types import Log, LogType
-from raft.values import dump_value
 
 TIMES = 20  # that a quick command is done, to have a mean
 

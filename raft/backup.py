@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import IO, BinaryIO, cast
 
 from raft.errors import NothingNewToSnapshotError, SnapshotCorruptError, SnapshotError
-from raft.files import check_owner, open_file, sync, sync_directory
 from raft.messages import SnapshotReader
 from raft.node import Raft
 from raft.runtime import THREADS
@@ -31,6 +30,7 @@ from raft.snapshots.metadata import (
     with_checksum,
 )
 from raft.types import SnapshotMeta
+from raft.util.files import check_owner, open_file, sync, sync_directory
 
 __all__ = ["open_backup", "restore_backup", "save_backup", "write_backup"]
 

@@ -9,10 +9,10 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 
+from raft.compat.pickles import has_grown
 from raft.errors import InvalidConfigError
 from raft.metrics import MetricsSink
 from raft.observer import LatestValue
-from raft.pickles import has_grown
 from raft.types import MOST_NAME_BYTES, PROTOCOL_VERSION, ServerID
 
 KIB = 1024

@@ -24,7 +24,7 @@ from raft.logs import get_logger
 from raft.messages import SnapshotReader
 from raft.runtime import THREADS, Gate, Runtime, may_run_handlers, start_thread
 from raft.types import NO_INDEX, Configuration, SnapshotMeta
-from raft.waiting import Place, Relay
+from raft.util.lockfree import Place, Relay
 
 T = TypeVar("T")
 

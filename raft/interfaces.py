@@ -607,7 +607,7 @@ class WithSettings(Protocol):
 
 @runtime_checkable
 class WithErrands(Protocol):
-    """A transport that takes changes to the leader (`raft.errands`; beyond the original)."""
+    """A transport that takes changes to the leader (`raft.ipc.admin`; beyond the original)."""
 
     def run_errand(
         self,

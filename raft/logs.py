@@ -17,6 +17,7 @@ import sys
 import traceback
 from typing import Any, NamedTuple, TypeAlias
 
+from raft.compat.names import FORMER
 from raft.runtime import THREADS, Event, LateThread, SimpleQueue, may_run_handlers
 
 _LIMIT = 4096  # records that wait to be written
@@ -111,7 +112,7 @@ class Logger:
 
 def get_logger(name: str) -> Logger:
     """Return the logger of a module."""
-    return Logger(logging.getLogger(name))
+    return Logger(logging.getLogger(FORMER.get(name, name)))
 
 
 def flush(timeout: float) -> bool:

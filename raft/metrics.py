@@ -20,7 +20,7 @@ from raft.logs import get_logger
 from raft.messages import AppendEntriesRequest, Request
 from raft.runtime import THREADS, Runtime
 from raft.types import ServerID
-from raft.waiting import Chore, take_out
+from raft.util.lockfree import Chore, take_out
 
 P = ParamSpec("P")
 R = TypeVar("R")

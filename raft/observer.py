@@ -135,7 +135,7 @@ class Observer:
 class Events:
     """The events thread: runs user code in the order it was handed over, and survives it.
 
-    Without a lock, see `raft.waiting`.
+    Without a lock, see `raft.util.lockfree`.
     """
 
     def __init__(self, runtime: Runtime) -> None:

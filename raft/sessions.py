@@ -29,8 +29,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, BinaryIO, NamedTuple
 
-from raft.answers import Raised, pack_answer, unpack_answer
 from raft.codec import loads
+from raft.encoding.results import Raised, pack_answer, unpack_answer
+from raft.encoding.values import dump_value
 from raft.errors import InvalidConfigError, SnapshotError, too_old
 from raft.interfaces import (
     FSM,
@@ -46,7 +47,6 @@ from raft.interfaces import (
     take_view,
 )
 from raft.types import NO_INDEX, Log, ServerID
-from raft.values import dump_value
 
 OPERATION_MARK = b"once/"
 """Extensions that begin so belong to an operation."""
@@ -190,7 +190,7 @@ class ExactlyOnce(WrappingFSM):
     cluster takes it up server by server. `call` on those waits until the last voter has it, too.
 
     What `apply` returns or raises is kept until the caller has it, if it is plain data as
-    `raft.answers` defines it. `lifetime` is in seconds: for so long an `operation_id` is known, and
+    `raft.encoding.results` defines it. `lifetime` is in seconds: for so long an `operation_id` is known, and
     a session that nobody uses.
     """
 

@@ -1,6 +1,6 @@
 """The table `batches`: entries that were written together are one row.
 
-That takes half the time of a row for each entry. `raft.entries` packs them. No two rows have the
+That takes half the time of a row for each entry. `raft.encoding.entries` packs them. No two rows have the
 same entry. The view `log` shows each entry with its fields, for people and their tools.
 """
 
@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Generator, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from raft.entries import MOST_ENTRIES, pack_entries, unpack_entries
+from raft.encoding.entries import MOST_ENTRIES, pack_entries, unpack_entries
 from raft.errors import ProtocolError
 from raft.types import NO_INDEX, NO_TERM, Log, LogType
 
@@ -168,7 +168,7 @@ def _number(width: int, start: str) -> str:
     )
 
 
-# `at` counts the entries of a row from 0. The places of the columns are those of `raft.entries`.
+# `at` counts the entries of a row from 0. The places of the columns are those of `raft.encoding.entries`.
 # LIMIT -1 limits nothing, but without it SQLite leaves the order away.
 _VIEW = f"""
 CREATE VIEW log AS

@@ -15,11 +15,11 @@ from contextlib import contextmanager
 from typing import Any
 
 from raft.errors import StoreClosedError, StoreError, StoreReadOnlyError
-from raft.files import check_directory, check_link, make_directories, warn_of_others
 from raft.logs import get_logger
 from raft.runtime import ForkGuard, after_fork_in_child
-from raftsqlite.guard import FilesInPlace, LockFile, close_for_good, leaves_doubt, translated
-from raftsqlite.mark import Mark, Position, begin_mark
+from raft.util.files import check_directory, check_link, make_directories, warn_of_others
+from raftsqlite.high_water_mark import Mark, Position, begin_mark
+from raftsqlite.locking import FilesInPlace, LockFile, close_for_good, leaves_doubt, translated
 from raftsqlite.schema import (
     OwnConnection,
     check_content,

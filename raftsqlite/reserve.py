@@ -11,8 +11,8 @@ import errno
 import os
 from collections.abc import Callable
 
-from raft.files import open_file
 from raft.logs import get_logger
+from raft.util.files import open_file
 
 _log = get_logger(__name__)
 

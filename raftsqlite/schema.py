@@ -19,11 +19,11 @@ from collections.abc import Callable
 from urllib.parse import quote
 
 from raft.errors import DiskFullError, StoreError, StoreVersionError
-from raft.files import check_file, make_directories, open_file, sync, sync_directory
 from raft.logs import get_logger
+from raft.util.files import check_file, make_directories, open_file, sync, sync_directory
 from raftsqlite import batches
-from raftsqlite.guard import REBUILD, close_for_good, never_finalize
-from raftsqlite.mark import Position, begin_mark
+from raftsqlite.high_water_mark import Position, begin_mark
+from raftsqlite.locking import REBUILD, close_for_good, never_finalize
 from raftsqlite.reserve import free_bytes
 
 _log = get_logger(__name__)
@@ -170,7 +170,7 @@ def _check_pages(connection: sqlite3.Connection, path: str) -> None:
 
 
 SEQUENCE = ("store", b"sequence")
-"""The key that counts the changes other than appends; see `raftsqlite.mark`."""
+"""The key that counts the changes other than appends; see `raftsqlite.high_water_mark`."""
 
 
 def position_of(connection: sqlite3.Connection) -> Position:

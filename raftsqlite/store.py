@@ -19,7 +19,7 @@ from raft.futures import aside
 from raft.types import NO_INDEX, SEGMENT_LOG_KEY, Log, check_entries, check_type
 from raftsqlite import batches
 from raftsqlite.database import Database
-from raftsqlite.mark import Mark, Position
+from raftsqlite.high_water_mark import Mark, Position
 from raftsqlite.reserve import Reserve, free_bytes
 from raftsqlite.schema import SEQUENCE, check_content, check_key, key_checksum, position_of
 from raftsqlite.wal import lengthen

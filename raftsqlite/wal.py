@@ -18,8 +18,8 @@ import sys
 from array import array
 
 from raft.errors import StoreError
-from raft.files import open_file, sync
-from raftsqlite.guard import REBUILD
+from raft.util.files import open_file, sync
+from raftsqlite.locking import REBUILD
 
 # Magic, version, page size, checkpoints, two salts, and the checksum of what is before it.
 _HEADER = struct.Struct(">8I")

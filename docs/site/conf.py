@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 import raft  # noqa: E402 - of this checkout
-from raft.cli.manual import CONTENTS  # noqa: E402
+from raft.cli.help import CONTENTS  # noqa: E402
 
 NAVIGATION = CONTENTS | {
     "API": "site/api-node site/api-client site/api-errors site/api-shared site/api-functions",
@@ -98,14 +98,14 @@ def keep_colons(app: Any, what: str, name: str, thing: Any, options: Any, lines:
 
 def forget_overloads(app: Any) -> None:
     """Show `step` as it is called: its overloads are for type checkers."""
-    analyzer = ModuleAnalyzer.for_module("raft.shared.steps")
+    analyzer = ModuleAnalyzer.for_module("raft.shared.durable.steps")
     analyzer.analyze()
     analyzer.overloads.clear()
 
 
 def hide_parts(app: Any, what: str, name: str, thing: Any, options: Any, *old: str) -> Any:
     """Show no constructor that only the library calls."""
-    is_inner = any(word in (old[0] or "") for word in ("parts.Parts", "(of:", "(shared:"))
+    is_inner = any(word in (old[0] or "") for word in ("connection.Parts", "(of:", "(shared:"))
     return ("", None) if what == "class" and is_inner else None
 
 

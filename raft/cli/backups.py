@@ -10,7 +10,7 @@ from typing import Any
 
 from raft.backup import open_backup
 from raft.cli import pipes
-from raft.cli.running import DONE, NO_LEADER, Answer, UsageError, moment
+from raft.cli.admin import DONE, NO_LEADER, Answer, UsageError, moment
 from raft.client import RaftClient
 from raft.errors import RaftError, SnapshotError
 from raft.types import SnapshotMeta, plain

@@ -21,12 +21,12 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.parse import quote
 
+from raft.cli.admin import Answer
 from raft.cli.certificate_arguments import add_actions
-from raft.cli.running import Answer
 from raft.errors import InvalidConfigError, RaftError
-from raft.files import make_directories, open_file, sync, sync_directory, warn_of_others
 from raft.transport.certificates import certificate_ids, server_uri
 from raft.types import ServerID, check_name
+from raft.util.files import make_directories, open_file, sync, sync_directory, warn_of_others
 
 try:
     from cryptography import x509

@@ -8,13 +8,13 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import fields
 from typing import Any
 
-from raft.cli.manual import find_pages
+from raft.cli.help import find_pages
 from raft.client import RaftClient
 from raft.config import ReloadableConfig
 from raft.errors import RaftError
 from raft.shared import Shared
-from raft.shared.addresses import connect, find_address
-from raft.shared.parts import Parts
+from raft.shared.client.connection import Parts
+from raft.shared.client.discovery import connect, find_address
 from raft.types import Server, ServerSuffrage
 
 _PATIENCE = 1.0  # seconds that a key may wait for the node

@@ -14,7 +14,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
-from raft.cli.running import (
+from raft.cli.admin import (
     DONE,
     FAILED,
     NO_LEADER,
@@ -27,7 +27,7 @@ from raft.cli.running import (
 )
 from raft.client import RaftClient
 from raft.errors import RaftError
-from raft.shared.addresses import connect
+from raft.shared.client.discovery import connect
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
 
 _LOOK = 1.0  # seconds between two looks at a node

@@ -25,12 +25,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raft.cli import pipes, running, runs
+from raft.cli import admin as running
+from raft.cli import pipes, runs
+from raft.cli.admin import DONE, FAILED, NO_SOCKET, Answer, UsageError, check_served, for_json
 from raft.cli.backups import backup, inspect_backup, restore
 from raft.cli.certificate_arguments import add_actions
 from raft.cli.completion import complete
 from raft.cli.doctor import examine
-from raft.cli.folders import (
+from raft.cli.help import show
+from raft.cli.offline import (
     describe,
     is_damaged,
     look_into,
@@ -38,14 +41,12 @@ from raft.cli.folders import (
     write_log,
     write_log_as_json,
 )
-from raft.cli.manual import show
-from raft.cli.running import DONE, FAILED, NO_SOCKET, Answer, UsageError, check_served, for_json
-from raft.cli.services import PrintableFormatter, import_named, serve, web
+from raft.cli.serve import PrintableFormatter, import_named, serve, web
 from raft.cli.shared import lock, shared
 from raft.cli.watch import watch
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
-from raft.shared.addresses import connect, find_address, local_address
-from raft.shared.register import STATES
+from raft.shared.client.discovery import connect, find_address, local_address
+from raft.shared.fsm.run_store import STATES
 from raft.types import printable
 
 _NO_LEADER = "No leader is known here: `raft doctor` says why"
@@ -53,7 +54,7 @@ _WHERE = "where the node is served, as in unix:///run/shop/raft.sock"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command; return its exit status, one of `raft.cli.running`.
+    """Run the command; return its exit status, one of `raft.cli.admin`.
 
     Wrong arguments end the program with 2, as `argparse` has it.
     """
@@ -350,7 +351,7 @@ def _certificates(options: argparse.Namespace) -> Answer:
 def _import_go(options: argparse.Namespace) -> Answer:
     """Take over what a stopped Go server has on disk."""
     try:
-        go_stores = importlib.import_module("raft.cli.go_stores")  # it needs an extra
+        go_stores = importlib.import_module("raft.cli.import_hashicorp")  # it needs an extra
     except ImportError as error:
         raise RaftError(f"{error}: pip install 'raft-threads[hashicorp]'") from None
     go_stores.take_over(options.source, options.folder)

@@ -13,7 +13,7 @@ from typing import BinaryIO
 
 from raft.backup import follow_own_links, names_of
 from raft.errors import RaftError
-from raft.files import check_owner, sync
+from raft.util.files import check_owner, sync
 
 _INPUT, _OUTPUT = 0, 1
 _ARCHIVE = b"PK"  # with which a backup begins

@@ -16,16 +16,16 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 
 from raft.cli import systemd
-from raft.cli.running import DONE, FAILED, NO_SOCKET, Answer, UsageError, moment
-from raft.cli.services import start_log
+from raft.cli.admin import DONE, FAILED, NO_SOCKET, Answer, UsageError, moment
+from raft.cli.serve import start_log
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
 from raft.shared import RunInfo, Shared, Worker
-from raft.shared.addresses import await_address
-from raft.shared.functions import defining_parts
-from raft.shared.handles import list_runs
-from raft.shared.parts import Parts
-from raft.shared.register import STATES
+from raft.shared.client.connection import Parts
+from raft.shared.client.discovery import await_address
+from raft.shared.durable.functions import defining_parts
+from raft.shared.durable.handles import list_runs
+from raft.shared.fsm.run_store import STATES
 from raft.types import one_line, plain
 
 _log = logging.getLogger("raft.work")

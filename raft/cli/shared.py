@@ -10,14 +10,14 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-from raft.cli.running import Answer, UsageError, moment
+from raft.cli.admin import Answer, UsageError, moment
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.runtime import THREADS
 from raft.shared import LockTakenError, Shared
+from raft.shared.client.connection import Parts, describe_sizes
 from raft.shared.dicts import SharedDict
-from raft.shared.parts import Parts, describe_sizes
-from raft.shared.survey import LOCKS, Holder, list_holders, list_jobs
+from raft.shared.inspection import LOCKS, Holder, list_holders, list_jobs
 from raft.types import one_line, plain
 
 _TAKEN = 75  # as other commands have it that could not do their work now: EX_TEMPFAIL

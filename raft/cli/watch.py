@@ -15,7 +15,7 @@ from contextlib import suppress
 from statistics import median
 from typing import NamedTuple
 
-from raft.cli.running import Answer, leader_peers
+from raft.cli.admin import Answer, leader_peers
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.runtime import THREADS

@@ -12,8 +12,8 @@ from typing import Any
 
 from cachelib.base import BaseCache
 
-from raft.contrib.caches import WAIT, Cache
-from raft.shared.checks import check_amount, fit_key, part_of
+from raft.contrib.cache_base import WAIT, Cache
+from raft.shared.client.validation import check_amount, fit_key, part_of
 
 
 class RaftCache(BaseCache):

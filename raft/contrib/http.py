@@ -12,7 +12,7 @@ from raft.errors import (
     OutcomeUnknownError,
     RaftError,
 )
-from raft.shared.results import RunNotFoundError
+from raft.shared.durable.results import RunNotFoundError
 
 
 class Answer(NamedTuple):

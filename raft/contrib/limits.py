@@ -14,11 +14,11 @@ from typing import Any
 
 from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 
+from raft.encoding.values import load_value
 from raft.errors import InvalidConfigError, RaftError
-from raft.shared.addresses import find_address
-from raft.shared.checks import check_seconds, fit_key
-from raft.shared.parts import Parts, client_at
-from raft.values import load_value
+from raft.shared.client.connection import Parts, client_at
+from raft.shared.client.discovery import find_address
+from raft.shared.client.validation import check_seconds, fit_key
 
 _PART = "rate/limits"
 _MOST_TIMES = 100_000  # hits in a moving window

@@ -15,9 +15,9 @@ import pytest
 from raft.endpoint import Endpoint
 from raft.interfaces import FSM
 from raft.node import Raft
+from raft.service.dev_node import open_lone_node
 from raft.shared import SharedMachine
-from raft.shared.lone import open_lone_node
-from raft.shared.parts import redirect_to
+from raft.shared.client.connection import redirect_to
 
 _START = 30.0  # seconds, on a machine that is very busy
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from raft.engine.crowd import Crowd
+from raft.engine.batching import Crowd
 from raft.engine.inbox_messages import (
     Apply,
     ClientMessage,
@@ -22,12 +22,12 @@ from raft.engine.inbox_messages import (
     TransferLeadership,
     VerifyLeader,
 )
-from raft.engine.turn import Turn
+from raft.engine.role_lock import Turn
 from raft.errors import EnqueueTimeoutError, ShutdownNotAppliedError
 from raft.messages import RPC
 from raft.runtime import Deadline, Runtime
 from raft.types import ChangeKind as ChangeKind  # programs import it from here
-from raft.waiting import Waiters, take_out
+from raft.util.lockfree import Waiters, take_out
 
 
 @dataclass(slots=True)
@@ -46,7 +46,7 @@ _GROUPED = (Apply, VerifyLeader, ReadBarrier)  # requests that may wait a moment
 class Inbox:
     """The one queue of the main thread. Any thread posts; only the main thread takes.
 
-    Without a lock, see `raft.waiting`. Invariant: a client whose `submit` raised is never heard;
+    Without a lock, see `raft.util.lockfree`. Invariant: a client whose `submit` raised is never heard;
     one whose `submit` returned gets its answer from the thread that takes the message.
     """
 

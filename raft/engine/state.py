@@ -24,7 +24,7 @@ from raft.types import (
     ServerAddress,
     ServerID,
 )
-from raft.waiting import Waiters
+from raft.util.lockfree import Waiters
 
 HARD_STATE_KEY = b"HardState"
 CLUSTER_ID_KEY = b"ClusterID"

@@ -17,25 +17,26 @@ from functools import partial
 from typing import Any, BinaryIO, ParamSpec, TypeVar, Unpack, overload
 
 from raft.client import RaftClient
+from raft.compat.names import keep_importable
 from raft.folder import open_node
 from raft.interfaces import FSM
 from raft.node import Raft
+from raft.service.environment import open_transport, prepare_metrics, read_members
 from raft.sessions import ExactlyOnce
 from raft.shared.aio import AsyncShared
-from raft.shared.checks import part_of
+from raft.shared.client.connection import Parts
+from raft.shared.client.validation import part_of
 from raft.shared.dicts import Counter, Entry, SharedDict, VersionError
-from raft.shared.environment import open_transport, prepare_metrics, read_members
-from raft.shared.functions import Function, Options
-from raft.shared.handles import Run, RunInfo, list_runs
-from raft.shared.history import DictChange
+from raft.shared.durable.functions import Function, Options
+from raft.shared.durable.handles import Run, RunInfo, StepInfo, list_runs
+from raft.shared.durable.results import RunFailedError, RunNotFoundError, StepError
+from raft.shared.durable.steps import sleep, step, step_key, wait_for
+from raft.shared.durable.workers import Worker
+from raft.shared.fsm.machine import SharedFullError, Table
+from raft.shared.fsm.watches import DictChange
 from raft.shared.jobs import Job, Runner, Turn
 from raft.shared.locks import Lock, LockLostError, LockTakenError
-from raft.shared.parts import Parts
 from raft.shared.queues import LeaseLostError, Queue, RateLimit, Work
-from raft.shared.results import RunFailedError, RunNotFoundError, StepError
-from raft.shared.steps import sleep, step, step_key, wait_for
-from raft.shared.table import SharedFullError, Table
-from raft.shared.workers import Worker
 
 __all__ = [
     "Counter",
@@ -58,6 +59,7 @@ __all__ = [
     "SharedFullError",
     "SharedMachine",
     "StepError",
+    "StepInfo",
     "Turn",
     "VersionError",
     "Work",
@@ -68,6 +70,8 @@ __all__ = [
     "step_key",
     "wait_for",
 ]
+
+keep_importable()
 
 P = ParamSpec("P")
 T = TypeVar("T")

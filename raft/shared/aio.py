@@ -11,9 +11,9 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from raft.shared import tasks
+from raft.shared.client import async_bridge as tasks
 from raft.shared.dicts import Counter, SharedDict
-from raft.shared.history import DictChange
+from raft.shared.fsm.watches import DictChange
 from raft.shared.queues import Queue, RateLimit, Work
 
 P = ParamSpec("P")

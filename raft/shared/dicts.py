@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 from raft.errors import NotAppliedError, RaftError
 from raft.runtime import after_fork_in_child, start_thread
-from raft.shared.checks import Value, check_amount, check_ttl, pack, part_of, unpack
-from raft.shared.history import DictChange
-from raft.shared.parts import Parts
+from raft.shared.client.connection import Parts
+from raft.shared.client.validation import Value, check_amount, check_ttl, pack, part_of, unpack
+from raft.shared.fsm.watches import DictChange
 
 _PAGE = 1000  # keys in an answer
 

@@ -9,11 +9,11 @@ from contextlib import contextmanager, suppress
 from raft.errors import RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, calendar_time, let_pass
-from raft.shared.checks import check_seconds
+from raft.shared.client.connection import Parts
+from raft.shared.client.lease import Hold
+from raft.shared.client.validation import check_seconds
 from raft.shared.dicts import Entry, SharedDict, VersionError
-from raft.shared.holds import Hold
 from raft.shared.locks import Lock, LockTakenError
-from raft.shared.parts import Parts
 
 _log = get_logger(__name__)
 

@@ -17,10 +17,10 @@ from typing import Self
 
 from raft.errors import InvalidConfigError, NotAppliedError, RaftError
 from raft.runtime import THREADS
-from raft.shared import tasks
-from raft.shared.checks import check_seconds, part_of
-from raft.shared.holds import Hold
-from raft.shared.parts import Parts
+from raft.shared.client import async_bridge as tasks
+from raft.shared.client.connection import Parts
+from raft.shared.client.lease import Hold
+from raft.shared.client.validation import check_seconds, part_of
 
 _HANDOVER_TIMEOUT = 15.0  # seconds that a thread waits for a lock that it may have handed over
 

@@ -8,9 +8,9 @@ from math import inf
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS
-from raft.shared.checks import Value, check_seconds, fit_key, pack, part_of, unpack
-from raft.shared.holds import Hold
-from raft.shared.parts import Parts
+from raft.shared.client.connection import Parts
+from raft.shared.client.lease import Hold
+from raft.shared.client.validation import Value, check_seconds, fit_key, pack, part_of, unpack
 
 _log = get_logger(__name__)
 

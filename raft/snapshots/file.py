@@ -21,16 +21,6 @@ from pathlib import Path
 from typing import BinaryIO
 
 from raft.errors import SnapshotCorruptError, SnapshotError, SnapshotVersionError
-from raft.files import (
-    check_link,
-    check_owner,
-    make_directories,
-    open_file,
-    read_file,
-    sync,
-    sync_directory,
-    warn_of_others,
-)
 from raft.interfaces import SnapshotSink
 from raft.logs import get_logger
 from raft.messages import SnapshotReader
@@ -44,6 +34,16 @@ from raft.snapshots.metadata import (
     with_checksum,
 )
 from raft.types import SNAPSHOT_VERSION, Configuration, EntryID, SnapshotMeta
+from raft.util.files import (
+    check_link,
+    check_owner,
+    make_directories,
+    open_file,
+    read_file,
+    sync,
+    sync_directory,
+    warn_of_others,
+)
 
 _log = get_logger(__name__)
 

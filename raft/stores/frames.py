@@ -12,7 +12,7 @@ A frame begins with a header, numbers with their highest byte first:
     CRC32 of the above   4
 
 Then come the entries, in groups of 256, of which the last may have fewer: the size of the group in
-4 bytes, and the group as `raft.entries` packs it.
+4 bytes, and the group as `raft.encoding.entries` packs it.
 
 Nobody else knows the key, so no command can look like a frame. That makes it possible to find the
 frames after a damaged one.
@@ -25,7 +25,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from raft.entries import pack_entries, unpack_entries
+from raft.encoding.entries import pack_entries, unpack_entries
 from raft.errors import ProtocolError
 from raft.types import NO_TERM, Log
 

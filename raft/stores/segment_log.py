@@ -24,7 +24,6 @@ from raft.errors import (
     StoreError,
     StoreReadOnlyError,
 )
-from raft.files import check_directory, make_directories
 from raft.interfaces import CommitTrackingLogStore, RangeLogStore, StableStore
 from raft.logs import get_logger
 from raft.runtime import THREADS, ForkGuard, Runtime
@@ -32,6 +31,7 @@ from raft.stores.frames import KEY_BYTES, pack_frame
 from raft.stores.segment_files import SegmentFiles, Segments, visible
 from raft.stores.segments import NO_SPACE, Places
 from raft.types import NO_INDEX, NO_TERM, Log, check_entries
+from raft.util.files import check_directory, make_directories
 
 _log = get_logger(__name__)
 

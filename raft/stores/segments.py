@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import NamedTuple
 
-from raft.files import check_holes, open_file, sync, sync_directory
 from raft.logs import get_logger
 from raft.stores.frames import Frame
+from raft.util.files import check_holes, open_file, sync, sync_directory
 
 _log = get_logger(__name__)
 

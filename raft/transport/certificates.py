@@ -18,9 +18,9 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from raft.errors import InvalidConfigError
-from raft.files import warn_of_readers
 from raft.transport.pem import end_of_list, is_encrypted, mistake_in, start_of
 from raft.types import ServerID
+from raft.util.files import warn_of_readers
 
 _URI_PREFIX = "raft:server:"
 _MOST_TURNS = 10  # of a handshake with oneself, which takes two

@@ -31,8 +31,8 @@ from raft.messages import (
 )
 from raft.metrics import Laps, rpc_labels
 from raft.runtime import Deadline, Runtime, Task, ThreadGroup, backoff
-from raft.transport.complaints import Complaints
 from raft.transport.delivery import BlankCallerError, Delivery, Identity, check_proof
+from raft.transport.log_throttle import Complaints
 from raft.transport.snapshot_stream import NATIVE, WORKING_INTERVAL, IncomingSnapshot, Wire
 from raft.transport.stream import Stream, StreamLayer
 

@@ -1,7 +1,7 @@
 """Several AppendEntries under way over one connection (thesis 10.2.1), answered in order.
 
 There is no window here: whoever sends counts what is unanswered, in one place, so that sender and
-receiver can never wait for each other (`engine/replication/peer.py`). The peer handles requests
+receiver can never wait for each other (`engine/replication/replicator.py`). The peer handles requests
 strictly in order, so the n-th answer belongs to the n-th request and carries no number.
 """
 

@@ -23,9 +23,9 @@ from collections.abc import Callable, Sequence
 
 from raft.errors import ConnectionLostError, InvalidConfigError, ProtocolError, RPCTimeoutError
 from raft.runtime import Deadline, Runtime
-from raft.transport.coded import CodedStream
 from raft.transport.connection import SECRET_MARK
 from raft.transport.stream import SocketStream
+from raft.transport.wrapped_stream import CodedStream
 from raft.types import ServerID
 
 SHORTEST_SECRET = 32  # bytes: what is sent lets anybody try guesses, as fast as they can

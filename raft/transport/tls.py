@@ -34,7 +34,6 @@ from raft.transport.certificates import (
     reason_of,
     server_uri,
 )
-from raft.transport.coded import CodedStream
 from raft.transport.network import (
     DEFAULT_HANDSHAKE_TIMEOUT,
     DEFAULT_MAX_INBOUND,
@@ -44,6 +43,7 @@ from raft.transport.network import (
 )
 from raft.transport.stream import SocketStream
 from raft.transport.tcp import TCPStreamLayer
+from raft.transport.wrapped_stream import CodedStream
 from raft.types import ServerAddress, ServerID, plain
 
 logger = get_logger(__name__)

@@ -17,8 +17,8 @@ from raft.folder import open_node
 from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.testing.simulation.cluster import SimCluster
+from raft.testing.simulation.data_loss import Forgetting
 from raft.testing.simulation.faults import DiskFaults
-from raft.testing.simulation.forgetting import Forgetting
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import Scheduler
 

@@ -7,8 +7,8 @@ import pytest
 
 from examples.kv.tour import free_address
 from raft import Config, Configuration, Log, Raft, Server, bootstrap_cluster
-from raft.cli.folders import look_into
 from raft.cli.main import main
+from raft.cli.offline import look_into
 from raft.snapshots import FileSnapshotStore
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport

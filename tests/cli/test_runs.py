@@ -11,7 +11,7 @@ import pytest
 
 from raft.cli.main import main
 from raft.endpoint import Endpoint
-from raft.engine.lifecycle.gauges import Gauges
+from raft.engine.diagnostics.gauges import Gauges
 from raft.shared import RunFailedError, Shared, SharedMachine, step, wait_for
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
@@ -171,7 +171,7 @@ def test_sigterm_waits_for_the_step_and_not_for_the_function(shared, work, tmp_p
 def test_the_run_of_a_killed_worker_is_free_long_before_its_lease_ends(
     shared, work, tmp_path, monkeypatch, is_seen
 ):
-    monkeypatch.setattr("raft.serving.clients_end._HAS_PIDFD", is_seen)
+    monkeypatch.setattr("raft.ipc.process_watch._HAS_PIDFD", is_seen)
     worker, run = work("app"), shared.durable(lambda: 1, name="sell").start()
     until((tmp_path / "begun").exists, ANSWER)
 

@@ -4,7 +4,7 @@ import select
 
 from raft.codec import dumps
 from raft.endpoint import Endpoint
-from raft.serving.frames import Address, frame
+from raft.ipc.protocol import Address, frame
 from raft.testing.cluster import Cluster, wait_for
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raft import Config
-from raft.dead_servers import remove_dead_server
+from raft.service.dead_servers import remove_dead_server
 from raft.testing.cluster import SCALE, Cluster
 from tests.cluster.helpers import ANSWER
 

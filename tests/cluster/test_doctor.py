@@ -15,9 +15,9 @@ import pytest
 
 from examples.kv.tour import free_address
 from raft import Config, Log, Raft, RaftState
+from raft.cli.admin import DONE, FAILED, NO_LEADER, TROUBLE
 from raft.cli.doctor import View, compare
 from raft.cli.main import main
-from raft.cli.running import DONE, FAILED, NO_LEADER, TROUBLE
 from raft.endpoint import Endpoint
 from raft.errors import SnapshotError
 from raft.folder import open_node
@@ -252,7 +252,7 @@ class PoorFSM(RecordingFSM):
 
 
 def test_a_state_machine_that_waits(doctor: Doctor, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.engine.lifecycle.explain._LONG_APPLY", 0.1)
+    monkeypatch.setattr("raft.engine.diagnostics.explain._LONG_APPLY", 0.1)
     with Cluster(1, make_fsm=PoorFSM) as cluster:
         node = cluster.leader().node
         before = node.barrier()
@@ -333,7 +333,7 @@ def test_nodes_that_contradict_each_other() -> None:
 def test_the_sockets_may_stand_before_the_command(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.cli.running._START_SECONDS", 0.1)
+    monkeypatch.setattr("raft.cli.admin._START_SECONDS", 0.1)
     sockets = [f"unix://{tmp_path}/{name}.sock" for name in ("n1", "n2")]
 
     assert main(["--socket", sockets[0], "--socket", sockets[1], "doctor"]) == FAILED
@@ -343,6 +343,6 @@ def test_the_sockets_may_stand_before_the_command(
 
 
 def test_a_node_that_does_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.cli.running._START_SECONDS", 0.1)
+    monkeypatch.setattr("raft.cli.admin._START_SECONDS", 0.1)
 
     assert main(["doctor", "--socket", f"unix://{tmp_path}/raft.sock"]) == FAILED

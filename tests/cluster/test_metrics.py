@@ -8,9 +8,9 @@ import pytest
 
 from raft import Configuration, EnqueueTimeoutError, InmemSink, NotLeaderError, Raft, Server
 from raft.engine import inbox
+from raft.engine.diagnostics.gauges import Gauges
 from raft.engine.lifecycle import threads
-from raft.engine.lifecycle.gauges import Gauges
-from raft.engine.turn import Turn
+from raft.engine.role_lock import Turn
 from raft.metrics import METRICS, Kind
 from raft.runtime import THREADS, ThreadRuntime
 from raft.snapshots import InmemSnapshotStore

@@ -22,10 +22,10 @@ from werkzeug.wrappers import Response
 
 from examples.kv.tour import free_address
 from raft import Config, InvalidConfigError
-from raft.cli.services import allow_many_files
+from raft.cli.serve import allow_many_files
 from raft.client import RaftClient
 from raft.contrib.web import MOST_BYTES, make_page
-from raft.contrib.web_actions import ACTIONS
+from raft.contrib.web.actions import ACTIONS
 from raft.endpoint import Endpoint
 from raft.shared import Shared, SharedMachine
 from raft.testing.cluster import SCALE, Cluster
@@ -133,7 +133,7 @@ def test_a_host_that_cannot_ask_the_leader_offers_no_change(
 def test_a_node_that_is_away_is_reported_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("raft.contrib.web_cluster", "raft.contrib.web_actions"):
+    for module in ("raft.contrib.web.cluster", "raft.contrib.web.actions"):
         monkeypatch.setattr(f"{module}.PATIENCE", 0.05)
     with RaftClient(f"unix://{tmp_path}/raft.sock") as client:
         visitor = make_page(client, token=TOKEN).test_client()

@@ -20,7 +20,7 @@ from raft.client import RaftClient
 from raft.contrib.web import make_page
 from raft.endpoint import Endpoint
 from raft.shared import Run, Shared, SharedMachine
-from raft.shared.questions import METHODS
+from raft.shared.fsm.key_queries import METHODS
 from raft.testing.cluster import Cluster, wait_for
 from tests.cluster.helpers import ANSWER
 from tests.cluster.shop import shop
@@ -56,8 +56,8 @@ def runs(shared: Shared) -> Iterator[Runs]:
 
 @pytest.fixture
 def visitor(client: RaftClient, monkeypatch: pytest.MonkeyPatch) -> FlaskClient:
-    monkeypatch.setattr("raft.contrib.web_parts.PATIENCE", ANSWER)  # the machine may be busy
-    monkeypatch.setattr("raft.contrib.web_cluster.PATIENCE", ANSWER)
+    monkeypatch.setattr("raft.contrib.web.primitives.PATIENCE", ANSWER)  # the machine may be busy
+    monkeypatch.setattr("raft.contrib.web.cluster.PATIENCE", ANSWER)
     return operator(client)
 
 
@@ -233,7 +233,7 @@ def test_jobs_are_shown(visitor: FlaskClient, shared: Shared) -> None:
 def test_lists_have_an_end(
     visitor: FlaskClient, shared: Shared, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("raft.contrib.web_parts", "raft.contrib.web_runs"):
+    for module in ("raft.contrib.web.primitives", "raft.contrib.web.runs"):
         monkeypatch.setattr(f"{module}._FEW", 2)
         monkeypatch.setattr(f"{module}._MOST", 3)
     for name in "abcde":
@@ -336,11 +336,11 @@ def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(tmp_pa
 def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
     cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("raft.contrib.web_parts", "raft.contrib.web_cluster"):
+    for module in ("raft.contrib.web.primitives", "raft.contrib.web.cluster"):
         monkeypatch.setattr(f"{module}.PATIENCE", 0.1)
     has_begun, go_on = threading.Event(), threading.Event()
     monkeypatch.setattr(
-        "raft.shared.table._Nobody.apply", lambda *_: has_begun.set() or go_on.wait(ANSWER)
+        "raft.shared.fsm.machine._Nobody.apply", lambda *_: has_begun.set() or go_on.wait(ANSWER)
     )
     cluster.leader().node.apply(b"hang")
     has_begun.wait(ANSWER)
@@ -368,7 +368,7 @@ def test_a_node_of_an_earlier_release_shows_what_it_can(
 def test_a_node_without_functions_says_so(
     visitor: FlaskClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.shared.table.QUESTIONS", ())
+    monkeypatch.setattr("raft.shared.fsm.machine.QUESTIONS", ())
 
     for path in ("/", "/runs", "/runs/17"):
         assert "too old for durable functions" in read(visitor, path)

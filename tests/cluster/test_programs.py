@@ -20,13 +20,13 @@ from raft import (
     VersionedFSM,
     recover_cluster,
 )
+from raft.encoding.values import dump_value
 from raft.engine.fsm.versions import Program
 from raft.messages import ForwardRequest
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
-from raft.shared.table import MARK, Table
+from raft.shared.fsm.machine import MARK, Table
 from raft.testing.cluster import SCALE, Cluster, wait_for
-from raft.values import dump_value
 from tests.cluster.helpers import ANSWER, HEARTBEAT, hand_over, header_of, stays_so, stranger
 
 ABOVE = b"\0raft.shared 2\n" + dump_value(["above", 0])

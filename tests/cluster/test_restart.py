@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raft import Config
+from raft.engine.roles.follower import Follower
 from raft.interfaces import CommitTrackingLogStore, MonotonicLogStore
-from raft.roles.follower import Follower
 from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore, LogCache
 from raft.testing.cluster import SCALE, Cluster, Member

@@ -19,7 +19,7 @@ from raft import (
     SnapshotMeta,
     StorageFailedError,
 )
-from raft.roles.leading import user_restore
+from raft.engine.roles.leadership import user_restore
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import Cluster, Member

@@ -10,7 +10,7 @@ import pytest
 from raft import Raft
 from raft.endpoint import Endpoint
 from raft.shared import SharedMachine
-from raft.shared.parts import client_at
+from raft.shared.client.connection import client_at
 from raft.testing.cluster import Cluster
 
 

@@ -16,9 +16,10 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from raft import Raft
-from raft.contrib import caches
+from raft.contrib import cache_base as caches
 from raft.contrib.cachelib import RaftCache
-from raft.shared import Shared, table
+from raft.shared import Shared
+from raft.shared.fsm import machine as table
 
 
 class Size(IntEnum):

@@ -15,7 +15,7 @@ from limits.strategies import (
 
 from raft.contrib.limits import RaftStorage
 from raft.errors import InvalidConfigError
-from raft.shared.parts import Parts, client_at
+from raft.shared.client.connection import Parts, client_at
 
 TWO = parse("2 per hour")
 

@@ -28,11 +28,11 @@ import raftsqlite.schema
 import raftsqlite.store
 from raft.engine.state import CLUSTER_ID_KEY, HARD_STATE_KEY, HardState
 from raft.errors import KeyNotFoundError
-from raft.files import sync_directory
 from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore, SegmentLog
 from raft.testing.contracts import CONFIGURATION, entries
 from raft.types import SnapshotMeta
+from raft.util.files import sync_directory
 from raftsqlite import SQLiteStore
 
 GOLDEN = Path(__file__).resolve().parents[1] / "vectors" / "store-v1"

@@ -5,8 +5,10 @@ from dataclasses import replace
 import pytest
 
 from raft.engine.receivers.append_entries import answer_heartbeat
-from raft.engine.rereading import recover_disk
+from raft.engine.roles.candidate import Candidate
+from raft.engine.roles.follower import Follower
 from raft.engine.state import CLUSTER_ID_KEY, HardState
+from raft.engine.store_recovery import recover_disk
 from raft.errors import (
     ClusterMismatchError,
     CommittedConflictError,
@@ -17,12 +19,10 @@ from raft.errors import (
 )
 from raft.messages import AppendEntriesRequest, RPCHeader
 from raft.observer import LeaderObservation
-from raft.roles.candidate import Candidate
-from raft.roles.follower import Follower
 from raft.stores import InmemStore
 from raft.testing.script import Asked, ScriptedNode, configuration_entry, entries, header, servers
 from raft.types import EntryID, Log, LogType, RaftState
-from tests.roles.bench import failing
+from tests.roles.fixtures import failing
 from tests.votes import vote
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.fsm.callers import Call
+from raft.engine.fsm.forwarded_calls import Call
 from raft.errors import (
     AnswerLostError,
     ConnectionLostError,

@@ -7,10 +7,10 @@ that are on this disk.
 import pytest
 
 from raft.engine.log.raft_log import RaftLog
+from raft.engine.roles.leader import Leader
 from raft.engine.state import HardState
 from raft.errors import IncompatibleLogStoreError
 from raft.messages import AppendEntriesRequest
-from raft.roles.leader import Leader
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore, LogCache
 from raft.testing.fsm import RecordedSnapshot, RecordingFSM

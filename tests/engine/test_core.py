@@ -6,8 +6,9 @@ import pytest
 
 from raft.engine.core import NodeLogger, StoppingError
 from raft.engine.inbox_messages import Apply, Bootstrap, ReadConfirmed, SnapshotReceived
-from raft.engine.rereading import recover_disk, wait_for_writes
+from raft.engine.roles.follower import Follower
 from raft.engine.state import HardState, NodeState
+from raft.engine.store_recovery import recover_disk, wait_for_writes
 from raft.errors import (
     NotLeaderError,
     RaftInternalError,
@@ -17,11 +18,10 @@ from raft.errors import (
 from raft.futures import ApplyFuture, Future, IndexFuture
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from raft.observer import LeaderObservation
-from raft.roles.follower import Follower
 from raft.runtime import Deadline, ThreadRuntime
 from raft.testing.script import Asked, ScriptedNode, configuration_entry, entries, header, servers
 from raft.types import EntryID, LogType, RaftState, SnapshotMeta
-from tests.roles.bench import failing
+from tests.roles.fixtures import failing
 
 
 def node_with(*terms, **more):

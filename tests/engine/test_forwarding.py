@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from raft.answers import Raised
 from raft.config import Config
-from raft.engine.forwarder import Forwarder
-from raft.engine.fsm.callers import Call, ForwardedCalls
+from raft.encoding.results import Raised
+from raft.engine.context import World
+from raft.engine.forwarding.forwarder import Forwarder
+from raft.engine.forwarding.leader_client import Line
+from raft.engine.fsm.forwarded_calls import Call, ForwardedCalls
 from raft.engine.fsm.versions import Program
-from raft.engine.line import Line
-from raft.engine.world import World
 from raft.errors import (
     ConnectionLostError,
     OutcomeUnknownError,

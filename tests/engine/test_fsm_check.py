@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.fsm.check import check_fsm
+from raft.engine.fsm.validation import check_fsm
 from raft.testing.fsm import BatchingRecordingFSM, ConfigurationRecordingFSM, RecordingFSM
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from raft.engine.fsm.restores import Trial
 from raft.engine.inbox_messages import Apply, FSMPoisoned
-from raft.engine.rereading import wait_for_writes
+from raft.engine.store_recovery import wait_for_writes
 from raft.errors import (
     FSMFailedError,
     LeadershipLostError,
@@ -19,7 +19,7 @@ from raft.futures import STANDALONE, ApplyFuture, Future
 from raft.testing.fsm import RecordedSnapshot, RecordingFSM
 from raft.testing.script import ScriptedNode, entries, servers
 from raft.types import EntryID, LogType
-from raft.waiting import Place
+from raft.util.lockfree import Place
 
 
 def node_with(count, fsm=None, **more):

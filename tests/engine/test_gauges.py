@@ -2,8 +2,8 @@
 
 import pytest
 
-from raft.engine.lifecycle.gauges import Gauges
-from raft.engine.lifecycle.stats import describe
+from raft.engine.diagnostics.gauges import Gauges
+from raft.engine.diagnostics.stats import describe
 from raft.engine.state import HardState
 from raft.metrics import InmemSink
 from raft.testing.script import ScriptedNode, entries

@@ -5,8 +5,8 @@ from itertools import pairwise
 import pytest
 
 from raft.engine.inbox_messages import BeatAnswered, NewerTermSeen, PeerMet
-from raft.engine.plausible import FURTHEST_AHEAD
 from raft.engine.replication.heartbeat import Heartbeats, Links
+from raft.engine.validation import FURTHEST_AHEAD
 from raft.errors import PeerUnreachableError
 from raft.messages import AppendEntriesResponse, RPCHeader
 from raft.observer import FailedHeartbeatObservation, ResumedHeartbeatObservation

@@ -1,6 +1,6 @@
 import pytest
 
-from raft.engine.budget import ByteBudget
+from raft.engine.backpressure import ByteBudget
 from raft.engine.inbox import Inbox
 from raft.engine.inbox_messages import (
     Apply,

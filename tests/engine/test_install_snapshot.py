@@ -5,14 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.fsm.writing import copy_snapshot
 from raft.engine.inbox_messages import SnapshotReceived
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
+from raft.engine.roles.candidate import Candidate
+from raft.engine.roles.follower import Follower
+from raft.engine.snapshotting.writer import copy_snapshot
 from raft.engine.state import CLUSTER_ID_KEY, HardState, restore_under_way
 from raft.errors import NoThreadError, SnapshotError, StorageFailedError
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
-from raft.roles.candidate import Candidate
-from raft.roles.follower import Follower
 from raft.snapshots import FileSnapshotStore
 from raft.testing.determinism import persisted
 from raft.testing.fsm import RecordedSnapshot, RecordingFSM

@@ -1,6 +1,6 @@
 import pytest
 
-from raft.engine.members.membership import Membership, next_configuration
+from raft.engine.membership.configurations import Membership, next_configuration
 from raft.errors import ConfigurationChangedError, InvalidConfigurationError
 from raft.testing.script import servers
 from raft.types import EMPTY_CONFIGURATION, ChangeKind, Configuration, Server, ServerSuffrage

@@ -12,7 +12,7 @@ from raft.interfaces import RangeLogStore, SuffixReplacingLogStore
 from raft.stores import InmemStore
 from raft.testing.script import ScriptedStore, entries
 from raft.types import NO_ENTRY, EntryID
-from tests.roles.bench import failing
+from tests.roles.fixtures import failing
 
 PLENTY = 1 << 20
 

@@ -7,7 +7,7 @@ import pytest
 from raft import recover_cluster
 from raft.config import Config
 from raft.engine.lifecycle.recovery import derive_cluster_id
-from raft.engine.log.damage import note_replaced
+from raft.engine.log.corruption import note_replaced
 from raft.engine.state import CLUSTER_ID_KEY, HardState
 from raft.errors import (
     CantRecoverError,

@@ -5,10 +5,10 @@ from collections import deque
 import pytest
 
 from raft.engine.inbox_messages import LogCorrupted, NewerTermSeen
-from raft.engine.plausible import FURTHEST_AHEAD
 from raft.engine.replication.heartbeat import Links
-from raft.engine.replication.peer import PeerReplicator
-from raft.engine.replication.window import Sent, Window
+from raft.engine.replication.pipeline import Sent, Window
+from raft.engine.replication.replicator import PeerReplicator
+from raft.engine.validation import FURTHEST_AHEAD
 from raft.errors import ConnectionLostError, PeerUnreachableError, RemoteError, RPCTimeoutError
 from raft.messages import (
     AppendEntriesRequest,

@@ -5,6 +5,8 @@ from functools import partial
 import pytest
 
 from raft.engine.receivers.request_vote import reason_not_to_lead
+from raft.engine.roles.candidate import Candidate
+from raft.engine.roles.follower import Follower
 from raft.engine.state import UNKNOWN_CANDIDATE, HardState
 from raft.errors import NotLeaderError, RemoteError, StorageFailedError, UnsupportedProtocolError
 from raft.messages import (
@@ -15,11 +17,9 @@ from raft.messages import (
     TimeoutNowRequest,
 )
 from raft.observer import LeaderObservation
-from raft.roles.candidate import Candidate
-from raft.roles.follower import Follower
 from raft.testing.script import Asked, ScriptedNode, entries, header, servers
 from raft.types import EntryID, RaftState
-from tests.roles.bench import failing
+from tests.roles.fixtures import failing
 from tests.votes import pre_vote, vote
 
 

@@ -2,8 +2,8 @@ from contextlib import closing
 
 import pytest
 
-from raft.engine.fsm.snapshotter import Snapshotter
 from raft.engine.inbox_messages import SnapshotTaken
+from raft.engine.snapshotting.snapshotter import Snapshotter
 from raft.errors import (
     NothingNewToSnapshotError,
     ShutdownNotAppliedError,

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft.answers import Raised
+from raft.encoding.results import Raised
 from raft.engine.fsm.faults import is_machine_fault
 from raft.engine.fsm.state_machine import StateMachine
 from raft.errors import (

@@ -6,19 +6,19 @@ import pytest
 
 from raft import SnapshotError, TooOldError, VersionedFSM
 from raft.codec import decode_message, encode_message
+from raft.encoding.values import dump_value
 from raft.engine.fsm.state_machine import StateMachine
 from raft.engine.fsm.versions import VERSIONS_MARK, Program, Versions, raising, read_versions
-from raft.engine.fsm.writing import persist, write_snapshot
+from raft.engine.snapshotting.writer import persist, write_snapshot
 from raft.interfaces import WrappingFSM
 from raft.messages import RPCHeader, TimeoutNowRequest
 from raft.runtime import THREADS
 from raft.sessions import ExactlyOnce, encode_opening
 from raft.shared import SharedMachine
-from raft.shared.table import MARK
+from raft.shared.fsm.machine import MARK
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.script import servers
 from raft.types import Log, LogType, SnapshotMeta
-from raft.values import dump_value
 
 COUNT = MARK + dump_value(["count", "c", "", 1, None])
 ABOVE = b"\0raft.shared 2\n" + dump_value(["above", 10**18])

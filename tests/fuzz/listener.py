@@ -13,11 +13,11 @@ from raft.codec import decode_message
 from raft.engine.core import StoppingError
 from raft.engine.receivers.append_entries import answer_heartbeat
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
+from raft.engine.roles.follower import run_follower
 from raft.engine.state import HardState
 from raft.errors import UnsettledSnapshotError
 from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, Response, RPCHeader
 from raft.node import _LOOPS
-from raft.roles.follower import run_follower
 from raft.runtime import QueueEmpty
 from raft.testing.manual import ManualQueue, ManualRuntime
 from raft.testing.script import ScriptedNode, entries

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from benchmarks.bench_recovery import Cluster
 from benchmarks.systems import MissingError, prepare
-from raft.cli.go_stores import take_over
+from raft.cli.import_hashicorp import take_over
 from raft.testing.cluster import wait_for
 from tests.interop.capture import ANSWERS, record
 

@@ -21,8 +21,8 @@ from collections.abc import Sequence
 from tests.mutants.mutants import Mutant, mutants_of
 from tests.patching import ROOT, Workshop, WrongCheckError, try_all
 
-FOLDERS = ("raft/engine", "raft/roles")
-FILES = ("raft/entries.py", "raft/sessions.py")
+FOLDERS = ("raft/engine",)
+FILES = ("raft/encoding/entries.py", "raft/sessions.py")
 TESTS = ("tests/engine", "tests/roles", "tests/paper")
 WANTED = 0.75  # of the mutants must be caught; some of the others cannot be
 LONGEST_RUN = 900.0  # seconds; a single test that hangs ends much earlier, and has failed

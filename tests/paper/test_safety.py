@@ -9,9 +9,9 @@ One node, peers played by the test. Clusters under chance check the same from ou
 
 import pytest
 
+from raft.engine.roles.leader import Leader
 from raft.engine.state import HardState
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse
-from raft.roles.leader import Leader
 from raft.testing.script import ScriptedNode, entries, header, servers
 from raft.types import EntryID
 from tests.votes import vote

@@ -15,7 +15,7 @@ import pytest
 from examples.kv.tour import free_address
 from raft.errors import InvalidConfigError
 from raft.shared import Shared
-from raft.shared.addresses import find_address
+from raft.shared.client.discovery import find_address
 from tests.processes.hosts import PATIENCE, ROOT
 
 pytestmark = pytest.mark.timeout(90)
@@ -41,7 +41,7 @@ def raft(*arguments: str, **more: str) -> subprocess.CompletedProcess[str]:
 
 @contextmanager
 def serving(monkeypatch: pytest.MonkeyPatch, **more: str) -> Iterator[Shared]:
-    monkeypatch.setattr("raft.shared.addresses._START", PATIENCE)  # the machine may be busy
+    monkeypatch.setattr("raft.shared.client.discovery._START", PATIENCE)  # the machine may be busy
     shared = Shared(timeout=PATIENCE)
     with subprocess.Popen([sys.executable, "-m", "raft", "serve"], env=os.environ | more) as node:
         try:

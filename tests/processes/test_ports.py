@@ -18,7 +18,7 @@ from raft.cli.probes import answering_probes
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
 from raft.shared import Shared
-from raft.shared.addresses import connect
+from raft.shared.client.discovery import connect
 from raft.testing.cluster import wait_for
 from raft.transport.listening import split_address
 from tests.processes.hosts import PATIENCE, Host

@@ -2,7 +2,7 @@
 
 import sqlite3
 
-from raft.entries import pack_entries, unpack_entries
+from raft.encoding.entries import pack_entries, unpack_entries
 
 
 def spoil(connection: sqlite3.Connection, index: int, **fields: object) -> None:

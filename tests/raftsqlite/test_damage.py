@@ -17,7 +17,7 @@ from raft.testing.contracts import entries
 from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
-from raftsqlite.mark import Mark, Position
+from raftsqlite.high_water_mark import Mark, Position
 from raftsqlite.wal import check_write_ahead_log
 from tests.raftsqlite.spoil import spoil
 

@@ -9,7 +9,7 @@ import pytest
 from raft.errors import StoreError
 from raft.testing.contracts import entries, stored
 from raftsqlite import SQLiteStore
-from raftsqlite.guard import FilesInPlace
+from raftsqlite.locking import FilesInPlace
 
 
 @pytest.fixture

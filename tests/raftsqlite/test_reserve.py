@@ -131,7 +131,7 @@ def test_a_lock_file_that_cannot_say_who_has_it_locks_all_the_same(tmp_path, mon
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("raftsqlite.guard.os.write", full)
+    monkeypatch.setattr("raftsqlite.locking.os.write", full)
 
     SQLiteStore(tmp_path / "raft.db").close()
     SQLiteStore(tmp_path / "raft.db").close()

@@ -9,12 +9,12 @@ from raft.engine.inbox_messages import (
     NewerTermSeen,
     VoteReceived,
 )
+from raft.engine.roles.candidate import Candidate
+from raft.engine.roles.follower import Follower
 from raft.engine.state import HardState
 from raft.futures import Future
 from raft.messages import AppendEntriesRequest, RequestPreVoteRequest, RequestVoteRequest
 from raft.observer import LeaderObservation
-from raft.roles.candidate import Candidate
-from raft.roles.follower import Follower
 from raft.testing.script import (
     DEADLINE,
     Asked,
@@ -26,7 +26,7 @@ from raft.testing.script import (
     servers,
 )
 from raft.types import EMPTY_CONFIGURATION, EntryID, RaftState
-from tests.roles.bench import failing
+from tests.roles.fixtures import failing
 from tests.votes import vote
 
 TIMEOUT = 0.1  # ScriptedNode's heartbeat_timeout

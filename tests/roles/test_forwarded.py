@@ -4,7 +4,7 @@ import pytest
 
 from raft.messages import ForwardRequest, ReadIndexRequest
 from raft.testing.script import header
-from tests.roles.bench import NOOP, Bench
+from tests.roles.fixtures import NOOP, Bench
 
 
 @pytest.fixture

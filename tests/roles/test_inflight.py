@@ -1,8 +1,8 @@
 from raft.engine.inbox_messages import Apply
+from raft.engine.roles.leadership.inflight import Dispatches, InFlight
 from raft.errors import LeadershipLostError
 from raft.futures import IndexFuture
 from raft.metrics import Aggregate, InmemSink, Metrics
-from raft.roles.leading.inflight import Dispatches, InFlight
 from raft.testing.manual import ManualRuntime
 from raft.types import LogType
 

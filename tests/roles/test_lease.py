@@ -1,8 +1,8 @@
 import pytest
 
 from raft.engine.inbox_messages import VerifyLeader
+from raft.engine.roles.leadership.lease import SHORTEST_CHECK, Lease, Verifications, quorum_contact
 from raft.futures import Future
-from raft.roles.leading.lease import SHORTEST_CHECK, Lease, Verifications, quorum_contact
 from raft.testing.script import servers
 
 THREE = servers("n1", "n2", "n3")

@@ -1,9 +1,9 @@
 """Which messages of the inbox each role takes."""
 
 from raft.engine.inbox_messages import ClientMessage, ControlMessage
-from raft.roles.candidate import Candidate
-from raft.roles.follower import Follower
-from raft.roles.leader import Leader
+from raft.engine.roles.candidate import Candidate
+from raft.engine.roles.follower import Follower
+from raft.engine.roles.leader import Leader
 from raft.testing.script import ScriptedNode, servers
 
 

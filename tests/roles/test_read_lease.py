@@ -3,13 +3,13 @@
 import pytest
 
 from raft.engine.inbox_messages import NewerTermSeen, PeerMet
+from raft.engine.roles.follower import Follower
+from raft.engine.roles.leadership.read_lease import _MARGIN
 from raft.errors import NotLeaderError
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse, TimeoutNowRequest
-from raft.roles.follower import Follower
-from raft.roles.leading.read_lease import _MARGIN
 from raft.testing.script import header, servers
 from raft.types import ChangeKind
-from tests.roles.bench import NOOP, TERM, Bench
+from tests.roles.fixtures import NOOP, TERM, Bench
 
 LENGTH = 1.0  # seconds that voters promise
 USED = LENGTH * (1 - _MARGIN)  # that the leader counts on

@@ -7,13 +7,13 @@ from raft.engine.inbox_messages import (
     PeerMet,
     ReadBarrier,
 )
+from raft.engine.roles.follower import Follower
 from raft.errors import NotLeaderError
 from raft.futures import IndexFuture
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse
-from raft.roles.follower import Follower
 from raft.runtime import Deadline
 from raft.testing.script import header, servers
-from tests.roles.bench import NOOP, TERM, Bench
+from tests.roles.fixtures import NOOP, TERM, Bench
 
 
 def test_a_read_waits_for_a_quorum_and_for_the_fsm():

@@ -3,6 +3,7 @@
 import pytest
 
 from raft.engine.inbox_messages import NewerTermSeen
+from raft.engine.roles.leadership.transfer import pick_target
 from raft.errors import (
     LeadershipLostError,
     LeadershipTransferError,
@@ -10,10 +11,9 @@ from raft.errors import (
     RPCTimeoutError,
 )
 from raft.messages import TimeoutNowRequest, TimeoutNowResponse
-from raft.roles.leading.transfer import pick_target
 from raft.testing.script import header, servers
 from raft.types import ChangeKind, LogType, RaftState
-from tests.roles.bench import NOOP, TERM, Bench
+from tests.roles.fixtures import NOOP, TERM, Bench
 
 FOUR = servers("l", "a", "b", "c")
 

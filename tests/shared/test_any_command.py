@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
+from raft.encoding.values import load_value
 from raft.errors import RaftError
 from raft.interfaces import take_view
 from raft.shared import Shared
-from raft.shared.table import Table
+from raft.shared.fsm.machine import Table
 from raft.types import Log, LogType
-from raft.values import load_value
 
 LONG = "x" * 20_000
 NAMES = ["a", "b", "é/ü", "", " ", "x" * 1024, LONG, b"a", 3, None, "a\nb", "\ud800"]

@@ -10,7 +10,7 @@ from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError, TransportShutdownError
 from raft.shared import Shared, SharedMachine
-from raft.shared.parts import redirect_to
+from raft.shared.client.connection import redirect_to
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds

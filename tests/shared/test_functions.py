@@ -28,7 +28,7 @@ from raft.shared import (
     step_key,
     wait_for,
 )
-from raft.shared.schedules import Schedule
+from raft.shared.durable.schedules import Schedule
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 
@@ -338,7 +338,7 @@ def test_a_worker_that_is_not_sure_of_its_run_asks_before_it_begins_a_step(
     shared, acts, act, monkeypatch
 ):
     """Between two steps its run is given away, as after a pause or the silence of its host."""
-    monkeypatch.setattr("raft.shared.attempts._SURE", 0.3)
+    monkeypatch.setattr("raft.shared.durable.execution._SURE", 0.3)
     gate = Gate()
     sell = shared.durable(lambda: [gate.slow(), step(act)], name="sell")
     worker, run = shared.work(1), sell.start()
@@ -439,7 +439,7 @@ def test_a_run_waits_for_code_that_takes_its_arguments(shared):
 
 
 def test_a_node_without_functions_gets_no_command_of_them(shared, monkeypatch):
-    monkeypatch.setattr("raft.shared.table.QUESTIONS", ())
+    monkeypatch.setattr("raft.shared.fsm.machine.QUESTIONS", ())
 
     with pytest.raises(NotAppliedError, match="too old for durable functions"):
         shared.durable(count_workers).start()
@@ -517,7 +517,7 @@ def in_thread(call):
     ],
 )
 def test_what_cannot_work_fails_at_once_and_says_what_to_write(shared, body, advice, monkeypatch):
-    monkeypatch.setattr("raft.shared.attempts.MOST_STEPS", 3)
+    monkeypatch.setattr("raft.shared.durable.execution.MOST_STEPS", 3)
 
     error = failure(shared, shared.durable(lambda: body(), name="wrong", pause=60))
 

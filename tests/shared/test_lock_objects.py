@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from raft.shared import LockLostError, LockTakenError, Shared, SharedMachine, locks
-from raft.shared.holds import Hold
+from raft.shared.client.lease import Hold
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds

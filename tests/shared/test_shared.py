@@ -16,7 +16,7 @@ import pytest
 from freezegun import freeze_time
 
 from examples.kv.tour import free_address
-from raft.cli.running import status
+from raft.cli.admin import status
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError

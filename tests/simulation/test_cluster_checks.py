@@ -8,7 +8,7 @@ from raft.codec import encode_configuration
 from raft.errors import RaftInternalError
 from raft.testing.contracts import entries
 from raft.testing.simulation.cluster import NodeFailedError, SimCluster
-from raft.testing.simulation.harm import is_whole, may_harm
+from raft.testing.simulation.fault_limits import is_whole, may_harm
 from raft.testing.simulation.machine import NO_MARK, MarkedFSM, pack_state
 from raft.testing.simulation.runtime import Scheduler
 from raft.types import Configuration, Log, LogType
@@ -97,7 +97,7 @@ def test_a_node_that_fails_ends_the_run(monkeypatch):
     def break_it(self, _):
         raise RaftInternalError("broken on purpose")
 
-    monkeypatch.setattr("raft.roles.leader.Leader.on_commit", break_it)
+    monkeypatch.setattr("raft.engine.roles.leader.Leader.on_commit", break_it)
 
     with pytest.raises(NodeFailedError, match="broken on purpose"):
         in_led_cluster(lambda cluster, leader: cluster.scheduler.sleep(5.0), 3)

@@ -13,7 +13,7 @@ from raft.testing.simulation.runtime import (
     SimRuntime,
     SimulationError,
 )
-from raft.waiting import Relay
+from raft.util.lockfree import Relay
 from tests.simulation.worlds import first_task
 
 in_world = first_task(lambda scheduler: scheduler.current_task().process)

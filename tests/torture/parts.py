@@ -22,9 +22,9 @@ from itertools import count, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raft.encoding.values import load_value
 from raft.errors import NotAppliedError, RaftError
 from raft.shared import Shared
-from raft.values import load_value
 from tests.torture.sources import ROOT, options_for
 
 if TYPE_CHECKING:

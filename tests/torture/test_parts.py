@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raft.values import dump_value
+from raft.encoding.values import dump_value
 from tests.torture.parts import violations
 
 HOLD = {"kind": "hold", "name": "a", "is_wrong": False, "was_held": True, "written": True}

@@ -1,6 +1,6 @@
 import pytest
 
-from raft.entries import MOST_ENTRIES, pack_entries, receive_entries, unpack_entries
+from raft.encoding.entries import MOST_ENTRIES, pack_entries, receive_entries, unpack_entries
 from raft.errors import ProtocolError
 from raft.types import Log, LogType
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from raft.engine.fsm.writing import copy_snapshot
+from raft.engine.snapshotting.writer import copy_snapshot
 from raft.errors import SnapshotCorruptError, SnapshotError
-from raft.files import read_file
 from raft.runtime import ThreadRuntime
 from raft.snapshots import FileSnapshotStore
 from raft.snapshots.metadata import seal_metadata
 from raft.testing.contracts import CONFIGURATION, begin_snapshot, read_all, take_snapshot
 from raft.types import Configuration, EntryID, Server, ServerSuffrage, SnapshotMeta
+from raft.util.files import read_file
 
 VECTORS = Path(__file__).parent.parent / "vectors" / "file-snapshots"
 

@@ -6,10 +6,12 @@ import os
 
 import pytest
 
-import raft.files
+import raft.util.files
 from raft.backup import write_backup
 from raft.errors import SnapshotCorruptError, SnapshotError, StoreError
-from raft.files import (
+from raft.snapshots import FileSnapshotStore
+from raft.types import Configuration
+from raft.util.files import (
     check_file,
     make_directories,
     open_file,
@@ -18,8 +20,6 @@ from raft.files import (
     sync_directory,
     warn_of_others,
 )
-from raft.snapshots import FileSnapshotStore
-from raft.types import Configuration
 from raftsqlite import SQLiteStore
 
 NOT_REGULAR = r"regular file|symbolic links|a directory"
@@ -259,7 +259,7 @@ def test_links_among_snapshots_are_not_followed(tmp_path):
 
 def test_where_there_is_a_stronger_sync_it_is_taken(tmp_path, monkeypatch):
     asked = []
-    monkeypatch.setattr(raft.files, "_FULL_SYNC", fcntl.F_GETFL)
+    monkeypatch.setattr(raft.util.files, "_FULL_SYNC", fcntl.F_GETFL)
     monkeypatch.setattr(fcntl, "fcntl", lambda _, command: asked.append(command))
     monkeypatch.setattr(os, "fsync", lambda _: asked.append("fsync"))
 
@@ -291,6 +291,6 @@ def test_root_may_give_a_secret_to_our_group(monkeypatch, caplog, mode, is_warne
     with monkeypatch.context() as patch:
         patch.setattr(os, "geteuid", lambda: 10001)
         patch.setattr(os, "stat", lambda _: os.stat_result((mode, 0, 0, 1, 0, 10001, 0, 0, 0, 0)))
-        raft.files.warn_of_readers("secret", "secret")
+        raft.util.files.warn_of_readers("secret", "secret")
 
     assert ("others may read the secret" in caplog.text) == is_warned

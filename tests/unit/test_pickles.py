@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raft.entries import pack_entries, unpack_entries
+from raft.encoding.entries import pack_entries, unpack_entries
 from raft.types import Log, LogType
 
 VALUES = json.loads((Path(__file__).parents[1] / "released/cef9055/values.json").read_text())

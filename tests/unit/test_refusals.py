@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.fsm.refusals import Refusals, disputed
+from raft.engine.fsm.rejections import Refusals, disputed
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,10 @@ import pickle
 
 import pytest
 
+from raft.encoding.values import dump_value
 from raft.errors import InvalidConfigError, SnapshotError
 from raft.sessions import ExactlyOnce, Operation, Refused, _Kept, encode_opening, extend
 from raft.types import Log, LogType
-from raft.values import dump_value
 
 SECOND = 10**9
 MINUTE = 60 * SECOND

@@ -21,7 +21,7 @@ from django.http import HttpRequest, HttpResponse
 from raft.client import RaftClient
 from raft.contrib.http import answer_to
 from raft.errors import RaftError
-from raft.shared.addresses import await_address, connect
+from raft.shared.client.discovery import await_address, connect
 from raft.types import plain
 
 _log = logging.getLogger("raft.contrib.django")

@@ -24,8 +24,8 @@ from typing import Any
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 from django.utils.module_loading import import_string
 
-from raft.contrib.caches import WAIT, Cache, OwnNames
-from raft.shared.checks import check_amount, fit_key
+from raft.contrib.cache_base import WAIT, Cache, OwnNames
+from raft.shared.client.validation import check_amount, fit_key
 
 _PART = "dict/django cache"
 _MOST_AT_ONCE = 1000  # keys that a full cache drops with one command: others wait meanwhile

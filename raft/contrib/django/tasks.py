@@ -23,10 +23,10 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from raft.shared import Function, RunInfo, RunNotFoundError, Shared, StepError
-from raft.shared.attempts import Attempt
-from raft.shared.handles import describe_run
-from raft.shared.register import DONE, FAILED, RUNNING, RunRecord
-from raft.shared.steps import here
+from raft.shared.durable.execution import Attempt
+from raft.shared.durable.handles import describe_run
+from raft.shared.durable.steps import here
+from raft.shared.fsm.run_store import DONE, FAILED, RUNNING, RunRecord
 
 _STATES = {
     DONE: TaskResultStatus.SUCCESSFUL,

@@ -2,7 +2,7 @@
 
 The leader appends a barrier with the extensions `ASKED`. Every server computes its digest when it
 has applied that entry, so all of them speak of one state. No message or entry is of a new type: a
-server of hashicorp/raft finds a barrier, and says nothing. `raft/engine/lifecycle/replicas.py` has
+server of hashicorp/raft finds a barrier, and says nothing. `raft/engine/diagnostics/divergence.py` has
 the other half.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 
-from raft.engine.fsm.check import is_comparable
+from raft.engine.fsm.validation import is_comparable
 from raft.interfaces import FSM
 from raft.logs import Logger
 from raft.runtime import let_pass

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from raft.engine.context import World
 from raft.engine.fsm.faults import shown
 from raft.engine.fsm.state_machine import StateMachine
 from raft.engine.log.raft_log import RaftLog, is_usable
-from raft.engine.world import World
 from raft.errors import RestoreFailedError, SnapshotError, TooOldError
 from raft.interfaces import SnapshotStore
 from raft.runtime import Gate, Lock, backoff, let_pass

@@ -3,7 +3,7 @@
 Servers have different programs during a deployment, or because one was forgotten. An entry that
 needs more than every program knows says so in its extensions: a command of a session, and the entry
 from which on a version is used. A server that lacks it waits there until its program is newer. It
-stays a member, keeps the log, and votes. `roles/leading/upgrades.py` has the leader's part.
+stays a member, keeps the log, and votes. `engine/roles/leadership/upgrades.py` has the leader's part.
 
 A command's data needs nothing by itself. Logs of early releases have stray commands of the shared
 parts, which went to the user's own state machine: all servers would wait there.
@@ -17,13 +17,13 @@ from contextlib import contextmanager
 from io import BufferedReader, BytesIO
 from typing import NamedTuple
 
+from raft.encoding.values import dump_value
 from raft.engine.fsm.streams import RestoreReader
 from raft.errors import SnapshotError, too_old
 from raft.interfaces import FSM, FSMSnapshot, PartsFSM, SnapshotSink, VersionedFSM, layers
 from raft.messages import RPCHeader
 from raft.sessions import OPERATION_MARK, PARTS_MARK, SNAPSHOT_MARK, ExactlyOnce
 from raft.types import Log, LogType
-from raft.values import dump_value
 
 _LARGEST = 10**9 - 1
 _RAISED = b"version "  # begins the extensions of an entry that raises versions

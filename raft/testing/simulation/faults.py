@@ -7,7 +7,7 @@ from functools import partial
 from typing import TypeAlias
 
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.harm import can_go_on, may_forget, may_harm
+from raft.testing.simulation.fault_limits import can_go_on, may_forget, may_harm
 from raft.testing.simulation.runtime import SimRuntime, SimTask
 from raft.types import ServerID
 

@@ -8,17 +8,17 @@ from __future__ import annotations
 from typing import Literal, TypeAlias
 
 from raft.testing.simulation.cluster import SimCluster
+from raft.testing.simulation.data_loss import Forgetting
+from raft.testing.simulation.fault_limits import configurations
 from raft.testing.simulation.faults import DiskFaults, Fault, Faults, NetworkFaults, ServerFaults
-from raft.testing.simulation.forgetting import Forgetting
-from raft.testing.simulation.harm import configurations
-from raft.testing.simulation.intruders import Intruders
-from raft.testing.simulation.newcomers import Newcomers
+from raft.testing.simulation.isolation import ServiceTrials, Troubles
+from raft.testing.simulation.leader_faults import Successions
+from raft.testing.simulation.liveness import Trials
+from raft.testing.simulation.membership_faults import Newcomers
 from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.programs import Programs
+from raft.testing.simulation.rogue_servers import Intruders
 from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.service import ServiceTrials, Troubles
-from raft.testing.simulation.successions import Successions
-from raft.testing.simulation.trials import Trials
+from raft.testing.simulation.upgrades import Programs
 
 Topic: TypeAlias = Literal["", "service", "forgetting"]
 """A run about something has the faults and trials of the module of that name, too."""

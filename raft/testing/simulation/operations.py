@@ -15,8 +15,8 @@ from raft.engine.state import HARD_STATE_KEY
 from raft.errors import NotAppliedError, OutcomeUnknownError, SnapshotError
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
+from raft.testing.simulation.fault_limits import is_any_lacking, may_forget
 from raft.testing.simulation.faults import Faults
-from raft.testing.simulation.harm import is_any_lacking, may_forget
 from raft.testing.simulation.machine import FATAL_MARK, pack_state
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.types import Configuration, ServerID, SnapshotMeta

@@ -9,8 +9,9 @@ from unittest.mock import patch
 
 from raft.config import Config
 from raft.engine import core
-from raft.engine.fsm import runner, snapshotter
-from raft.engine.log import marks
+from raft.engine.fsm import runner
+from raft.engine.log import size_index as marks
+from raft.engine.snapshotting import snapshotter
 
 MIB = 256
 

@@ -15,7 +15,7 @@ BUGS = (
     bug(
         "older copy votes as before",
         "it is named on every host, and still decides an election",
-        "copies.be_copy",
+        "rollback_check.be_copy",
         "incarnation = draw_incarnation(core.runtime)",
         "incarnation = core.header.incarnation",
     ),
@@ -78,7 +78,7 @@ BUGS = (
     bug(
         "lost members keep a server from starting",
         "8be7f14: without entry 1, or its snapshots, it took itself for the only voter",
-        "rereading.knows_others",
+        "store_recovery.knows_others",
         "bool(core.incarnations.notes)",
         "False",
     ),

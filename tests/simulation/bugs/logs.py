@@ -49,7 +49,7 @@ BUGS = (
     bug(
         "nothing is read anew after an error",
         "hashicorp/raft: a TODO says that the last index is then wrong (H10)",
-        "rereading._try_reread",
+        "store_recovery._try_reread",
         "        _reread(core, has_failed)\n    except",
         "        pass\n    except",
     ),
@@ -119,7 +119,7 @@ BUGS = (
     bug(
         "damage is forgotten by a restart",
         "a damaged node votes once it was started again (S7)",
-        "start_up.load_state",
+        "startup.load_state",
         "    core.damage.load()\n",
         "",
     ),

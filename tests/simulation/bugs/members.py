@@ -67,7 +67,7 @@ BUGS = (
     bug(
         "unknown leader is never followed",
         "a server that missed changes of the membership is shut out for good (4.1)",
-        "strangers.is_believed",
+        "sender_check.is_believed",
         "    return is_known(core, server_id) or core.state.leaderless_seconds() > patience\n",
         "    return is_known(core, server_id)\n",
     ),

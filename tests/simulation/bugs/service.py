@@ -16,7 +16,7 @@ BUGS = (
     bug(
         "writes wait for the leader's machine",
         "commands of other servers counted until the leader had applied them",
-        "forwarded.let_go_of_forwarded",
+        "forwarded_commands.let_go_of_forwarded",
         "    for apply in forwarded:\n        apply.succeed()\n"
         "    own = [each for each in committed if each[1].origin in ours]",
         "    own = committed",

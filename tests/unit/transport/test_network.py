@@ -40,9 +40,9 @@ from raft.runtime import ThreadRuntime
 from raft.testing.cluster import wait_for
 from raft.testing.transport_contract import Answering, InBackground, Zeros, answer_with, raised_by
 from raft.transport import NetworkTransport, TCPTransport, listener
-from raft.transport import complaints as complaint_book
-from raft.transport.complaints import MOST_OF_ONE
+from raft.transport import log_throttle as complaint_book
 from raft.transport.connection import WORKING_FRAME, Connection
+from raft.transport.log_throttle import MOST_OF_ONE
 from tests.unit.transport.tools import (
     HEARTBEAT,
     INSTALLED,

@@ -1,0 +1,419 @@
+"""What `raft` does with a running node: one function for each command."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, fields
+from datetime import date
+from functools import partial
+from typing import Any, NamedTuple
+
+from raft.client import RaftClient
+from raft.config import ReloadableConfig
+from raft.engine.diagnostics.network_hints import advise
+from raft.errors import (
+    CatchUpError,
+    CatchUpInProgressError,
+    InvalidConfigurationError,
+    NotAppliedError,
+    NothingNewToSnapshotError,
+    RaftError,
+    ResultTimeoutError,
+)
+from raft.ipc.admin import find_member
+from raft.runtime import THREADS
+from raft.shared import Shared
+from raft.shared.client.connection import describe_sizes
+from raft.types import Configuration, Peer, Server, ServerSuffrage, WriteTimes
+
+DONE, FAILED, NO_LEADER, TROUBLE = 0, 1, 3, 4
+"""Exit statuses. Scripts rely on them, so they never change. 2 stands for wrong arguments."""
+
+_START_SECONDS = 2.0  # that a node has to appear: its service may just restart
+_CHANGE_SECONDS = 60.0  # that a change waits for the one before it
+_ANSWER_SECONDS = 10.0  # that a server has to answer at its new address
+_PAUSE = 0.2  # seconds between two looks
+_PROGRESS_SECONDS = 1.0  # between two words about a server that catches up
+_NUMBERS = ("term", "last_log_index", "commit_index", "applied_index", "last_snapshot_index")
+NO_SOCKET = (
+    "give --socket unix:///run/app/raft.sock, or set RAFT_SOCKET. For development, run `raft serve`"
+    " in this folder"
+)
+
+
+class Answer(NamedTuple):
+    """What a command prints: for people, or for programs that want JSON. And its exit status."""
+
+    text: str
+    data: dict[str, Any] | None = None  # None if the command has printed it all
+    status: int = DONE
+    has_doubt: bool = False  # is it to be printed with --quiet, also if it is done?
+
+
+class UsageError(Exception):
+    """Arguments do not go together, or one would have no effect: exit status 2."""
+
+
+def for_json(value: Any) -> Any:
+    """Return plain data as JSON can have it: bytes as {"hex": ...}, and dates and keys as text."""
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if isinstance(value, bytes):
+        return {"hex": value.hex()}
+    if isinstance(value, Mapping):
+        return {
+            key.hex() if isinstance(key, bytes) else key: for_json(each)
+            for key, each in value.items()
+        }
+    if isinstance(value, list | tuple | set | frozenset):
+        return [for_json(each) for each in value]
+    return value.isoformat() if isinstance(value, date) else str(value)
+
+
+def check_served(client: RaftClient) -> None:
+    """Raise `EnqueueTimeoutError` if no node runs, much sooner than the client gives up."""
+    with suppress(ResultTimeoutError):  # it runs, and is busy
+        client.is_ready(_START_SECONDS)
+
+
+def advise_on_socket(error: Exception) -> str:
+    """Return why no node answers at a socket, and what to do about it."""
+    text = str(error)
+    if "Permission denied" in text:
+        return f"{text}. Run this as the user of its service"
+    if "refused" in text or "No such file" in text:
+        return (
+            f"{text}. Start its service, or give another --socket. If it ends at once, its log says"
+            " why, and `raft inspect` what its folder holds"
+        )
+    return f"{text}. Its process may be busy, or hang: its log says more"
+
+
+def leader_peers(client: RaftClient) -> list[Peer]:
+    """Return what the leader knows of the others, or this node where it cannot ask that."""
+    with suppress(RaftError):
+        return client.peers(of_leader=True)
+    return client.peers()
+
+
+def status(client: RaftClient, _: argparse.Namespace) -> Answer:
+    """Show the node and what it knows of the others."""
+    stats, troubles, peers = client.stats(), client.explain(), client.peers()
+    address, leader = client.leader_with_id()
+    lines = [
+        f"{stats['server_id']}: {stats['state']} in term {stats['term']}, applied"
+        f" {stats['applied_index']} of {stats['commit_index']} committed entries"
+    ]
+    if leader:
+        lines.append(f"leader: {leader} at {address}")
+    data = {
+        "id": stats["server_id"],
+        "state": stats["state"],
+        **{name: int(stats[name]) for name in _NUMBERS},
+        "leader": {"id": leader, "address": address} if leader else None,
+        "troubles": troubles,
+        "peers": [_plain(peer) for peer in peers],
+    }
+    if versions := stats.get("fsm_versions"):  # nodes of early releases lack it
+        data |= {"versions": versions}
+        lines.append(versions)
+    if "shared" in stats:
+        with suppress(RaftError, TimeoutError):  # its state machine hangs: `troubles` says so
+            sizes = Shared(client, timeout=_START_SECONDS).sizes()
+            data |= {"shared": dict(sizes)}
+            lines.append(describe_sizes(**sizes))
+    text = "\n".join([*lines, *troubles, *(f"  {peer}" for peer in peers)])
+    return Answer(text, data, DONE if leader else NO_LEADER, has_doubt=bool(troubles))
+
+
+def history(client: RaftClient, _: argparse.Namespace) -> Answer:
+    """Show who has led since this node started, and why that has changed."""
+    events = client.history()
+    lines = [f"{moment(event.at)}  term {event.term}  {event.text}" for event in events]
+    return Answer("\n".join(lines), {"events": [event._asdict() for event in events]})
+
+
+def moment(at: float) -> str:
+    """Return a time, given in seconds since 1970, as the clock of this host has it."""
+    return time.strftime("%Y-%m-%d %X", time.localtime(at))
+
+
+def ping(client: RaftClient, _: argparse.Namespace) -> Answer:
+    """Say how long a write takes, and where."""
+    times = client.time_write()
+    return Answer(describe_write(times), times._asdict())
+
+
+def describe_write(times: WriteTimes) -> str:
+    """Return in a sentence how long a write took, and where."""
+    stored = [f"on the disk of {i} after {_ms(at)}" for i, at in times.stored.items()]
+    return (
+        f"A write takes {_ms(times.applied)}: it was in the log after {_ms(times.logged)},"
+        f" {', '.join(stored)}, committed after {_ms(times.committed)}, and then applied."
+    )
+
+
+def _ms(seconds: float) -> str:
+    return f"{seconds * 1000:.1f} ms"
+
+
+def _plain(peer: Peer) -> dict[str, Any]:
+    index, digest = peer.digest
+    readable = {"suffrage": peer.suffrage.name.lower(), "digest": [index, digest.hex()]}
+    return asdict(peer) | readable
+
+
+# ---- members ----
+
+
+def add(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Give a new server a vote, once it has the log."""
+    check_free(client, options.id, options.address)
+    data = {"id": options.id, "address": options.address}
+    if not options.nonvoter:
+        _give_vote(client, options.id, options)
+        return Answer(f"{options.id} has a vote", data | {"suffrage": "voter"})
+    if client.get_configuration().has_vote(options.id):
+        raise RaftError(f"{options.id} has a vote already: take it by `raft demote {options.id}`")
+    client.add_nonvoter(options.id, options.address, timeout=_CHANGE_SECONDS)
+    text = f"{options.id} gets every command, and has no vote"
+    return Answer(text, data | {"suffrage": "nonvoter"})
+
+
+def check_free(client: RaftClient, server_id: str, address: str) -> None:
+    """Refuse to put a server in the place of one that answers: that would lose its vote."""
+    present = _present_address(client, server_id)
+    if present not in ("", address):
+        raise RaftError(
+            f"{server_id} answers at {present}, so a server at {address} needs another id. If"
+            f" {server_id} is to move there, say `raft move {server_id} {address}`"
+        )
+
+
+def _present_address(client: RaftClient, server_id: str) -> str:
+    """Return where a server answers the leader now, "" for nowhere."""
+    address, leader = client.leader_with_id()
+    living = {
+        peer.id: peer.address
+        for peer in leader_peers(client)
+        if peer.match_index is not None and not peer.failures
+    }
+    return (living | {leader: address}).get(server_id, "")
+
+
+def _give_vote(client: RaftClient, server_id: str, options: argparse.Namespace) -> None:
+    """Have a server catch up and get a vote, also if an interrupted command has begun with that."""
+    is_over = threading.Event()
+    if sys.stderr.isatty() and not options.quiet:
+        show = partial(_show_progress, client, server_id, is_over)
+        threading.Thread(target=show, daemon=True).start()
+    try:
+        while not is_over.is_set():
+            try:
+                # Without a limit: the leader gives up a server that is silent, or too slow.
+                client.add_voter(server_id, options.address, catch_up=True)
+                is_over.set()
+            except CatchUpInProgressError:
+                is_over.wait(_PAUSE)
+    except CatchUpError as error:
+        raise CatchUpError(advise(str(error))) from None
+    finally:
+        is_over.set()
+
+
+def wait_for(is_so: Callable[[], bool], seconds: float) -> bool:
+    """Ask the node until something is so: it cannot tell us by itself. False after `seconds`."""
+    until, pause = THREADS.monotonic() + seconds, threading.Event()
+    while not is_so():
+        if THREADS.monotonic() > until:
+            return False
+        pause.wait(_PAUSE)
+    return True
+
+
+def _show_progress(client: RaftClient, server_id: str, is_over: threading.Event) -> None:
+    """Tell people each second how far a server has caught up."""
+    with suppress(RaftError, TimeoutError):  # who asked for it hears of that
+        while not is_over.wait(_PROGRESS_SECONDS):
+            for peer in leader_peers(client):
+                if peer.id == server_id:
+                    print(f"  lacks {peer.lag or 0:,} entries ({peer.activity})", file=sys.stderr)
+
+
+def replace(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Put a new server in the place of an old one."""
+    old, new = options.old, options.new
+    members = client.get_configuration()
+    if old == new:
+        raise RaftError(f"a server with the id {old} is there: remove it first, and add it then")
+    if not members.has_vote(old) and not (members.server(old) is None and members.has_vote(new)):
+        raise RaftError(f"{old} is not a voter, so nobody takes its place. See `raft add --help`")
+    taken = members.server(old)
+    if taken is not None and taken.address == options.address:
+        raise RaftError(f"{old} is at {taken.address}: remove it first, and add {new} then")
+    if members.server(new) != Server(new, options.address):
+        check_free(client, new, options.address)
+        _say(options, f"{new} gets the log. Then it gets a vote")
+        _give_vote(client, new, options)
+        _say(options, f"{new} has a vote. Now {old} is removed")
+    if members.server(old) is not None:
+        check_majority(client, old)
+        client.remove_server(old, timeout=_CHANGE_SECONDS)
+    text = f"{new} has the place of {old}: now stop {old}, and its web server"
+    return Answer(text, {"id": new, "address": options.address, "removed": old})
+
+
+def _say(options: argparse.Namespace, text: str) -> None:
+    if not (options.json or options.quiet):
+        print(text, flush=True)
+
+
+def move(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Tell all that a server has another address."""
+    server_id, address = options.id, options.address
+    server = find_member(client.get_configuration(), server_id)
+    if not options.yes and not wait_for(
+        lambda: _present_address(client, server_id) in ("", address), _START_SECONDS
+    ):
+        raise RaftError(
+            f"{server_id} still answers at {server.address}. Stop it there, and start it at"
+            f" {address}: of two servers with one id, or copies of one folder, only one may run. If"
+            " both addresses lead to the same server, add --yes"
+        )
+    has_vote = server.suffrage is ServerSuffrage.VOTER
+    change = client.add_voter if has_vote else client.add_nonvoter
+    change(server_id, address, timeout=_CHANGE_SECONDS)
+    # An answer that is on its way comes from the old address.
+    began, error = THREADS.monotonic() + _PAUSE, ""
+
+    def is_there() -> bool:
+        nonlocal error
+        seconds = THREADS.monotonic() - began
+        peer = next((peer for peer in leader_peers(client) if peer.id == server_id), None)
+        if peer is None:
+            return True  # the node at the socket is not a peer of its own
+        error = peer.last_error
+        return not peer.failures and (peer.last_contact or 0.0) < seconds
+
+    if not wait_for(is_there, _ANSWER_SECONDS):
+        raise RaftError(
+            f"{server_id} has the address {address} now, and does not answer there: {error}. Start"
+            " it, or correct the address by the same command"
+        )
+    return Answer(f"{server_id} is at {address}", {"id": server_id, "address": address})
+
+
+def demote(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Take a server's vote."""
+    check_majority(client, options.id)
+    client.demote_voter(options.id, timeout=_CHANGE_SECONDS)
+    return Answer(f"{options.id} has no vote", {"id": options.id, "suffrage": "nonvoter"})
+
+
+def remove(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Remove a server from the cluster."""
+    check_majority(client, options.id)
+    client.remove_server(options.id, timeout=_CHANGE_SECONDS)
+    text = f"{options.id} is removed: now stop it, and its web server"
+    return Answer(text, {"removed": options.id})
+
+
+def check_majority(client: RaftClient, leaver: str) -> None:
+    """Refuse to take a vote if too few of the other voters answer to commit that, or anything.
+
+    Only the leader knows.
+    """
+    peers = {peer.id: peer for peer in leader_peers(client)}
+    check_rest(client.get_configuration(), peers, leaver)
+
+
+def check_rest(members: Configuration, peers: Mapping[str, Peer], leaver: str) -> None:
+    """Do as `check_majority` does, by what the leader has said of its peers."""
+    voters = [server.id for server in members.voters() if server.id != leaver]
+    if not voters and members.has_vote(leaver):
+        raise InvalidConfigurationError(
+            f"{leaver} is the only voter, and a cluster needs one: `raft add` another server first"
+        )
+    missing = [
+        server_id
+        for server_id in voters
+        if server_id in peers and (peers[server_id].failures or peers[server_id].counts is False)
+    ]
+    if missing and len(voters) - len(missing) <= len(voters) // 2:
+        raise NotAppliedError(
+            f"without {leaver} no command would work, because {', '.join(missing)} of"
+            f" {', '.join(voters)} cannot be counted on. Mend or remove those first"
+        )
+
+
+def transfer(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Hand leadership to another server."""
+    before = client.leader_with_id()[1]
+    leader = client.leadership_transfer(options.id)
+    text, data = f"the leader is {leader}", {"leader": leader}
+    if leader == options.id or (not options.id and leader != before):
+        return Answer(text, data)
+    return Answer(f"{text}. The election of {options.id or 'another one'} failed", data, FAILED)
+
+
+def compare(client: RaftClient, _: argparse.Namespace) -> Answer:
+    """Compare the state machines of all servers."""
+    found = client.compare_replicas()
+    lines = [f"{i} has another state than the others" for i in found.different]
+    lines += [f"{i} has not answered" for i in found.silent]
+    if not lines:
+        lines = [f"all servers have the same state after entry {found.index}"]
+    status = TROUBLE if found.different else DONE
+    return Answer("\n".join(lines), found._asdict(), status, has_doubt=bool(found.silent))
+
+
+# ---- settings ----
+
+
+def read_setting(text: str) -> tuple[str, float]:
+    """Return name and value of `name=value`; raises what `argparse` shows."""
+    kinds = {each.name: int if each.type == "int" else float for each in fields(ReloadableConfig)}
+    name, _, value = text.partition("=")
+    if name not in kinds or not value:
+        raise argparse.ArgumentTypeError(f"{text}: give name=value, with one of {', '.join(kinds)}")
+    try:
+        return name, kinds[name](value)
+    except ValueError:
+        wanted = "a whole number" if kinds[name] is int else "seconds"
+        raise argparse.ArgumentTypeError(f"{text}: {name} takes {wanted}") from None
+
+
+def config(client: RaftClient, options: argparse.Namespace) -> Answer:
+    """Show or change settings of this node, until it restarts."""
+    changes, refusals = dict(options.settings), {}
+    for name, value in options.settings:
+        if str(value) != str(changes[name]):  # nan is not equal to itself
+            raise UsageError(f"{name} is given as {value} and as {changes[name]}: keep one")
+    if options.action == "get" and changes:
+        raise RaftError("`raft config get` changes nothing: say `raft config set`")
+    if options.action == "set-all":
+        refusals = client.reload_all(changes)
+    elif changes:
+        client.reload_config(dataclasses.replace(client.reloadable_config(), **changes))
+    found = asdict(client.reloadable_config())
+    lines = [f"{name}={value}" for name, value in found.items()]
+    lines += [f"{server_id} has not confirmed this: {why}" for server_id, why in refusals.items()]
+    return Answer("\n".join(lines), found | {"refused": refusals}, FAILED if refusals else DONE)
+
+
+# ---- the state ----
+
+
+def snapshot(client: RaftClient, _: argparse.Namespace) -> Answer:
+    """Take a snapshot, so that old entries can be deleted."""
+    try:
+        made = client.snapshot()
+    except NothingNewToSnapshotError:
+        return Answer("nothing was applied since the last snapshot", {"snapshot": None})
+    return Answer(f"took snapshot {made}", {"snapshot": made})

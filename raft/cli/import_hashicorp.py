@@ -1,0 +1,347 @@
+"""`raft import`: take over what a stopped server of hashicorp/raft has on disk.
+
+Its log is read from raft-boltdb or raft-wal. Its snapshots have the same form here. The files must
+not be in use: a Go server holds a lock on them, which nobody here looks at.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import struct
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from raft.engine.lifecycle.startup import usable_snapshots
+from raft.engine.membership.configurations import configuration_of
+from raft.engine.state import LEGACY_TERM_KEY, LEGACY_VOTE_TERM_KEY, HardState
+from raft.errors import ProtocolError, StoreError
+from raft.snapshots import FileSnapshotStore
+from raft.stores import InmemStore
+from raft.transport.hashicorp_codec import decode_time, unpack_entry
+from raft.types import Log, LogType
+from raft.util.files import check_holes, make_directories, open_file, sync_directory
+from raftsqlite import SQLiteStore
+
+_BATCH = 1000  # entries written at a time
+
+
+class GoServer(NamedTuple):
+    """What was found: the entries in order, the term, and the term of the last vote."""
+
+    logs: list[Log]
+    term: int
+    vote_term: int
+
+
+# ---- bbolt: the file of raft-boltdb, and of the metadata of raft-wal ----
+
+_MAGIC = 0xED0CDAED
+_PAGE = struct.Struct("<QHHI")  # number, kind, count of elements, further pages
+_META = struct.Struct("<IIIIQQQQQQ")  # ..., page size at 2, root at 4, transaction at 8, checksum
+_BRANCH = struct.Struct("<IIQ")  # place of the key, its size, page
+_LEAF = struct.Struct("<IIII")  # kind, place of the key, its size, that of the value
+_BUCKET = struct.Struct("<QQ")  # root page, or 0 if the page follows at once; a sequence
+_IS_BRANCH, _IS_BUCKET = 1, 1
+
+
+def read_bolt(data: bytes) -> dict[bytes, dict[bytes, bytes]]:
+    """Return the buckets of a bbolt file, each with its keys in order."""
+    metas = []
+    for place in (0, 4096, 8192, 16384, 65536):  # the second one is a page after the first
+        if len(data) >= place + _PAGE.size + _META.size:
+            fields = _META.unpack_from(data, place + _PAGE.size)
+            if fields[0] == _MAGIC and fields[-1] == _fnv(data[place + 16 : place + 72]):
+                metas.append(fields)
+    if not metas:
+        raise StoreError("it is not a bbolt file, or its beginning is damaged")
+    newest = max(metas, key=lambda fields: fields[8])
+    tree = _Tree(data, page_size=newest[2])
+    return {
+        name: {key: item for _, key, item in tree.bucket(value)}
+        for kind, name, value in tree.below(newest[4])
+        if kind & _IS_BUCKET
+    }
+
+
+def _fnv(data: bytes) -> int:
+    """Return the FNV-1a of 64 bits."""
+    total = 0xCBF29CE484222325
+    for byte in data:
+        total = (total ^ byte) * 0x100000001B3 & 0xFFFFFFFFFFFFFFFF
+    return total
+
+
+class _Tree:
+    """The pages of a bbolt file. Reading them takes time and memory in proportion to its size."""
+
+    def __init__(self, data: bytes, page_size: int) -> None:
+        self._data = data
+        self._page_size = page_size
+        # Bytes that may still be read. Each counts once, or twice in a bucket that is a value.
+        self._left = 2 * len(data)
+
+    def bucket(self, value: bytes) -> Iterator[tuple[int, bytes, bytes]]:
+        """Yield the leaves of the bucket that a value describes."""
+        root, _ = _BUCKET.unpack_from(value)
+        return self.below(root) if root else self._walk(value, _BUCKET.size)
+
+    def below(self, page: int) -> Iterator[tuple[int, bytes, bytes]]:
+        """Yield kind, key and value of each leaf below a page."""
+        return self._walk(self._data, page * self._page_size)
+
+    def _walk(self, data: bytes, root: int) -> Iterator[tuple[int, bytes, bytes]]:
+        places = [root]
+        while places:
+            place = places.pop()
+            _, kind, count, _ = _PAGE.unpack_from(data, place)
+            self._spend(_PAGE.size + 16 * count)
+            elements = range(place + _PAGE.size, place + _PAGE.size + 16 * count, 16)
+            if kind & _IS_BRANCH:
+                pages = [_BRANCH.unpack_from(data, element)[2] for element in elements]
+                places += [page * self._page_size for page in reversed(pages)]
+                continue
+            for element in elements:
+                flags, offset, key_size, value_size = _LEAF.unpack_from(data, element)
+                begin, middle = element + offset, element + offset + key_size
+                self._spend(key_size + value_size)
+                yield flags, data[begin:middle], data[middle : middle + value_size]
+
+    def _spend(self, size: int) -> None:
+        self._left -= size
+        if self._left < 0:
+            raise ValueError("its pages refer to the same bytes again and again, or beyond its end")
+
+
+def _terms(keys: Mapping[bytes, bytes], order: Any) -> tuple[int, int]:
+    term, vote = (
+        int.from_bytes(keys.get(key, b""), order) for key in (LEGACY_TERM_KEY, LEGACY_VOTE_TERM_KEY)
+    )
+    return term, vote
+
+
+# ---- raft-wal ----
+
+_HEADER = 32  # bytes of a segment before its first frame
+_FRAME = struct.Struct("<B3xI")  # kind, length
+_ENTRY, _INDEX, _COMMIT = 1, 2, 3
+
+
+def _logs_of_wal(folder: Path, described: bytes) -> list[Log]:
+    logs: list[Log] = []
+    seen: set[Path] = set()
+    for segment in json.loads(described)["Segments"]:
+        path = folder / f"{segment['BaseIndex']:020d}-{segment['ID']:016x}.wal"
+        if path in seen:
+            raise ValueError(f"the segment {path.name} is listed twice")
+        seen.add(path)
+        last = segment["MaxIndex"] or float("inf")
+        logs += [log for log in _segment(path) if segment["MinIndex"] <= log.index <= last]
+    return logs
+
+
+def _segment(path: Path) -> list[Log]:
+    """Return the entries of a segment that were written completely.
+
+    A power failure may leave a last batch that is not whole: raft-wal drops it, too.
+    """
+    data = _read(path)
+    entries: list[bytes] = []
+    batches = [(0, 0, 0, 0)]  # entries up to its end; where it begins and ends, and its CRC
+    place = _HEADER
+    while place + _FRAME.size <= len(data):
+        kind, length = _FRAME.unpack_from(data, place)
+        if kind == _COMMIT:  # it has a CRC in place of a length
+            begin = batches[-1][2] + _FRAME.size if len(batches) > 1 else 0
+            batches.append((len(entries), begin, place, length))
+            place += _FRAME.size
+            continue
+        place += _FRAME.size
+        if kind not in (_ENTRY, _INDEX):
+            break  # room for what was to come
+        if kind == _ENTRY:
+            entries.append(data[place : place + length])
+        place += -(-length // 8) * 8
+    complete, begin, end, crc = batches[-1]
+    if _crc32c(data[begin:end]) != crc:
+        complete = batches[-2][0]
+    return [_wal_entry(entry) for entry in entries[:complete]]
+
+
+def _crc32c(data: bytes) -> int:
+    """Return the CRC-32 by Castagnoli."""
+    crc = 0xFFFFFFFF
+    for byte in data:
+        crc = crc >> 8 ^ _CRC_TABLE[(crc ^ byte) & 0xFF]
+    return crc ^ 0xFFFFFFFF
+
+
+def _crc_of_byte(value: int) -> int:
+    for _ in range(8):
+        value = value >> 1 ^ (0x82F63B78 if value & 1 else 0)
+    return value
+
+
+_CRC_TABLE = [_crc_of_byte(byte) for byte in range(256)]
+
+
+def _wal_entry(data: bytes) -> Log:
+    place = 0
+
+    def number() -> int:
+        nonlocal place
+        value = 0
+        for shift in range(0, 64, 7):
+            byte = data[place]
+            place += 1
+            value |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                return value
+        raise ValueError("a number has more than 64 bits")
+
+    def piece() -> bytes:
+        nonlocal place
+        size = number()
+        place += size
+        return data[place - size : place]
+
+    index, term, kind = number(), number(), number()
+    content, extensions = piece(), piece()
+    time = decode_time(data[place:])
+    return Log(index, term, LogType(kind), content, extensions, time).sealed()
+
+
+# ---- taking it over ----
+
+
+def read_go_server(source: Path) -> GoServer:
+    """Read the folder of a Go server, or raise `StoreError`.
+
+    Programs name their files as they like, and may have one for the log and another for term and
+    vote. A log that was moved to raft-wal leaves an older one behind.
+    """
+    found = []
+    for path in sorted(p for folder in (source, source / "wal") for p in folder.glob("*")):
+        if path.is_file() and (path.name == "raft.db" or _is_bolt(path)):
+            try:
+                found.append(_read_file(path))
+            except (
+                ProtocolError,
+                ValueError,
+                KeyError,
+                IndexError,
+                TypeError,
+                OverflowError,
+                RecursionError,
+                struct.error,
+            ) as error:
+                raise StoreError(f"{path} cannot be read, it may be damaged: {error}") from error
+    if not found:
+        raise StoreError(f"{source} has no files of bbolt or raft-wal: give the Go server's folder")
+    term, vote_term = max((each.term, each.vote_term) for each in found)
+    newest = max((each.logs for each in found), key=_end)
+    return GoServer(newest, term, vote_term)
+
+
+def _end(logs: list[Log]) -> tuple[int, int]:
+    return (logs[-1].term, logs[-1].index) if logs else (0, 0)
+
+
+def _is_bolt(path: Path) -> bool:
+    with open(open_file(path), "rb") as file:
+        head = file.read(_PAGE.size + 4)
+    return head[_PAGE.size :] == _MAGIC.to_bytes(4, "little")
+
+
+def _read_file(path: Path) -> GoServer:
+    buckets = read_bolt(_read(path))
+    if b"wal-meta" in buckets:
+        logs = _logs_of_wal(path.parent, buckets[b"wal-meta"][b"m"])
+        return GoServer(logs, *_terms(buckets[b"stable"], "little"))
+    logs = [unpack_entry(value) for value in buckets.get(b"logs", {}).values()]
+    return GoServer(logs, *_terms(buckets.get(b"conf", {}), "big"))
+
+
+def _read(path: Path) -> bytes:
+    with open(open_file(path), "rb") as file:
+        check_holes(path, file.fileno())
+        return file.read()
+
+
+def take_over(source: Path, folder: Path) -> None:
+    """Give a new folder the log, the term and the snapshots of a stopped Go server.
+
+    Raises `StoreError` if the folder has a store already, or the log cannot be used.
+    """
+    is_new = not folder.exists()
+    if not is_new and any(each.name != "lost+found" for each in folder.iterdir()):
+        raise StoreError(f"{folder} is not empty: give a new folder")
+    found = read_go_server(source)
+    for log in found.logs:
+        configuration_of(log)  # refuses those of old protocol versions
+    make_directories(folder)
+    unfinished = Path(tempfile.mkdtemp(prefix="unfinished.", dir=folder))
+    try:
+        _fill(unfinished, source, found)
+        os.sync()
+        # The store comes last: without it, the folder is none of a server.
+        for part in sorted(unfinished.iterdir(), key=lambda part: part.name == "raft.db"):
+            part.rename(folder / part.name)
+        unfinished.rmdir()
+        sync_directory(folder)
+    except BaseException:
+        shutil.rmtree(folder if is_new else unfinished, ignore_errors=True)
+        raise
+
+
+def _fill(folder: Path, source: Path, found: GoServer) -> None:
+    _copy_snapshots(source / "snapshots", folder / "snapshots")
+    snapshots = FileSnapshotStore(folder)
+    with SQLiteStore(folder / "raft.db") as store:
+        covered = max((meta.index for meta in usable_snapshots(snapshots.list(), store)), default=0)
+        logs = _without_gaps(found.logs, covered)
+        if found.term and not logs and not covered:
+            raise StoreError(
+                f"{source} has term {found.term}, but neither entries nor snapshots: its log is in"
+                " another folder. Copy all files of the Go server into one"
+            )
+        for begin in range(0, len(logs), _BATCH):
+            store.store_logs(logs[begin : begin + _BATCH])
+        old = InmemStore()
+        old.set_uint64(LEGACY_TERM_KEY, found.term)
+        old.set_uint64(LEGACY_VOTE_TERM_KEY, found.vote_term)
+        HardState.load(old).save(store)
+
+
+def _without_gaps(logs: list[Log], covered: int) -> list[Log]:
+    """Return the entries after the last gap; what was before must be in a snapshot."""
+    first = 0
+    for place in range(1, len(logs)):
+        if logs[place].index != logs[place - 1].index + 1:
+            first = place
+    if logs and logs[first].index > covered + 1:
+        raise StoreError(
+            f"the log begins at entry {logs[first].index}, and the snapshots end at {covered}: copy"
+            " the snapshots of the Go server, too"
+        )
+    return logs[first:]
+
+
+def _copy_snapshots(source: Path, target: Path) -> None:
+    if not source.exists():
+        return
+    make_directories(target)
+    for snapshot in source.iterdir():
+        if not snapshot.name.endswith(".tmp") and snapshot.is_dir() and not snapshot.is_symlink():
+            make_directories(target / snapshot.name)
+            for name in ("meta.json", "state.bin"):
+                new = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+                with (
+                    open(open_file(snapshot / name), "rb") as old,
+                    open(open_file(target / snapshot.name / name, new), "wb") as copy,
+                ):
+                    check_holes(snapshot / name, old.fileno())
+                    shutil.copyfileobj(old, copy)

@@ -1,0 +1,358 @@
+"""`raft inspect` and `raft recover`: what a stopped server has, and the last resort.
+
+`inspect` reads a folder that `open_node` has made. `recover` also works with the stores of a node
+that is built from `Raft(...)`.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, TextIO
+
+from raft.bootstrap import recover_stores
+from raft.cli.admin import Answer, for_json
+from raft.config import validate_config
+from raft.engine.fsm.faults import halted_at
+from raft.engine.fsm.validation import check_fsm
+from raft.engine.lifecycle.bootstrap import check_offline
+from raft.engine.lifecycle.interception import NodeParts, Stores, intercepted
+from raft.engine.lifecycle.startup import usable_snapshots
+from raft.engine.log.corruption import read_damage, replaced_by
+from raft.engine.membership.configurations import configuration_of
+from raft.engine.state import HardState, load_cluster_id
+from raft.errors import RaftError, SnapshotError, StoreError, StoreLockedError
+from raft.folder import log_in
+from raft.interfaces import LogStore, SnapshotStore, StableStore, WithClose, WithIdentity
+from raft.messages import RPCHeader
+from raft.service.peer_probe import Heard, ask_everybody, describe_later
+from raft.snapshots import FileSnapshotStore
+from raft.stores import SegmentLog
+from raft.transport import TCPTransport
+from raft.types import Configuration, Log, Server, SnapshotMeta, one_line
+from raftsqlite import SQLiteStore
+
+_PIECE = 4 << 20  # bytes of entries that are read at a time
+_ROOM = 64  # blocks of the file system; SQLite takes some to read
+_COLUMNS = "index", "term", "type", "appended_at", "data", "extensions"
+# Where a formula would begin. In many languages spreadsheets also split cells at semicolons.
+_FORMULA = re.compile(r'(^|;)(?=[ "]*[-+=@])')
+
+
+def look_into(folder: Path) -> dict[str, Any]:
+    """Read everything in a folder, and change nothing; return it as JSON would have it."""
+    snapshots = FileSnapshotStore(folder, read_only=True)
+    with _opened(folder) as (store, logs):
+        return _look_into_stores(Stores(logs, store, snapshots))
+
+
+def _look_into_stores(stores: Stores) -> dict[str, Any]:
+    logs, store, snapshots = stores
+    hard_state = HardState.load(store)
+    usable = usable_snapshots(snapshots.list(), logs, replaced_by(store))
+    members, since, end = Configuration(), 0, (0, 0)
+    if usable:
+        members, since = usable[0].configuration, usable[0].configuration_index
+        end = usable[0].term, usable[0].index
+    damaged = []
+    for entry in _entries(logs):
+        if not entry.is_intact():
+            damaged.append(entry.index)
+            continue
+        found = configuration_of(entry)
+        if found is not None and entry.index > since:
+            members, since = found, entry.index
+        end = max(end, (entry.term, entry.index))
+    return {
+        "cluster_id": load_cluster_id(store),
+        "term": hard_state.term,
+        "voted_for": hard_state.voted_for,
+        "last_term": end[0],
+        "last_index": end[1],
+        "first_index": logs.first_index(),
+        "members": [_member(server) for server in members.servers],
+        "members_since": since,
+        "snapshots": [_snapshot(snapshots, meta) for meta in usable],
+        "damaged_entries": damaged,
+        "damage": _damage(store),
+        "must_reach": read_damage(store).index,
+        "halted_at": halted_at(store),
+    }
+
+
+@contextmanager
+def _opened(folder: Path) -> Iterator[tuple[SQLiteStore, SQLiteStore | SegmentLog]]:
+    """Open the stable store and the log of a folder, to be read.
+
+    Raises `StoreError` if a node runs there, or never did.
+    """
+    if not (folder / "raft.db").exists():
+        raise StoreError(f"{folder} has no raft.db: give the folder that open_node was given")
+    try:
+        with (
+            SQLiteStore(folder / "raft.db", read_only=True) as store,
+            closing(log_in(folder, store, read_only=True)) as logs,
+        ):
+            yield store, logs
+    except StoreLockedError as error:
+        raise StoreLockedError(
+            f"a node runs over {folder}: stop its service, and run this again. `raft status` and"
+            " `raft backup` need no stop"
+        ) from error
+    except StoreError as error:
+        if "disk I/O error" in str(error) and os.statvfs(folder).f_bavail < _ROOM:
+            raise StoreError(f"the disk of {folder} is full: make room, and try again") from error
+        raise
+
+
+def write_log(folder: Path, file: TextIO) -> None:
+    """Write the entries of a folder's log as CSV. Bytes that are not text become \\x and digits.
+
+    Users of the application may have typed the text. So control characters are escaped, and an
+    apostrophe goes before whatever a spreadsheet would take for a formula.
+    """
+
+    def show(data: bytes) -> str:
+        try:
+            return _FORMULA.sub(r"\1'", one_line(data.decode()))
+        except UnicodeDecodeError:
+            return f"\\x{data.hex()}"
+
+    writer = csv.writer(file)
+    writer.writerow(_COLUMNS)
+    writer.writerows(_rows(folder, show))
+
+
+def write_log_as_json(folder: Path, file: TextIO) -> None:
+    """Write the entries of a folder's log, one object a line, with their exact data."""
+
+    def show(data: bytes) -> Any:
+        try:
+            return data.decode()
+        except UnicodeDecodeError:
+            return for_json(data)
+
+    for row in _rows(folder, show):
+        print(json.dumps(dict(zip(_COLUMNS, row, strict=True))), file=file)
+
+
+def _rows(folder: Path, show: Callable[[bytes], object]) -> Iterator[tuple[object, ...]]:
+    with _opened(folder) as (_, logs):
+        for log in _entries(logs):
+            name, at = log.type.name.lower(), log.appended_at
+            yield log.index, log.term, name, at, show(log.data), show(log.extensions)
+
+
+def _damage(store: StableStore) -> str:
+    """Return why a node would not start over this file, or an empty string."""
+    try:
+        if isinstance(store, SQLiteStore):
+            store.check()
+    except StoreError as error:
+        return str(error)
+    return ""
+
+
+def _entries(logs: LogStore) -> Iterator[Log]:
+    index, last = logs.first_index(), logs.last_index()
+    while 0 < index <= last:
+        if isinstance(logs, SQLiteStore | SegmentLog):
+            entries = logs.get_range(index, last, _PIECE)
+        else:
+            entries = [logs.get_log(index)]
+        yield from entries
+        index = entries[-1].index + 1
+
+
+def _member(server: Server) -> dict[str, str]:
+    return {"id": server.id, "address": server.address, "suffrage": server.suffrage.name.lower()}
+
+
+def _snapshot(snapshots: SnapshotStore, meta: SnapshotMeta) -> dict[str, Any]:
+    found = {"id": meta.id, "term": meta.term, "index": meta.index, "bytes": meta.size}
+    try:
+        snapshots.open(meta.id)[1].close()  # this reads and checks all of it
+    except SnapshotError as error:
+        return found | {"damage": str(error)}
+    return found | {"damage": ""}
+
+
+def is_damaged(found: Mapping[str, Any]) -> bool:
+    """Tell whether anything in a folder is not what was written."""
+    snapshots = any(each["damage"] for each in found["snapshots"])
+    return bool(found["damaged_entries"] or found["damage"] or found["must_reach"] or snapshots)
+
+
+def describe(found: Mapping[str, Any]) -> str:
+    """Return what `look_into` has found, for people."""
+    vote = f", vote for {found['voted_for']}" if found["voted_for"] else ""
+    lines = [
+        f"ends with entry {found['last_index']} of term {found['last_term']}",
+        f"cluster: {found['cluster_id'] or 'none yet'}",
+        f"term: {found['term']}{vote}",
+        f"members since entry {found['members_since']}:" if found["members"] else "no members yet",
+        *(f"  {each['id']} {each['address']} {each['suffrage']}" for each in found["members"]),
+        f"log: from entry {found['first_index']} on" if found["first_index"] else "log: empty",
+    ]
+    for each in found["snapshots"]:
+        state = each["damage"] or f"{each['bytes']} bytes, whole"
+        lines.append(f"snapshot up to entry {each['index']}: {state}")
+    if found["damaged_entries"]:
+        count, first = len(found["damaged_entries"]), found["damaged_entries"][0]
+        lines.append(
+            f"damaged entries: {count}, the first is {first}. Start the server: it gets them anew"
+            " from the leader"
+        )
+    if found["must_reach"]:
+        lines.append(
+            f"damage has cut the log short: it reached entry {found['must_reach']}. Start the"
+            " server: it gets the rest anew from the leader"
+        )
+    if found["damage"]:
+        lines.append(found["damage"])
+    if found["halted_at"]:
+        lines.append(f"the state machine has halted the node at entry {found['halted_at']}")
+    return "\n".join(map(one_line, lines))
+
+
+def _ask(stopped: NodeParts, found: Mapping[str, Any]) -> Heard:
+    """Return what the others say: either the log or MEMBERS may be out of date."""
+    own = RPCHeader(stopped.config.local_id, stopped.address)
+    named = [(each["id"], each["address"]) for each in found["members"]]
+    transport = stopped.transport or TCPTransport("127.0.0.1:0")
+    try:
+        if isinstance(transport, WithIdentity):
+            transport.identify(own.id, lambda: found["cluster_id"])
+        return ask_everybody(transport, own, [*stopped.members.items(), *named])
+    finally:
+        if isinstance(transport, WithClose):
+            transport.close()
+
+
+def _check_lost(stopped: NodeParts, found: Mapping[str, Any]) -> None:
+    """Refuse to make a second cluster beside one that works, or will once this server runs."""
+    heard, own = _ask(stopped, found), stopped.config.local_id
+    last_resort = "If nobody can be elected even so, stop the others, too, and run this again"
+    if later := heard.later_than(found["members_since"]):
+        said = describe_later(own, stopped.address, *later)
+        raise RaftError(f"{own} is out of date, and is not recovered. {said} {last_resort}")
+    voters = [each["id"] for each in found["members"] if each["suffrage"] == "voter"]
+    living = [name for name in voters if name in heard.voters]
+    start = f"Start its service: `raft doctor` says what else is wrong. {last_resort}"
+    if living and len({own, *living} & set(voters)) > len(voters) // 2:
+        raise RaftError(
+            f"no majority is lost: {', '.join(living)} of {', '.join(voters)} answer, and {own} is"
+            f" here. {start}"
+        )
+    if heard.led:
+        raise RaftError(
+            f"no majority is lost: {heard.led[0]} knows a leader, and {own} is here. {start}"
+        )
+    for name, address in heard.foreign:
+        if stopped.members.get(name) == address:  # else others may use an old address by now
+            raise RaftError(
+                f"{name} at {address} belongs to another cluster. If it was recovered, give"
+                f" {_place(stopped)} another name, start this service, and say `raft add {own}"
+                f" {stopped.address}` there. If not, stop it or correct MEMBERS, and run this again"
+            )
+
+
+def recover_node(make_node: Callable[[], object], *, is_sure: bool) -> Answer:
+    """Run the function that builds the user's node, and call `recover` instead of starting it."""
+    outcomes: list[Answer | Exception] = []
+
+    def handle(parts: NodeParts | None) -> None:
+        if outcomes:  # the function has caught the interruption, and tries again
+            return
+        try:
+            if parts is None:
+                raise RaftError(
+                    "the function that builds the node calls recover_cluster itself. Nothing was"
+                    " changed: start the service to let it recover, or remove its peers.json"
+                )
+            outcomes.append(recover(parts, is_sure=is_sure))
+        except Exception as error:  # noqa: BLE001 - raised below, where user code cannot catch it
+            outcomes.append(error)
+
+    try:
+        with intercepted(handle):
+            make_node()
+    except Exception:
+        if not outcomes:  # otherwise the function has failed while it cleaned up
+            raise
+    if not outcomes:
+        raise RaftError("the function has built no node: it must call raft.Raft or open_node")
+    if isinstance(outcomes[0], Exception):
+        raise outcomes[0]
+    return outcomes[0]
+
+
+def _place(stopped: NodeParts) -> str:
+    if isinstance(stopped.storage, Path):
+        return str(stopped.storage)
+    return f"the data folder of {stopped.config.local_id}"
+
+
+def _look_at(storage: Path | Stores) -> dict[str, Any]:
+    return look_into(storage) if isinstance(storage, Path) else _look_into_stores(storage)
+
+
+@contextmanager
+def _writable(storage: Path | Stores) -> Iterator[Stores]:
+    if isinstance(storage, Stores):
+        yield storage
+        return
+    with SQLiteStore(storage / "raft.db") as store, closing(log_in(storage, store)) as logs:
+        yield Stores(logs, store, FileSnapshotStore(storage))
+
+
+def recover(stopped: NodeParts, *, is_sure: bool) -> Answer:
+    """Make a new cluster of one server and what it has, if `is_sure`; return what to do next."""
+    found = _look_at(stopped.storage)
+    own = Server(stopped.config.local_id, stopped.address)
+    others = [each for each in found["members"] if each["id"] != own.id]
+    names = ", ".join(each["id"] for each in others)
+    if not found["last_index"]:
+        raise RaftError(f"{_place(stopped)} is empty: there is nothing to recover")
+    _check_lost(stopped, found)
+    if not is_sure:
+        text = (
+            f"{own.id} has everything up to entry {found['last_index']} of term"
+            f" {found['last_term']}. Its cluster has {len(others)} other members: {names or '-'}.\n"
+            "\n"
+            "Recover only if a majority of the members is lost for good. Else start them again.\n"
+            "1. Stop all servers that are left, and run this command on each.\n"
+            "2. Choose the one with the highest term, and among those the highest entry.\n"
+            "3. There, run this command again with --yes. It makes a new cluster of that server"
+            " alone.\n"
+            "What only the lost servers had is lost. Nothing was changed yet."
+        )
+        return Answer(text, {"id": own.id, "recovered": False, **found})
+    validate_config(stopped.config)
+    check_fsm(stopped.fsm)
+    check_offline(Configuration([own]), own.id)
+    with _writable(stopped.storage) as stores:
+        recover_stores(stopped.config, stopped.fsm, stores, Configuration([own]))
+    found = _look_at(stopped.storage)
+    if is_damaged(found) or found["members"] != [_member(own)]:
+        raise RaftError(f"the recovery has failed, look at it:\n{describe(found)}")
+    steps = [
+        f"{own.id} is a cluster of its own, with everything up to entry {found['last_index']}.",
+        "1. Start its service.",
+    ]
+    if others:
+        steps += [
+            "2. Never start another member over its old folder, which may have commands that are"
+            " missing here. On each, give that folder another name, and start the service.",
+            "3. Then here, one after the other:",
+            *(
+                f"   raft add {each['id']} {stopped.members.get(each['id'], each['address'])}"
+                for each in others
+            ),
+        ]
+    return Answer("\n".join(steps), {"id": own.id, "recovered": True, **found})

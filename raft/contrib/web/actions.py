@@ -1,0 +1,133 @@
+"""What the buttons of the web page do. Each action takes the fields of its form."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from raft.cli.admin import check_free, check_majority, wait_for
+from raft.client import RaftClient
+from raft.contrib.web.cluster import PATIENCE
+from raft.contrib.web.filters import clip
+from raft.contrib.web.primitives import LocalParts
+from raft.contrib.web.runs import read_run
+from raft.errors import InvalidConfigError, NotAppliedError, NothingNewToSnapshotError, RaftError
+from raft.shared.client.connection import Parts
+from raft.shared.durable.handles import Run
+from raft.shared.durable.results import RunNotFoundError
+from raft.shared.inspection import LOCKS
+
+_CHANGE_SECONDS = 10.0
+_COMMAND_SECONDS = 5.0
+_LONGEST_MESSAGE = 500  # characters: it travels in a cookie
+_MOST_DIGITS = 18
+
+Form = Mapping[str, str]
+
+
+def act(client: RaftClient, action: str, form: Form) -> str:
+    """Do one of the `ACTIONS`, and return what has come of it."""
+    try:
+        _check_reach(client, needs_leader=action != "snapshot")
+        said = ACTIONS[action](client, form)
+    except (NotAppliedError, InvalidConfigError, RunNotFoundError) as error:
+        said = f"Nothing was changed: {error}"
+    except (RaftError, TimeoutError) as error:
+        said = f"It is not known: {error}"
+    return clip(said, _LONGEST_MESSAGE)
+
+
+def _check_reach(client: RaftClient, *, needs_leader: bool) -> None:
+    """Refuse soon what would wait for a node or a leader: the page may have been an old one."""
+    try:
+        client.is_ready(PATIENCE)
+    except (RaftError, TimeoutError):
+        raise NotAppliedError("the node of this host does not answer") from None
+    if needs_leader and not wait_for(lambda: bool(client.leader_with_id()[1]), PATIENCE):
+        raise NotAppliedError("no leader is known here")
+
+
+# ---- servers ----
+
+
+def _transfer(client: RaftClient, form: Form) -> str:
+    return f"{client.leadership_transfer(form.get('id', ''))} leads."
+
+
+def _snapshot(client: RaftClient, _: Form) -> str:
+    try:
+        return f"Took snapshot {client.snapshot()}."
+    except NothingNewToSnapshotError:
+        return "Nothing was applied since the last snapshot."
+
+
+def _add(client: RaftClient, form: Form) -> str:
+    server_id, address = form.get("id", ""), form.get("address", "")
+    check_free(client, server_id, address)
+    client.add_voter(server_id, address, timeout=_CHANGE_SECONDS, catch_up=True)
+    return f"{server_id} has a vote."
+
+
+def _demote(client: RaftClient, form: Form) -> str:
+    check_majority(client, server_id := form.get("id", ""))
+    client.demote_voter(server_id, timeout=_CHANGE_SECONDS)
+    return f"{server_id} has no vote."
+
+
+def _remove(client: RaftClient, form: Form) -> str:
+    check_majority(client, server_id := form.get("id", ""))
+    client.remove_server(server_id, timeout=_CHANGE_SECONDS)
+    return f"{server_id} is removed. Now stop it."
+
+
+# ---- what applications have ----
+
+
+def _free(client: RaftClient, form: Form) -> str:
+    """Take a lock from the owner that the page has shown, and never from the next one."""
+    part, key, token = form.get("id", ""), form.get("key", ""), _number(form, "token")
+    if not part.startswith(LOCKS):
+        raise NotAppliedError(f"{part!r} is no lock")
+    if not Parts(client, _COMMAND_SECONDS).do("delete", part, [key], token):
+        raise NotAppliedError(f"that owner no longer has {part}")
+    return f"Freed {part}. Its former owner notices that at its next renewal."
+
+
+def _cancel(client: RaftClient, form: Form) -> str:
+    run = _run(client, form)
+    if not run.cancel():
+        raise NotAppliedError(f"run {run.number} has ended already")
+    return f"Cancelled run {run.number}. A step under way still ends."
+
+
+def _repeat(client: RaftClient, form: Form) -> str:
+    run = _run(client, form)
+    if not run.repeat(_number(form, "after") if form.get("after") else None):
+        raise NotAppliedError(
+            f"run {run.number} has not failed, and waits neither for a retry nor for other code"
+        )
+    return f"Run {run.number} goes on."
+
+
+def _run(client: RaftClient, form: Form) -> Run[object]:
+    """Return a run that is there: in a cluster with older servers a command would only wait."""
+    known = read_run(LocalParts(client), _number(form, "id"))
+    return Run(Parts(client, _COMMAND_SECONDS), known.number)
+
+
+def _number(form: Form, name: str) -> int:
+    text = form.get(name, "")
+    if not text.isdecimal() or len(text) > _MOST_DIGITS:
+        raise NotAppliedError(f"the field {name} takes a number, not {text!r:.100}")
+    return int(text)
+
+
+ACTIONS: dict[str, Callable[[RaftClient, Form], str]] = {
+    "transfer": _transfer,
+    "snapshot": _snapshot,
+    "add": _add,
+    "demote": _demote,
+    "remove": _remove,
+    "free": _free,
+    "cancel": _cancel,
+    "repeat": _repeat,
+}

@@ -1,0 +1,163 @@
+"""What the web page shows of the runs of durable functions, and why each is not further."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from raft.contrib.web.cluster import ClusterView
+from raft.contrib.web.filters import clip, counted, duration
+from raft.contrib.web.primitives import LocalParts
+from raft.shared.durable.handles import RunInfo, describe_run, list_records
+from raft.shared.durable.results import RunNotFoundError
+from raft.shared.durable.steps import ANSWER
+from raft.shared.fsm.run_commands import IDS, OF_RUN
+from raft.shared.fsm.run_store import (
+    DONE,
+    ENDED,
+    FAILED,
+    READY,
+    RUNNING,
+    STATES,
+    WAITING,
+    RunRecord,
+)
+from raft.types import MOST_NAME_BYTES
+
+_FEW, _MOST = 50, 500  # runs in a list: at first, and on request
+_MOST_FUNCTIONS = 100  # among which an id is looked for
+_MOST_WORKERS = 20
+
+
+class RunView(NamedTuple):
+    """A run, and what can be done with it now."""
+
+    info: RunInfo
+    why: str
+    """Why it is not further, in a sentence or two."""
+    child: int
+    """The run whose result it waits for, or 0."""
+    seconds: float | None
+    """Until it goes on by itself, or is forgotten."""
+    can_cancel: bool
+    repeat: str
+    """What the button says that has it go on now; empty if that cannot work."""
+
+
+def show_runs(
+    parts: LocalParts, cluster: ClusterView, function: str, state: str, most: int
+) -> dict[str, Any]:
+    """Return the values for the list of a function's runs, or of all, in a state or in any."""
+    state, most = state if state in STATES else "", min(max(most, _FEW), _MOST)
+    functions = parts.ask_runs("functions")
+    chosen = [each for name, each in functions.items() if function in ("", name)]
+    counts = {state: sum(each[state] for each in chosen) for state in STATES}
+    workers = (function and parts.ask_newer("workers", function)) or []
+    return {
+        "state": state,
+        "counts": counts,
+        "total": counts[state] if state else sum(counts.values()),
+        "runs": _views(parts, cluster, functions, list_records(parts, function, state, most)),
+        "more": _MOST if most < _MOST else 0,
+        "workers": sorted(workers)[:_MOST_WORKERS],
+        "worker_count": sum(each["workers"] for each in chosen),
+    }
+
+
+def show_run(parts: LocalParts, cluster: ClusterView, number: int) -> dict[str, Any]:
+    """Return the values for the page of a run; `RunNotFoundError` if there is none."""
+    record = read_run(parts, number)
+    (view,) = _views(parts, cluster, parts.ask_runs("functions"), [record])
+    return {"run": view}
+
+
+def read_run(parts: LocalParts, number: int) -> RunRecord:
+    """Return a run; `RunNotFoundError` if there is none."""
+    row = None if number >> 62 else parts.ask_runs("run", number)
+    if row is None:
+        raise RunNotFoundError(f"there is no run {clip(number)}")
+    return RunRecord(*row)
+
+
+def find_run(parts: LocalParts, function: str, wanted: str) -> int:
+    """Return the number of the run that has this id or number, 0 for none."""
+    if len(wanted) > MOST_NAME_BYTES:
+        return 0
+    for name in [function] if function else list(parts.ask_runs("functions"))[:_MOST_FUNCTIONS]:
+        for _, number, _ in parts.ask("get", IDS + name, [wanted, wanted.strip()]).values():
+            return int(number)
+    number = int(wanted) if wanted.strip().isdecimal() else 0
+    return number if not number >> 62 and parts.ask_runs("result", number) != b"" else 0
+
+
+def _views(
+    parts: LocalParts,
+    cluster: ClusterView,
+    functions: Mapping[str, Any],
+    runs: Sequence[RunRecord],
+) -> list[RunView]:
+    dues = parts.ask_newer("dues", [run.number for run in runs]) or [None] * len(runs)
+    ready = {run.function for run in runs if run.state == READY}
+    hindrances = {name: _hindrance(parts, name, functions.get(name)) for name in ready}
+    views = []
+    for run, due in zip(runs, dues, strict=True):
+        seconds = due if cluster.leader else None  # the log's clock stops without one
+        why = hindrances[run.function] if run.state == READY else _why(run, seconds)
+        if not cluster.leader and run.state not in ENDED:
+            why = "There is no leader, so no step begins. " + ("" if run.state == READY else why)
+        child = run.awaits.removeprefix(OF_RUN)
+        views.append(
+            RunView(
+                describe_run(run),
+                why.strip(),
+                int(child) if child.isdecimal() else 0,
+                seconds,
+                can_cancel=bool(cluster.leader) and run.state not in ENDED,
+                repeat=_repeat(run) if cluster.leader else "",
+            )
+        )
+    return views
+
+
+def _hindrance(parts: LocalParts, name: str, function: Mapping[str, Any] | None) -> str:
+    """Return why the ready runs of a function do not begin."""
+    if function is None or not function["workers"]:
+        return "No worker knows this function. Start one with `raft work MODULE`."
+    limits = [most for _, most, _ in parts.ask_newer("workers", name) or ()]
+    if limits and all(0 < most <= function[RUNNING] for most in limits):
+        return f"Waits for its turn: at most {counted(max(limits), 'run')} may execute at a time."
+    return (
+        f"Waits for a free thread: the function has {counted(function['workers'], 'worker')}, and"
+        f" {counted(function[READY], 'ready run')}."
+    )
+
+
+def _why(run: RunRecord, seconds: float | None) -> str:
+    """Return where a run is that is not ready; `seconds` are those until its time wakes it."""
+    error = clip(run.error.partition("\n")[0], 300)
+    if run.state in ENDED:
+        return "Has finished." if run.state == DONE else error
+    if run.state == RUNNING:
+        return f"Executes step {len(run.steps) + 1} on {clip(run.by)}, in try {run.tries}."
+    when = "" if seconds is None else f" in {duration(seconds)}"
+    if run.awaits:
+        name = run.awaits.removeprefix(ANSWER)
+        what = f"the result of {name}" if name == run.awaits else f"the answer “{clip(name)}”"
+        return f"Waits for {what}." + (when and f" The wait times out{when}.")
+    if run.alarm:
+        return "Sleeps." + (when and f" It wakes{when}.")
+    if not error:
+        return "Waits for the end of its delay." + (when and f" It starts{when}.")
+    if run.result:
+        return (
+            f"Waits for try {run.tries + 1}{when and ', which begins'}{when}. Last error: {error}"
+        )
+    return f"Waits for a worker with other code: {error}."
+
+
+def _repeat(run: RunRecord) -> str:
+    if run.state == FAILED:
+        return "Repeat"
+    if run.state != WAITING or run.awaits or run.alarm:
+        return ""
+    return "Try now" if run.error else "Start now"

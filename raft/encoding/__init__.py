@@ -1,0 +1,1 @@
+"""Binary encodings of log entries, application values and results."""

@@ -1,0 +1,1 @@
+"""Statistics, gauges, and the findings of `Raft.explain`."""

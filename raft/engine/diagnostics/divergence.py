@@ -1,0 +1,91 @@
+"""Whether all servers have the same state: asked now and then, and by `Raft.compare_replicas`.
+
+A state machine that reads a clock, or goes through a set, comes to another state on each server.
+Raft cannot notice that: the logs are equal.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+from raft.engine.core import Core
+from raft.engine.fsm.digests import ASKED
+from raft.engine.fsm.rejections import is_digest
+from raft.errors import FSMError, RaftError
+from raft.futures import ApplyFuture
+from raft.metrics import count_later
+from raft.observer import ReplicaDivergedObservation
+from raft.runtime import Deadline
+from raft.types import LogType, RaftState, ReplicaComparison, ServerID
+
+_LOOK = 0.05  # seconds between two looks at what the others have said
+_PATIENCE = 30.0  # seconds for a comparison that nobody has asked for
+
+Submit = Callable[[LogType, bytes, bytes, float | None], ApplyFuture]
+
+
+def find_odd(core: Core, index: int) -> tuple[list[ServerID], list[ServerID]]:
+    """Return whose state after an entry differs from the others', and who has not told it."""
+    said = {core.local_id: core.header.digest} | {p.id: p.digest for p in core.peers()}
+    digests = {i: digest for i, (at, digest) in said.items() if at == index and is_digest(digest)}
+    counts = Counter(digests.values())
+    usual = [digest for digest in counts if counts[digest] == max(counts.values())]
+    # Of two that differ nobody can say which is right: then there are two usual ones.
+    odd = [server_id for server_id, digest in digests.items() if [digest] != usual]
+    return odd, [server_id for server_id in said if server_id not in digests]
+
+
+class Replicas:
+    """Compares them. Any thread may ask; one comparison does not disturb another."""
+
+    def __init__(self, core: Core, submit: Submit, has_digest: bool) -> None:
+        self._core = core
+        self._submit = submit
+        self._has_digest = has_digest
+
+    def are_compared(self) -> bool:
+        """Tell whether there is something to do for a thread."""
+        return self._has_digest and self._core.config.compare_interval > 0.0
+
+    def run(self) -> None:
+        """Run the loop of the thread that compares them every `Config.compare_interval`."""
+        core = self._core
+        while not core.main_ended.wait(core.config.compare_interval):
+            if core.state.role is RaftState.LEADER:
+                try:
+                    self.compare(_PATIENCE)
+                except (RaftError, TimeoutError) as error:
+                    core.log.info("replicas were not compared error=%s", error)
+
+    def compare(self, timeout: float | None) -> ReplicaComparison:
+        """Have all servers compute a digest at one index, and say which differ."""
+        core, deadline = self._core, Deadline(self._core.runtime, timeout)
+        if not self._has_digest:
+            raise FSMError(
+                "the state machine has no method that can be called as digest(): see"
+                " raft.ComparableFSM"
+            )
+        asked = self._submit(LogType.BARRIER, b"", ASKED, deadline.remaining())
+        asked.result(deadline.remaining())
+        index = asked.index()
+        odd, silent = find_odd(core, index)
+        while silent and not deadline.is_over() and not core.main_ended.wait(_LOOK):
+            odd, silent = find_odd(core, index)
+        for server_id in odd:
+            self._report(server_id, index, is_alone=len(odd) == 1)
+        return ReplicaComparison(index, tuple(odd), tuple(silent))
+
+    def _report(self, server_id: ServerID, index: int, *, is_alone: bool) -> None:
+        core = self._core
+        count_later(core.metrics, "raft.replica.diverged", peer_id=server_id)
+        core.emit(ReplicaDivergedObservation(server_id, index))
+        core.log.error(
+            "the state machine of %s differs from the others, at entry %d or before: commands must"
+            " do the same on every server. Mend that. %s",
+            server_id,
+            index,
+            "Then remove this one, and add it again with an empty folder"
+            if is_alone
+            else "So do others: find out whose state is right before you remove any",
+        )

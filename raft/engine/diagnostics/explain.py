@@ -1,0 +1,416 @@
+"""What is wrong, and what to do about it, as far as one node knows: `Raft.explain`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from raft.compat.texts import names_a_leader
+from raft.engine.core import Core
+from raft.engine.diagnostics.divergence import find_odd
+from raft.engine.diagnostics.network_hints import advise, is_silence
+from raft.engine.diagnostics.stats import certificate_seconds, describe_peers, revocations_seconds
+from raft.engine.election_history import HAS_FORGOTTEN
+from raft.engine.fsm.faults import shown
+from raft.engine.fsm.rejections import Refusals
+from raft.engine.state import Published
+from raft.errors import TooOldError
+from raft.interfaces import WithDoubts
+from raft.messages import RPCHeader
+from raft.types import Peer, RaftState, ServerID, ServerSuffrage, plain
+
+_MANY = 1000  # entries by which a peer, or the state machine, may be late
+_SLOW_WRITE = 0.1  # seconds; a disk of any kind takes a tenth of that
+_LONG_APPLY = 5.0  # seconds
+_LONG_WAIT = 1.0  # seconds until the state machine has done what is committed
+_LONG_PAUSE = 0.5  # seconds in which the process did not run
+_RECENT = 600.0  # seconds for which that is told
+_ASKS_AGAIN = 10  # election timeouts within which a candidate that runs has asked once more
+_DAY = 86400.0
+_FEW_DAYS = 14.0  # until the certificate ends
+
+
+def explain(core: Core, failure: BaseException | None = None) -> list[str]:
+    """Return a sentence or two for each trouble, the worst first; any thread, without a lock.
+
+    `failure` is what has ended the node.
+    """
+    now = core.state.published()
+    if now.role is RaftState.SHUTDOWN:
+        return [f"This node has ended: {failure or 'it was shut down'}."]
+    return [
+        *explain_address(core),
+        *_addresses(core),
+        *_cluster(core, now),
+        *_own(core),
+        *_process(core),
+        *(core.transport.doubts() if isinstance(core.transport, WithDoubts) else ()),
+    ]
+
+
+def _own(core: Core) -> Iterator[str]:
+    """Yield what no other server can see. The leader is told of it."""
+    yield from _disk(core)
+    yield from _state_machine(core)
+    yield from _certificate(core)
+    if core.reload_failure:
+        yield (
+            "This server goes on with its former certificates, but would not start again, as the"
+            f" new files cannot be used: {core.reload_failure}."
+        )
+
+
+def own_troubles(core: Core) -> str:
+    """Return what this server tells the leader of itself; any thread, without a lock."""
+    return " ".join([*_addresses(core), *_own(core)])
+
+
+def tell_state(core: Core) -> None:
+    """Have the next messages say how this server is, and how much it should lead."""
+    # Half as late as a leader that gives up. So where all are at one slow command, none is better.
+    is_late, refusals = core.is_late(0.5) or core.fsm.restores.poison is not None, core.refusals()
+    is_unwell = core.disk.is_full or is_late
+    core.header = replace(
+        core.header,
+        priority=0 if is_unwell else core.config.priority,
+        lacks_room=is_unwell,
+        troubles=own_troubles(core),
+        digest=refusals.pack() if refusals else core.header.digest,
+    )
+
+
+def is_ready(core: Core) -> bool:
+    """Tell whether clients can be served here; any thread, without a lock."""
+    is_sound = core.fault is None and core.disk.is_fit() and not core.disk.is_full
+    is_answering = core.fsm.restores.poison is None and _busy_seconds(core) < _LONG_APPLY
+    is_led = bool(core.state.published().leader_id)
+    return is_led and is_sound and is_answering and core.fsm.pending() < _MANY
+
+
+def _busy_seconds(core: Core) -> float:
+    """Return for how long the state machine has been at what it does now."""
+    since = core.fsm.applying_since
+    return 0.0 if since is None else core.runtime.monotonic() - since
+
+
+def _cluster(core: Core, now: Published) -> Iterator[str]:
+    members = now.configuration
+    if not members.servers:
+        yield "This server belongs to no cluster yet. Bootstrap it, or have a leader add it."
+    elif members.server(core.local_id) is None:
+        yield (
+            f"{core.local_id} is not a member. If it was removed on purpose, stop it. If not, say"
+            f" `raft add {core.local_id} {core.header.address}` on the host of a member."
+        )
+    elif now.role is RaftState.LEADER:
+        yield from _peers(core, now)
+        yield from _never_added(core, now)
+        yield from _functions(core)
+        if target := core.transfer_target:
+            yield (
+                f"Leadership is being handed to {target}. Commands are refused until that ends."
+                f" That takes {2 * core.config.election_timeout:g} s at most."
+            )
+    elif not now.leader_id:
+        yield from _no_leader(core, now)
+    if core.stalls:
+        yield (
+            f"{core.local_id} has led {core.stalls} times in a row and committed nothing, though"
+            " heartbeats were answered. Run `raft doctor` on the others: their disks may be full."
+            " If not, the network may lose large packets: compare the MTUs."
+        )
+
+
+def explain_address(core: Core) -> Iterator[str]:
+    """Yield why nobody reaches this server at the address that `open_node` was given."""
+    own = core.given.get(core.local_id, "")
+    if core.header.address.startswith("127.0.1.1:") and not own.startswith("127."):
+        yield (
+            f"This host takes {own} for {core.header.address}, which no other host reaches. Correct"
+            " the line of 127.0.1.1 in /etc/hosts, or give the transport an address:"
+            f' TCPTransport("0.0.0.0:{own.rpartition(":")[2]}", advertise="{own}").'
+        )
+
+
+def _addresses(core: Core) -> Iterator[str]:
+    """Yield if the cluster has this server elsewhere, and which former member still campaigns."""
+    now = core.state.published()
+    own, given = now.configuration.server(core.local_id), core.given.get(core.local_id)
+    if own is not None and given and own.address not in (given, core.header.address):
+        yield (
+            f"The cluster has {own.id} at {own.address}, and MEMBERS at {given}. Say `raft move"
+            f" {own.id} {given}`, or the others do not reach it."
+        )
+    asker = _outsider(core)
+    if asker is not None and now.leader_id and now.configuration.server(asker.id) is None:
+        yield (
+            f"A machine at {asker.address} asks for votes as {asker.id}, which is not a member any"
+            " more. Stop the service there, and empty its folder."
+        )
+
+
+def _outsider(core: Core) -> RPCHeader | None:
+    """Return who has asked for a vote lately, from where no member is."""
+    asker, at = core.elections.outsider
+    is_recent = core.runtime.monotonic() - at < _ASKS_AGAIN * core.config.election_timeout
+    return asker if asker.id and is_recent else None
+
+
+def _double(core: Core, peers: list[Peer]) -> Iterator[str]:
+    """Yield which machine takes itself for a member that answers the leader from elsewhere.
+
+    The configuration may have a name where a server calls itself by a number. So what counts is
+    what the one that answers calls itself.
+    """
+    asker, calls_itself = _outsider(core), {each.id: each.address for each in core.peers_say()}
+    for peer in peers:
+        if asker is None or peer.id != asker.id or peer.failures:
+            continue
+        if calls_itself.get(peer.id) not in (None, asker.address):
+            yield (
+                f"A machine at {asker.address} takes itself for {peer.id}, which answers at"
+                f" {peer.address}. Stop the service there, and empty its folder."
+            )
+
+
+def _never_added(core: Core, now: Published) -> Iterator[str]:
+    """Yield which servers `open_node` was given and the cluster has never had."""
+    first = 1  # where the configuration is that a cluster begins with
+    for server_id, address in core.given.items():
+        if now.configuration_index == first and now.configuration.server(server_id) is None:
+            yield (
+                f"MEMBERS names {server_id}, which is not a member: say `raft add {server_id}"
+                f" {address}`."
+            )
+
+
+def _advise(core: Core, now: Published, server_id: ServerID, error: str) -> str:
+    """Return an error in the way to a member, and what to do about it."""
+    server, given = now.configuration.server(server_id), core.given.get(server_id)
+    if server is None or given in (None, server.address) or not is_silence(error):
+        return advise(error)
+    return (
+        f"{error}. MEMBERS has it at {given}. If it has moved there, say `raft move {server_id}"
+        f" {given}`."
+    )
+
+
+def _functions(core: Core) -> Iterator[str]:
+    """Yield each durable function whose runs nobody takes."""
+    for name, found in core.program.parts.functions().items() if core.program.parts else ():
+        if (ready := found["ready"]) and not found["workers"]:
+            yield (
+                f"{ready} {'run' if ready == 1 else 'runs'} of {plain(name)} cannot go on, because"
+                " no worker knows that function. Start one with `raft work MODULE`."
+            )
+
+
+def _no_leader(core: Core, now: Published) -> Iterator[str]:
+    """Yield why this server is not elected."""
+    lost, own = core.elections.last, core.local_id
+    yield "No leader is known here, so no command works on this host."
+    if not now.configuration.has_vote(own):
+        voters = ", ".join(server.id for server in now.configuration.voters())
+        yield f"{own} has no vote and cannot lead. Ask the voters: {voters}."
+    elif unheard := ", ".join(core.elections.unheard):
+        yield (
+            f"{own} is the only voter, unless its folder is an older copy. So it waits up to"
+            f" {_ASKS_AGAIN * core.config.election_timeout:g} s after a start for {unheard} of"
+            " MEMBERS. Start these, or take them out of MEMBERS."
+        )
+    elif lost is not None:
+        quorum, reasons = lost.voters // 2 + 1, lost.refusals.values()
+        yield f"{own} got {lost.votes} of {lost.voters} votes, and needs {quorum}."
+        for peer, reason in lost.refusals.items():
+            yield f"{peer} has not voted for {own}: {_advise(core, now, peer, reason)}"
+        if any(map(names_a_leader, reasons)):
+            yield (
+                f"So there is a leader that does not reach {own}. Run `raft doctor` on its host. If"
+                f" {own} has a new address, run `raft move` there."
+            )
+        elif lost.voters - sum(is_silence(r) or r == HAS_FORGOTTEN for r in reasons) < quorum:
+            if any(core.given.get(s.id, s.address) != s.address for s in now.configuration.servers):
+                yield (
+                    "`raft move` needs a leader. If a majority has moved, start it at the old"
+                    " addresses again, and move one server after the other."
+                )
+            yield (
+                "If a majority is lost for good, with its disks or with its addresses, stop this"
+                " service and run `raft recover`: it says what can be done."
+            )
+
+
+def _peers(core: Core, now: Published) -> Iterator[str]:
+    """Yield what a leader knows of the others."""
+    peers = describe_peers(core)
+    silent = 0
+    for peer in peers:
+        if peer.failures:
+            silent += peer.suffrage is ServerSuffrage.VOTER
+            error = _advise(core, now, peer.id, peer.last_error or "no answer")
+            yield f"{peer.id} {_absence(core, peer)}: {error}"
+        elif peer.counts is False and peer.suffrage is ServerSuffrage.VOTER:
+            silent += 1
+            yield (
+                f"{peer.id} has lost its data, or a part, so its vote does not count. If its disk"
+                " is only not mounted, stop its service, and mount the disk. Else say `raft remove"
+                f" {peer.id}`, and then `raft add {peer.id} {peer.address}`."
+            )
+        elif (peer.lag or 0) > _MANY:
+            yield f"{peer.id} lacks {peer.lag:,} entries, and gets them now ({peer.activity})."
+    yield from _double(core, peers)
+    if silent and _is_last_quorum(peers, silent):
+        yield "If one more server fails, no command works."
+    absent = {peer.id for peer in peers if peer.failures}
+    for each in core.peers_say():
+        if each.troubles:
+            yield f"{each.id} {'said last' if each.id in absent else 'says'}: {each.troubles}"
+        elif lacking := core.program.missing_at(each):
+            yield f"{each.id} lacks {lacking}, which is in use. Install the same program there."
+    own = core.refusals() or Refusals()
+    if disputes := {i: at for i, at in core.disputes.items() if at > own.began}:
+        yield (
+            f"The state machines of {' and '.join(disputes)} and of this server are of different"
+            f" versions: one has answered entry {max(disputes.values())} by an exception, and the"
+            " other has not. So their states differ. Install the new version everywhere. Then find"
+            " out whose state is right, back that up, and restore it."
+        )
+    latest, _ = core.header.digest
+    odd, silent_ones = find_odd(core, latest)
+    if odd:
+        is_split = len(odd) + len(silent_ones) == len(peers) + 1  # no two of them agree
+        what = "s of {} differ" if is_split else " of {} differs from that of the others"
+        yield (
+            f"The state{what.format(' and '.join(odd))}, as last compared. Find the command that"
+            " does not do the same on every server."
+        )
+        if len(odd) == 1:
+            yield f"Then remove {odd[0]}, and add it again with an empty folder."
+        else:
+            yield "Then find out whose state is right, before you remove any of them."
+
+
+def _absence(core: Core, peer: Peer) -> str:
+    """Say since when a peer does not do its part. It may answer heartbeats, and refuse the rest."""
+    seconds = peer.last_contact or 0.0
+    if seconds < core.config.heartbeat_timeout:
+        return "does not take the log"
+    return f"has been missing for {_duration(seconds)}"
+
+
+def _duration(seconds: float) -> str:
+    for size, unit in ((_DAY, "days"), (3600.0, "h"), (60.0, "min")):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{seconds:.0f} s"
+
+
+def _is_last_quorum(peers: list[Peer], silent: int) -> bool:
+    voters = 1 + sum(peer.suffrage is ServerSuffrage.VOTER for peer in peers)
+    return voters - silent == voters // 2 + 1
+
+
+def _disk(core: Core) -> Iterator[str]:
+    if core.disk.is_stalled():
+        yield (
+            f"A write to this server's disk takes longer than {core.config.disk_stall_timeout:g} s."
+            " Until it ends, this server neither votes nor leads."
+        )
+    elif core.fault is not None or not core.disk.is_fit():
+        yield (
+            f"This server's disk has failed: {core.fault or 'the log says how'}. It neither votes"
+            " nor leads until a write succeeds, and tries one every few seconds."
+        )
+    elif core.disk.pace > _SLOW_WRITE:
+        yield (
+            f"This server's disk is slow: the last writes took {core.disk.pace:.2f} s each. Find"
+            " out who else writes to it, or give the folder a faster one."
+        )
+    if core.disk.is_full:
+        yield "This server's disk is nearly full. As leader it refuses commands. Make room."
+    if core.runs.is_copy:
+        own = core.local_id
+        yield (
+            f"{own} has come back over an older copy of its folder, and cannot lead. If the right"
+            " disk is only not mounted, stop the service, and mount it. Else say `raft remove"
+            f" {own}`, and then `raft add {own} {core.given.get(own, core.header.address)}`."
+        )
+    if not core.damage.is_whole():
+        yield (
+            f"This server's log is damaged. It does not lead until a leader has sent it everything"
+            f" up to entry {core.damage.end.index}."
+        )
+
+
+def _state_machine(core: Core) -> Iterator[str]:
+    if core.state.applied_index < core.halted_at:
+        yield (
+            f"The state machine of this server has ended it at entry {core.halted_at}, and may do"
+            " so again. Its log says why."
+        )
+    poison = core.fsm.restores.poison
+    if isinstance(poison, TooOldError):
+        yield (
+            f"T{str(poison)[1:]}. It applies nothing from there on, answers nobody, and cannot"
+            " lead. Install the program of the other servers here."
+        )
+        return  # all else follows from that
+    if poison is not None:
+        yield (
+            f"The state machine of this server could not restore a snapshot: {shown(poison)}. This"
+            " server answers nobody and cannot lead. It tries again, in vain until the cause is"
+            " gone. Its log has the whole error. If a newer version wrote the snapshot, install"
+            " that version here."
+        )
+    if (seconds := _busy_seconds(core)) > _LONG_APPLY:
+        yield (
+            f"The state machine of this server has been busy for {_duration(seconds)} with"
+            f" entry {core.state.applied_index + 1} and what came with it. No later command is"
+            " answered here until that ends. Find out what FSM.apply waits for."
+        )
+    if failure := core.snapshotter.failure:
+        yield (
+            f"The last snapshot of this server failed: {failure}. Until one succeeds, the log"
+            " grows. Correct the cause, and say `raft snapshot`."
+        )
+    pending, pace = core.fsm.pending(), core.fsm.pace
+    if pending > _MANY or pending * pace > _LONG_WAIT:
+        yield (
+            f"The state machine of this server is {pending:,} entries late, and takes"
+            f" {pace * 1000:.3g} ms for each, so callers wait for {pending * pace:.1f} s. Make"
+            " FSM.apply faster, or send fewer commands."
+        )
+
+
+def _process(core: Core) -> Iterator[str]:
+    pause = core.last_pause
+    if pause is None or pause.seconds < _LONG_PAUSE:
+        return
+    ago = core.runtime.monotonic() - pause.ended_at
+    if ago < _RECENT:
+        yield (
+            f"This process stood still for {pause.seconds:.1f} s, {_duration(ago)} ago:"
+            f" {pause.cause}. If that comes again, look for what else runs in this process and on"
+            " this machine."
+        )
+
+
+def _certificate(core: Core) -> Iterator[str]:
+    if end := _soon(certificate_seconds(core)):
+        yield (
+            f"The certificate of this server {end}. Issue another one, copy it here, and reload"
+            " or restart this service."
+        )
+    if end := _soon(revocations_seconds(core)):
+        yield (
+            f"This server's list of revoked certificates {end}. Without a valid one it accepts no"
+            " other server. Renew it (`raft help transports`), copy it to all servers, and reload"
+            " or restart one after the other."
+        )
+
+
+def _soon(seconds: float | None) -> str:
+    """Return when something ends if that is soon, else an empty string."""
+    if seconds is None or seconds >= _FEW_DAYS * _DAY:
+        return ""
+    return f"ends in {seconds / _DAY:.0f} days" if seconds > 0 else "has ended"

@@ -1,0 +1,115 @@
+"""What is measured every ten seconds: the state of log, FSM and disk.
+
+On a thread of its own, which only nodes with a metrics sink have: the store may make it wait.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raft.engine.core import Core
+from raft.engine.diagnostics.stats import trust_seconds
+from raft.interfaces import MeasuredStore, oldest_log
+from raft.metrics import Metrics
+from raft.types import RaftState, ServerID
+
+_PERIOD = 10.0  # seconds, as the original's for the age of the log
+
+_STORE_GAUGES = {
+    "live_bytes": "raft.store.liveBytes",
+    "free_bytes": "raft.store.freeBytes",
+    "wal_bytes": "raft.store.walBytes",
+    "room_bytes": "raft.store.roomBytes",
+}
+
+
+class Gauges:
+    """Emits gauges, once in `period` seconds, for as long as the main thread lives."""
+
+    def __init__(self, core: Core, metrics: Metrics, period: float = _PERIOD) -> None:
+        self._core = core
+        self._metrics = metrics
+        self._period = period
+        self._store = core.logs if isinstance(core.logs, MeasuredStore) else None
+        self._lags: dict[ServerID, int] = {}  # as they were told last
+        self._led = False  # the same
+        self._functions: dict[str, dict[str, Any]] = {}  # the same
+        self._is_warm = False  # before the first report, events may be those of a replayed log
+
+    def run(self) -> None:
+        """Run the loop of the metrics thread."""
+        while not self._core.main_ended.wait(self._period):
+            self._report()
+        self._report_role()
+
+    def _report_role(self) -> None:
+        """Emit what ends with a leadership, also when it has ended: a sink keeps the last value."""
+        core, emit = self._core, self._metrics.set_gauge
+        now = core.state.published()
+        emit("raft.role", now.role)
+        emit("raft.leaderKnown", float(bool(now.leader_id)))
+        lags = {peer.id: peer.lag for peer in core.peers() if peer.lag is not None}
+        for peer, lag in (dict.fromkeys(self._lags, 0) | lags).items():
+            emit("raft.replication.lag", lag, (("peer_id", peer),))
+        self._lags = lags
+        leads = now.role is RaftState.LEADER
+        if leads or self._led:
+            emit("raft.leader.oldestLogAge", self._oldest_log_age() if leads else 0.0)
+        self._led = leads
+
+    def _report(self) -> None:
+        core, emit = self._core, self._metrics.set_gauge
+        now = core.state.published()
+        self._report_role()
+        emit("raft.term", now.term)
+        emit("raft.lastIndex", core.raft_log.last_index())
+        emit("raft.commitIndex", now.commit_index)
+        emit("raft.appliedIndex", now.applied_index)
+        emit("raft.fsm.pending", core.fsm.pending())
+        seconds = trust_seconds(core)
+        if seconds is not None:
+            emit("raft.certificate.secondsLeft", seconds)
+        self._report_store()
+        if core.program.parts is not None:
+            self._report_functions(core.program.parts.functions(), now.role is RaftState.LEADER)
+
+    def _report_functions(self, functions: dict[str, dict[str, Any]], leads: bool) -> None:
+        """Emit the runs of durable functions. All see each event, and the leader counts it."""
+        emit, seconds = self._metrics.set_gauge, self._core.runtime.wall_time_ns() / 1e9
+        for name in self._functions | functions:  # a sink keeps the last value of one that is gone
+            found, label = functions.get(name, {}), ("function", name)
+            for state in ("ready", "running", "waiting", "failed"):
+                emit("raft.runs.count", found.get(state, 0), (label, ("state", state)))
+            emit("raft.runs.workers", found.get("workers", 0), (label,))
+            age = max(0.0, seconds - (found.get("ready_since") or seconds))
+            emit("raft.runs.oldestReadyAge", 1000 * age, (label,))
+            before = self._functions.get(name, {}).get("events", {})
+            for event, count in found.get("events", {}).items() if leads and self._is_warm else ():
+                more = count - before.get(event, 0)
+                labels = label, ("event", event)
+                self._metrics.incr_counter("raft.runs.events", more if more >= 0 else count, labels)
+        self._functions, self._is_warm = functions, True
+
+    def _oldest_log_age(self) -> float:
+        """Return milliseconds; 0 when there is no entry, or nobody knows when it was appended."""
+        try:
+            oldest = oldest_log(self._core.logs)
+            # The first configuration has no time, so that it is the same on all servers.
+            found = oldest if oldest.appended_at else self._core.logs.get_log(oldest.index + 1)
+        except Exception:  # noqa: BLE001 - a store is foreign code, and may just be closed
+            return 0.0
+        if not found.appended_at:
+            return 0.0
+        return max(0.0, (self._core.runtime.wall_time_ns() - found.appended_at) / 1e6)
+
+    def _report_store(self) -> None:
+        if self._store is None:
+            return
+        try:
+            stats = self._store.stats()
+        except Exception as error:  # noqa: BLE001 - a store is foreign code, and may just be closed
+            self._core.log.debug("store cannot be measured error=%s", error)
+            return
+        for key, name in _STORE_GAUGES.items():
+            if key in stats:
+                self._metrics.set_gauge(name, stats[key])

@@ -1,0 +1,1 @@
+"""Forwarding commands and reads from a follower to the leader."""

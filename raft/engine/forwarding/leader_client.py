@@ -1,0 +1,119 @@
+"""How a server that does not lead asks the one that does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias, cast
+
+from raft.engine.context import World
+from raft.engine.fsm.versions import Program, Versions, shared_in
+from raft.engine.state import NodeState
+from raft.errors import PeerUnreachableError, RemoteError, RPCTimeoutError, describe_error
+from raft.interfaces import Transport, WithForwarding
+from raft.messages import (
+    RPC,
+    ForwardRequest,
+    ForwardResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    Request,
+    Response,
+    RPCHeader,
+)
+
+Answer: TypeAlias = Callable[[Response | None, Exception | None], None]
+
+
+class Line:
+    """The way to the leader; it may be this node itself by now. Any thread.
+
+    Its methods raise `PeerUnreachableError` if nothing was sent, and other errors if the leader may
+    have got the question.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        transport: Transport,
+        header: RPCHeader,
+        state: NodeState,
+        deliver: Callable[[RPC], None],
+        program: Program,
+    ) -> None:
+        self._runtime, self._config = world.runtime, world.config
+        # Looked at once: to ask a protocol takes as long as a fifth of a command.
+        self._transport = transport if isinstance(transport, WithForwarding) else None
+        self.header = header
+        self._state = state
+        self._deliver = deliver
+        self._program = program
+        self.leader_said = RPCHeader()  # of itself, the latest one that this server has followed
+
+    def is_possible(self) -> bool:
+        """Tell whether the transport can do this."""
+        return self._transport is not None
+
+    def is_here(self) -> bool:
+        """Tell whether this node itself leads, as far as it knows."""
+        return self._state.leader()[1] == self.header.id
+
+    def ask_here(self, request: Request, answer: Answer) -> None:
+        """Have this node answer a request, perhaps on this thread; never waits for the answer."""
+        self._deliver(RPC(request, answer, is_awaited=True))
+
+    def forward(self, request: ForwardRequest) -> ForwardResponse:
+        """Have the leader take commands; never sent twice."""
+        address, leader_id = self._leader()
+        if leader_id == self.header.id:
+            return cast(ForwardResponse, self._ask_here(request))
+        if refusal := self._refuse_for(leader_id, request):
+            return refusal
+        return self._way().forward(leader_id, address, request, self._config.election_timeout)
+
+    def _refuse_for(self, leader_id: str, request: ForwardRequest) -> ForwardResponse | None:
+        """Refuse what is new of the shared parts for a leader of an early release: it takes all."""
+        said, program = self.leader_said, self._program
+        if program.parts is None or (said.id == leader_id and said.versions):
+            return None
+        used = program.used().shared
+        needed = [shared_in(command) for _, command in request.commands]
+        if max(needed, default=0) <= used:
+            return None
+        lacking = Versions().lacks(Versions(shared=max(needed)))
+        reason = f"{leader_id} has not said that it knows {lacking}: install the same program there"
+        places = tuple(place for place, version in enumerate(needed) if version > used)
+        return ForwardResponse(said, 0, 0, reason, places)
+
+    def read_index(self) -> ReadIndexResponse:
+        """Ask how far this server must have applied to be read as of now."""
+        address, leader_id = self._leader()
+        request = ReadIndexRequest(self.header)
+        if leader_id == self.header.id:
+            return cast(ReadIndexResponse, self._ask_here(request))
+        return self._way().read_index(leader_id, address, request, self._config.election_timeout)
+
+    def _way(self) -> WithForwarding:
+        if self._transport is None:
+            raise PeerUnreachableError("the transport cannot take commands to the leader")
+        return self._transport
+
+    def _leader(self) -> tuple[str, str]:
+        address, leader_id = self._state.leader()
+        if not leader_id:
+            raise PeerUnreachableError("no leader is known")
+        return address, leader_id
+
+    def _ask_here(self, request: Request) -> Response:
+        answers: list[Response | Exception | None] = []
+        answered = self._runtime.gate()
+
+        def answer(response: Response | None, error: Exception | None) -> None:
+            answers.append(error if response is None else response)
+            answered.open()
+
+        self.ask_here(request, answer)
+        if not answered.wait(self._config.election_timeout):
+            raise RPCTimeoutError("this node did not answer itself in time")
+        if isinstance(answers[0], Exception):
+            raise RemoteError(describe_error(answers[0]))
+        return cast(Response, answers[0])

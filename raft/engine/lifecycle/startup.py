@@ -1,0 +1,269 @@
+"""What a node does before its threads run: snapshot into the FSM, log, vote, configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from raft.engine.core import Core
+from raft.engine.fsm.faults import halted_at, note_halt, shown
+from raft.engine.log.corruption import replaced_by
+from raft.engine.membership.incarnations import keep_incarnation
+from raft.engine.state import (
+    HardState,
+    end_restore,
+    load_cluster_id,
+    load_committed_configuration,
+    restore_under_way,
+)
+from raft.engine.store_recovery import knows_others, learn_configurations, mend, scan_configurations
+from raft.errors import (
+    FSMFailedError,
+    LogCorruptError,
+    LogGapError,
+    RaftError,
+    SnapshotError,
+    TooOldError,
+)
+from raft.interfaces import LogStore, SnapshotStore, WithLostSnapshots
+from raft.logs import get_logger
+from raft.types import (
+    EMPTY_CONFIGURATION,
+    NO_ENTRY,
+    NO_INDEX,
+    EntryID,
+    SnapshotMeta,
+)
+
+_log = get_logger(__name__)
+
+
+def load_state(core: Core) -> None:
+    """Bring a new node's memory to what its stores hold; the constructing thread.
+
+    Raises:
+        IncompatibleLogStoreError: the log store cannot do what `restore_committed_logs` needs.
+        SnapshotError: there are snapshots, but none can be read, or only one older than what this
+            node went on from, and there is no other voter.
+        LogGapError: the log does not join the newest snapshot that can be read, and there is no
+            other voter.
+        LogCorruptError: an entry does not match its checksum, and there is no other voter.
+        TooOldError: the program is too old for the state, and there is no other voter.
+        FSMFailedError: the FSM halted at an entry that is known to be committed.
+    """
+    if core.config.restore_committed_logs:
+        core.raft_log.track_commits()
+    core.cluster_id = load_cluster_id(core.stable)
+    core.incarnations.load()
+    core.runs.load()
+    meta, lost = _restore_newest(core)
+    if meta is not None:
+        last = meta.last
+        core.raft_log.set_boundary(last)
+        core.state.set_last_snapshot(last)
+        core.note_size(meta)
+        if meta.unsettled:
+            core.pending_restore.meta = meta
+        else:
+            core.state.set_commit_index(meta.index)  # what a snapshot covers is committed
+            _replace_restores(core, meta)
+    core.damage.load()
+    core.told.load()
+    core.promise.load()
+    while True:
+        try:
+            _load_log(core, meta)
+            break
+        except LogCorruptError as error:
+            _mend(core, meta, error)
+        except LogGapError as error:
+            missing = LogCorruptError(str(error), core.raft_log.boundary().index + 1)
+            try:
+                _mend(core, meta, missing)
+            except LogCorruptError:
+                raise _explain_gap(error, lost) from error
+    if lost is not None and core.raft_log.durable_index() == NO_INDEX:
+        _fall_back(core, lost)
+    core.damage.clear_if_covered()
+    keep_incarnation(core.stable, core.header.incarnation)
+    core.halted_at = halted_at(core.stable)
+    _apply_committed(core)
+    is_alone = not core.membership.latest.has_other_voter(core.local_id)
+    if isinstance(poison := core.fsm.restores.poison, TooOldError) and is_alone:
+        raise TooOldError(f"{poison}. Start the program that has written it")
+    core.publish_log()
+    core.log.info(
+        "initial configuration index=%d servers=%s",
+        core.membership.latest_index,
+        core.membership.latest,
+    )
+
+
+def _replace_restores(core: Core, meta: SnapshotMeta) -> None:
+    """Finish what a crash interrupted: this snapshot takes the place of an older user restore.
+
+    If it ends before that, it is a later leader's. So the restore never happened (departure 19),
+    nor did what came behind it, and with an entry of that leader at its end the snapshot has all
+    that was committed before.
+    """
+    last = meta.last
+    for other in core.snapshots.list():
+        if other.unsettled and other.last < last:
+            if other.index > meta.index and core.logs.first_index() == other.index + 1:
+                core.log.warning("restored snapshot never took hold id=%s", other.id)
+                core.logs.delete_range(other.index + 1, core.logs.last_index())
+            core.pending_restore.forget(other)
+
+
+def _load_log(core: Core, meta: SnapshotMeta | None) -> None:
+    """Read log and vote record; every entry behind the snapshot is looked at."""
+    _start_members(core, meta)
+    core.raft_log.reload()
+    if core.raft_log.must_drop():
+        core.log.warning("dropping log that the newest snapshot has replaced")
+        core.raft_log.drop_all(core.raft_log.boundary())
+    _load_term(core)
+    scan_configurations(core, core.raft_log.boundary().index + 1)
+    core.membership.commit(load_committed_configuration(core.stable))
+
+
+def _start_members(core: Core, meta: SnapshotMeta | None) -> None:
+    if meta is not None:
+        core.membership.reset(meta.configuration_index, meta.configuration)
+    else:
+        core.membership.reset(NO_INDEX, EMPTY_CONFIGURATION)
+
+
+def _explain_gap(error: LogGapError, lost: EntryID | None) -> LogGapError:
+    """Name the snapshot that could not be restored, where that is why the log has a gap."""
+    if lost is None:
+        return error
+    return LogGapError(
+        f"the newest snapshot, of term {lost.term} at {lost.index}, is gone or could not be"
+        f" restored, and what is left does not do without it: {error}"
+    )
+
+
+def _mend(core: Core, meta: SnapshotMeta | None, error: LogCorruptError) -> None:
+    """Have the log do without a spoiled entry, or raise if no other server can have it."""
+    _start_members(core, meta)
+    learn_configurations(core, NO_INDEX)  # the error may have come before all were known
+    mend(core, error, lambda _, action: action())
+
+
+def _fall_back(core: Core, lost: EntryID) -> None:
+    """Go on from an older snapshot without a log: the newest stood for all that was acknowledged.
+
+    A log that is not empty either reaches as far, or was never dropped in favour of the newest.
+    """
+    if not knows_others(core):
+        raise SnapshotError(
+            f"the snapshot of term {lost.term} at {lost.index} is gone or cannot be restored, and"
+            " neither the log nor another voter that is known here has what it covers. See whether"
+            " the snapshots' directory is where it was; the log above shows more. Else rebuild this"
+            " node from its peers (`raft help backup`), or restore a backup"
+        )
+    core.damage.note(lost)
+    core.log.error("snapshot is lost, waiting for a leader's upto=%d", lost.index)
+
+
+def _load_term(core: Core) -> None:
+    """Read the vote record. It may lack behind the log only when a bootstrap was cut short."""
+    hard_state = HardState.load(core.stable)
+    last_term = core.raft_log.last().term
+    if hard_state.term < last_term:
+        hard_state = HardState(last_term)
+        hard_state.save(core.stable)
+    core.hard_state = hard_state
+    core.state.set_term(hard_state.term)
+
+
+def _apply_committed(core: Core) -> None:
+    """Apply what the store says was committed, before anybody reads the FSM."""
+    upto = core.raft_log.tracked_commit_index()
+    if upto > core.state.commit_index:
+        try:
+            core.fsm.apply_upto(upto)
+        except FSMFailedError as error:
+            raise note_halt(core.stable, lambda action: action(), error) from error.__cause__
+        core.apply_committed(upto)
+
+
+def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
+    """Return the snapshot that was restored, and where the newest ends, if that could not be."""
+    under_way = restore_under_way(core.stable)
+    read = not core.config.no_snapshot_restore_on_start or under_way != NO_ENTRY
+    # Listed once: a difference between two looks must not remove anything.
+    listed = core.snapshots.list()
+    usable = usable_snapshots(listed, core.logs, replaced_by(core.stable))
+    for meta in listed:
+        if meta not in usable:
+            core.log.warning("ignoring a restored snapshot that never took hold id=%s", meta.id)
+            core.pending_restore.forget(meta)
+    restored = restore_newest(usable, lambda meta: core.fsm.start_from(meta, read=read), core.logs)
+    if core.fsm.restores.poison is None:  # else it is left to the newer program
+        end_restore(core.stable, under_way)
+    newest = max(newest_end(usable, core.snapshots), replaced_by(core.stable))
+    is_newest = restored is not None and restored.last >= newest
+    return restored, None if is_newest or newest == NO_ENTRY else newest
+
+
+def usable_snapshots(
+    listed: Sequence[SnapshotMeta], logs: LogStore, replaced: EntryID | None = None
+) -> list[SnapshotMeta]:
+    """Return those of the listed snapshots that a node may start from, newest first.
+
+    A restore by hand counts once the log has given way to it (departure 19). An empty log may have
+    given way to an earlier snapshot, which `replaced` names.
+    """
+    first = logs.first_index()
+
+    def took_hold(meta: SnapshotMeta) -> bool:
+        if first != NO_INDEX:
+            return meta.index < first
+        return replaced is None or meta.last <= replaced
+
+    return [meta for meta in listed if not meta.unsettled or took_hold(meta)]
+
+
+def newest_end(usable: Sequence[SnapshotMeta], snapshots: SnapshotStore) -> EntryID:
+    """Return where the newest snapshot ends, whether or not it can be read; or `NO_ENTRY`."""
+    ends = [meta.last for meta in usable]
+    if isinstance(snapshots, WithLostSnapshots):
+        ends += snapshots.lost()
+    return max(ends, default=NO_ENTRY)
+
+
+def restore_newest(
+    listed: Sequence[SnapshotMeta], restore: Callable[[SnapshotMeta], None], logs: LogStore
+) -> SnapshotMeta | None:
+    """Restore the first of these snapshots that can be read; None when there is none at all."""
+    failures: list[Exception] = []
+    for meta in listed:
+        try:
+            restore(meta)
+        except TooOldError:
+            raise  # an older snapshot leads to the same entry
+        except Exception as error:  # noqa: BLE001 - stores and user code: the next older one may do
+            _log.exception("failed to restore snapshot id=%s", meta.id)
+            failures.append(error)
+        else:
+            return meta
+    if not listed:
+        return None
+    problem = f"none of {len(listed)} snapshots can be restored, the newest is {listed[0].id}"
+    if not isinstance(failures[0], (RaftError, OSError)):  # the store raises these
+        raise SnapshotError(
+            f"{problem}: the state machine's method restore raised {shown(failures[0])}. Correct"
+            " it, or start the version of your program that wrote the snapshot. Delete nothing:"
+            " `raft inspect` says whether the snapshot is whole"
+        )
+    if logs.first_index() == 1 and logs.last_index() >= listed[0].index:
+        # The state machine may hold half of one by now: only a fresh one can begin with the log.
+        raise SnapshotError(
+            f"{problem}: the log above shows why. The log of this node reaches back to its first"
+            " entry, so nothing is lost: move the directory of the snapshots away, and start again"
+        )
+    raise SnapshotError(
+        f"{problem}: the log above shows why. If you cannot mend that, rebuild this node from its"
+        " peers (`raft help backup`)"
+    )

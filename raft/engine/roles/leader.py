@@ -1,0 +1,507 @@
+"""The leader's loop: puts commands into the log, replicates, commits (§5.3, §5.4.2)."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+
+from raft.engine.batching import make_crowd
+from raft.engine.core import Core
+from raft.engine.fsm.restores import describe_poison
+from raft.engine.inbox_messages import (
+    Apply,
+    BeatAnswered,
+    ChangeConfiguration,
+    CommitAdvanced,
+    ConfigReloaded,
+    ForLeader,
+    FSMPoisoned,
+    LogCorrupted,
+    Message,
+    NewerTermSeen,
+    PeerMet,
+    ReadBarrier,
+    RestoreStored,
+    SnapshotWanted,
+    TailWriteFailed,
+    TransferLeadership,
+    UserRestore,
+    VerifyLeader,
+)
+from raft.engine.log.writer import Write
+from raft.engine.receivers.install_snapshot import SnapshotReceiver
+from raft.engine.receivers.sender_check import is_believed
+from raft.engine.replication.commitment import Commitment
+from raft.engine.roles.base import Role
+from raft.engine.roles.leadership.clock_jump import SetClock
+from raft.engine.roles.leadership.commit_stall import CommitWatch
+from raft.engine.roles.leadership.forwarded_commands import (
+    forwarded_applies,
+    forwarded_refusal,
+    let_go_of_forwarded,
+)
+from raft.engine.roles.leadership.frozen_clock import FrozenClock
+from raft.engine.roles.leadership.health import FullDisk
+from raft.engine.roles.leadership.inflight import InFlight, callers
+from raft.engine.roles.leadership.lease import Lease, Reads, report_contacts
+from raft.engine.roles.leadership.membership_changes import Changes
+from raft.engine.roles.leadership.missing_snapshot import LostSnapshot
+from raft.engine.roles.leadership.peers import Peers, make_links
+from raft.engine.roles.leadership.timers import Due
+from raft.engine.roles.leadership.transfer import Transfers
+from raft.engine.roles.leadership.upgrades import Upgrades
+from raft.engine.roles.leadership.user_restore import UserRestores
+from raft.engine.store_recovery import wait_for_writes
+from raft.errors import (
+    AbortedByRestoreError,
+    LeadershipLostError,
+    NotAppliedError,
+    NotLeaderError,
+    RaftError,
+    RestoreInProgressError,
+    ShutdownOutcomeUnknownError,
+    StorageFailedError,
+)
+from raft.futures import IndexFuture
+from raft.messages import (
+    RPC,
+    AppendEntriesRequest,
+    ForwardRequest,
+    ForwardResponse,
+    InstallSnapshotRequest,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    RequestVoteRequest,
+)
+from raft.metrics import count
+from raft.types import NO_INDEX, LogType, RaftState, ServerID, log_checksum, log_of
+
+
+class Leader(Role):
+    """One leadership, of one term: everything it holds is dropped with it."""
+
+    role = RaftState.LEADER
+
+    def __init__(self, core: Core, snapshots: SnapshotReceiver) -> None:
+        super().__init__(core, snapshots)
+        # Departure 6: the term is fixed here, whatever anybody changes later.
+        self.term = core.hard_state.term
+        # The first entry of this term. Until it commits, nothing before it does (§5.4.2), no
+        # membership change begins (4.1) and no read is answered (6.4).
+        self.start_index = core.raft_log.last_index() + 1
+        self.commitment = Commitment(
+            core.runtime,
+            core.membership.latest,
+            self.start_index,
+            self._announce_commit,
+            self._announce_reached,
+        )
+        self.inflight = InFlight(core.metrics)  # the callers whose entries are not committed yet
+        # The latest write of the tail. Entries that come before it begins go with it: group commit.
+        self.tail_write: Write | None = None
+        self.lease = Lease(core.config.leader_lease_timeout, core.runtime.monotonic())
+        self.loss: RaftError | None = None  # why leadership ended, for those in flight
+        links = make_links(
+            core,
+            self.commitment,
+            verify_sequence=lambda: self.reads.verifications.sequence,
+            overdue=lambda: core.runtime.monotonic() - (self.deadline or math.inf),
+        )
+        self.peers = Peers(core, links, self.commitment)
+        self.reads = Reads(core, self.start_index, self.peers, self.commitment, self._sync_clock)
+        self.watch = CommitWatch(core, self.commitment, self.peers)
+        self.transfers = Transfers(core, self.term, self.commitment, self.peers, self.reads.lease)
+        self.full_disk = FullDisk(core, self.transfers)
+        dispatch = self._dispatch_one
+        self.due = Due(core, self.term, dispatch)
+        self.upgrades = Upgrades(core, self.start_index, self.peers, self.due, dispatch)
+        self.frozen_clock = FrozenClock(core, self.due, self.upgrades, dispatch)
+        self.restores = UserRestores(
+            core, self.term, dispatch, self._give_way_to_restore, self.upgrades
+        )
+        lost_snapshot = LostSnapshot(core, self.term, self.peers, self.transfers, self.restores)
+        self.clock = SetClock(core, self.due, self.transfers)
+        self.changes = Changes(core, self.commitment, self.peers, dispatch, self._may_change)
+        self.handlers |= {
+            Apply: self.on_apply,
+            ChangeConfiguration: self.on_change,
+            VerifyLeader: self.reads.add,
+            ReadBarrier: self.reads.add,
+            TransferLeadership: self.on_transfer,
+            UserRestore: self.on_user_restore,
+            CommitAdvanced: self.on_commit,
+            ForLeader: self.on_duty,
+            SnapshotWanted: lost_snapshot.wanted,
+            NewerTermSeen: self.on_newer_term,
+            BeatAnswered: self.on_beat,
+            PeerMet: self.reads.met,
+        }
+
+    # ---- entering and leaving ----
+
+    def enter(self) -> None:
+        """Start replication and commit an entry of our own term (§5.4.2, §8)."""
+        core = self.core
+        count(core.metrics, "raft.state.leader")
+        core.announce_leadership(True)
+        self.peers.follow(core.membership.latest)
+        self.lease.renew(core.runtime.monotonic(), core.config.heartbeat_timeout)
+        self._rearm()
+        core.inbox.crowd = make_crowd(core.config.max_append_entries, core.runtime)
+        core.budget.watch(core.raft_log.surplus)
+        self._dispatch([Apply(LogType.NOOP, b"", b"", IndexFuture())])
+        self.upgrades.begin()
+
+    def leave(self) -> None:
+        """Stop replication, answer everybody, and wait until no write is under way.
+
+        That is law 5, end of a leadership.
+        """
+        core = self.core
+        self._look_for_stall()  # that may be why another one leads
+        core.inbox.crowd = None
+        core.budget.watch()
+        self.peers.stop()
+        self.abandon()
+        core.state.touch(core.runtime.monotonic())  # be patient as a follower
+        address, server_id = core.state.leader()
+        if (address, server_id) == (core.header.address, core.local_id):
+            core.set_leader("", "")
+        core.announce_leadership(False)
+        core.raft_log.drop_tail()
+        if not core.inbox.closed:
+            wait_for_writes(core)
+
+    def abandon(self) -> None:
+        """Answer whatever is in flight with "unknown", and what was not begun with "not done"."""
+        lost: RaftError = self.loss or LeadershipLostError("leadership lost while committing log")
+        if self.core.inbox.closed:
+            lost = ShutdownOutcomeUnknownError(
+                "the node was shut down before the entry was committed"
+            )
+        self.inflight.fail_all(lost)
+        refusal = self.core.not_leader()
+        self.changes.abandon(refusal, lost)
+        self.reads.fail_all(lost if self.core.inbox.closed else refusal)
+        self.transfers.leave(lost)
+        self.restores.leave(lost)
+
+    def _step_down(self, why: RaftError | str) -> None:
+        """Lead no longer. An error is the answer to those in flight."""
+        self.loss = why if isinstance(why, RaftError) else None
+        self.core.state.note(f"{self.core.local_id} leads no longer: {why}")
+        self.core.become(RaftState.FOLLOWER)
+
+    def handle(self, message: Message) -> None:
+        """Answer as any role does; then see what may go on, and wait for what is due next."""
+        super().handle(message)
+        if self.core.state.role is self.role:
+            self.changes.advance()
+        self._rearm()
+
+    # ---- commands ----
+
+    def on_apply(self, message: Apply) -> None:
+        """Dispatch a command together with what waits behind it: group commit."""
+        config = self.core.config
+        limit = config.max_append_entries - 1
+        max_bytes = config.max_append_bytes - message.size()
+        rest = self.core.inbox.take_applies(limit, max_bytes)
+        refusal = self._refusal() or self.full_disk.refusal()
+        if refusal is None:
+            self.frozen_clock.sync()
+            self._dispatch([message, *rest])
+            self.core.inbox.note_left(len(rest) + 1)
+            return
+        for apply in (message, *rest):
+            apply.fail(refusal)
+
+    def on_forward(self, rpc: RPC, request: ForwardRequest) -> None:
+        """Put a member's commands into the log, all or none; its own state machine answers them."""
+        core = self.core
+        if error := self._refusal() or self.full_disk.refusal():
+            answer = ForwardResponse(core.header, self.term, 0, str(error))
+        elif refusal := forwarded_refusal(core, request, self.upgrades):
+            answer = ForwardResponse(core.header, self.term, 0, *refusal)
+        else:
+            self.frozen_clock.sync()
+            first = self._dispatch(forwarded_applies(core, request)) - len(request.commands) + 1
+            answer = ForwardResponse(core.header, self.term, first)
+        rpc.respond(answer)
+
+    def on_read_index(self, rpc: RPC, request: ReadIndexRequest) -> None:
+        """Tell a member how far it must have applied, as soon as a quorum has confirmed us."""
+        core, sender = self.core, request.header.id
+        future: IndexFuture[int] = IndexFuture()
+
+        def answer(_: object) -> None:
+            error = future.exception()
+            index = NO_INDEX if error is not None else future.result()
+            rpc.respond(ReadIndexResponse(core.header, self.term, index, str(error or "")))
+
+        future.add_done_callback(answer)
+        if core.membership.latest.server(sender) is None:
+            future.fail(NotLeaderError(f"{sender} is not a member"))
+        else:
+            self.reads.add(ReadBarrier(future, sender))
+
+    def _sync_clock(self) -> int:
+        """Return the index that reads must wait for after a test has moved the clock, or 0."""
+        return NO_INDEX if self._refusal() else self.frozen_clock.sync()
+
+    def _dispatch_one(self, apply: Apply) -> int:
+        return self._dispatch([apply])
+
+    def _dispatch(self, applies: list[Apply]) -> int:
+        """Append entries and hand them to the peers and to our own disk at the same time.
+
+        Return the index of the last one.
+        """
+        core, waiting = self.core, self.inflight.entries
+        began, now = self.inflight.begin(), self.due.now()
+        first = core.raft_log.last_index() + 1
+        waiting.extend(enumerate(applies, first))  # first: whatever fails, all are answered
+        logs = []
+        for index, apply in enumerate(applies, first):
+            content = (index, self.term, apply.type, apply.data, apply.extensions, now)
+            logs.append(log_of((*content, log_checksum(*content))))
+            apply.future.set_index(index)
+        core.raft_log.append(logs)
+        self.peers.kick()  # first: theirs is the longer way
+        if self.tail_write is None or self.tail_write.begun:
+            self.tail_write = core.disk.submit("entries", self._store_tail, self._tail_written)
+        core.state.set_last_log(core.raft_log.last())
+        self.inflight.dispatched(began, index, len(logs))
+        return index
+
+    # ---- on the disk thread ----
+
+    def _store_tail(self) -> None:
+        """Store all that is not durable yet; dispatches that came meanwhile go along."""
+        self.core.raft_log.store_tail(self.commitment.commit_index)
+
+    def _tail_written(self, write: Write) -> None:
+        """Law 3: our own match moves when the transaction has returned, in this leadership only."""
+        if write.error is not None:
+            self.core.inbox.post(TailWriteFailed(write.error))
+        else:
+            self.commitment.match(self.core.local_id, self.core.raft_log.durable_index())
+            self.core.budget.look_again()
+
+    def on_tail_write_failed(self, message: TailWriteFailed) -> None:
+        """Law 4: leave, and append nothing more in this term."""
+        super().on_tail_write_failed(message)
+        self._step_down(StorageFailedError(f"the leader's disk failed: {message.error}"))
+
+    def on_log_corrupted(self, message: LogCorrupted) -> None:
+        """Leave: a follower gets the entry from the next leader."""
+        super().on_log_corrupted(message)
+        if self.core.fault is not None:
+            self._step_down(StorageFailedError(f"the leader's disk failed: {message.error}"))
+
+    # ---- committing ----
+
+    def _announce_commit(self) -> None:
+        self.core.inbox.tell(CommitAdvanced(self.term))
+
+    def _announce_reached(self, server_id: ServerID, index: int) -> None:
+        self.core.inbox.post(ForLeader(self.term, partial(self._reached, server_id, index)))
+
+    def on_commit(self, message: CommitAdvanced) -> None:
+        """Commit up to what a quorum has, and answer by way of the FSM thread."""
+        if message.term != self.term:
+            return
+        core = self.core
+        upto = self.commitment.acknowledge()
+        if upto > core.state.commit_index:
+            committed = self.inflight.committed(upto)
+            core.inbox.note_answered(callers(committed))
+            own, members = let_go_of_forwarded(core, committed)
+            core.apply_committed(upto, own)
+            for member in members:
+                self.peers.kick(member)  # a caller waits there until it hears of the commit
+        self.reads.answer_confirmed()
+        if core.membership.is_stable() and not core.membership.latest.has_vote(core.local_id):
+            self._leave_cluster()
+
+    def _leave_cluster(self) -> None:
+        """Our own vote is gone, and that is committed: tell the others, and lead no more.
+
+        Until they know they would follow our certificate, in whatever hands it is.
+        """
+        core = self.core
+        self.peers.kick()
+        if core.config.shutdown_on_remove and not core.membership.latest.server(core.local_id):
+            core.request_shutdown()
+        self._step_down("it has no vote any more")
+        core.log.info("removed ourself, gave up leadership")
+
+    def on_duty(self, message: ForLeader) -> None:
+        """Go on with what this leadership has begun."""
+        if message.term == self.term:
+            message.go_on()
+
+    # ---- membership, transfer, user restore ----
+
+    def _may_change(self) -> bool:
+        """One change at a time, and none before an entry of our own term is committed (§4.1)."""
+        core = self.core
+        is_ready = core.membership.is_stable() and core.state.commit_index >= self.start_index
+        return is_ready and self._refusal() is None
+
+    def on_change(self, message: ChangeConfiguration) -> None:
+        """Queue a change; it is made when the configuration is stable (§4.1)."""
+        if refusal := self._refusal():
+            message.fail(refusal)
+        else:
+            self.changes.add(message)
+
+    def on_transfer(self, message: TransferLeadership) -> None:
+        """Begin to hand leadership over; until that has ended nothing new is taken in."""
+        if refusal := self._refusal():
+            message.fail(refusal)
+            return
+        self.transfers.begin(message)
+        if refusal := self._refusal():
+            self.changes.refuse_all(refusal)
+
+    def _reached(self, server_id: ServerID, index: int) -> None:
+        """Go on with what waited for a server to have the log."""
+        self.transfers.reached(server_id, index)
+        self.changes.reached(server_id, index)
+
+    def _refusal(self) -> NotAppliedError | None:
+        """Return what new entries are refused with, None when they are taken."""
+        return self.transfers.refusal() or self.restores.refusal()
+
+    def on_user_restore(self, message: UserRestore) -> None:
+        """Begin to copy the snapshot that is to replace everything."""
+        if refusal := self._refusal() or self.full_disk.refusal():
+            message.fail(refusal)
+            return
+        self.restores.check(message)
+        self.restores.begin(message)
+
+    def _give_way_to_restore(self) -> NotAppliedError | None:
+        """Answer those whose entries a snapshot replaces now; or return why it cannot."""
+        if refusal := self.transfers.refusal():
+            return refusal
+        self.core.inbox.note_answered(callers(self.inflight.entries))
+        self.inflight.fail_all(AbortedByRestoreError("aborted: a snapshot is being restored"))
+        self.changes.refuse_all(RestoreInProgressError("a snapshot is being restored"))
+        return None
+
+    def on_restore_stored(self, message: RestoreStored) -> None:
+        """Go on with the restore, if it is one of this leadership."""
+        if message.term != self.term or not self.restores.stored(message):
+            super().on_restore_stored(message)
+
+    # ---- leading still? ----
+
+    def on_beat(self, message: BeatAnswered) -> None:
+        """Count a confirmation."""
+        if message.term == self.term:
+            self._look_for_stall()  # an answer of before does not confirm what comes after
+            self.reads.confirm(message.server_id, message.sequence, message.incarnation)
+
+    def _look_for_stall(self) -> None:
+        """Have reads confirmed anew after a time in which this process did not run."""
+        now = self.core.runtime.monotonic()
+        if now >= self.lease.look_at and (stalled := self.lease.note_tick(now)):
+            self.reads.start_over()
+            self.report_stall(stalled)
+
+    def on_newer_term(self, message: NewerTermSeen) -> None:
+        """A member lives in a newer term: lead no longer (§5.1). A removed one has no say."""
+        sender = message.server_id
+        is_member = self.core.membership.latest.server(sender) is not None
+        if message.term == self.term and is_member and self.peers.believes(sender):
+            self.core.inbox.post(message)  # the follower takes it over, once all is cleaned up
+            self._step_down(f"{sender} is in a later term")
+            self.peers.deposed_by(sender, message.incarnation, message.seen)
+
+    def on_deadline(self) -> None:
+        """Check lease and disk, and the deadlines of waiting changes."""
+        self.changes.expire()
+        now = self.core.runtime.monotonic()
+        self._look_for_stall()
+        self.peers.on_tick()
+        self.due.on_tick(is_refused=self._refusal() is not None)
+        self.transfers.on_tick(now)
+        is_busy = self._refusal() is not None
+        if not is_busy:
+            self.upgrades.on_tick()
+            self.frozen_clock.on_tick()
+        self.full_disk.on_tick(now, is_busy=is_busy)
+        if not self.core.disk.is_fit():
+            # Departure 8; also when what overran, or failed in the background, has ended.
+            self._step_down(StorageFailedError("the leader's disk has failed or stalled"))
+            self.core.log.error("own disk is not fit, stepped down")
+        elif why := self.watch.on_tick(now) or self.clock.on_tick(now, is_busy=is_busy):
+            self._step_down(why)
+        elif self.lease.is_over(now):
+            self._check_lease()
+        self._rearm()
+
+    def _check_lease(self) -> None:
+        core, latest = self.core, self.core.membership.latest
+        now = core.runtime.monotonic()
+        contacts = self.peers.last_contacts()
+        in_contact, again = self.lease.look_for_quorum(latest, core.local_id, contacts, now)
+        if core.metrics is not None:
+            report_contacts(core.metrics, latest, core.local_id, contacts)
+        if in_contact:
+            self.lease.renew(now, again)
+        else:
+            self._step_down("it has lost contact with a majority")
+            core.log.warning("failed to contact quorum of nodes, stepped down")
+            count(core.metrics, "raft.transition.leader_lease_timeout")
+
+    def _rearm(self) -> None:
+        """Wake up for the lease, or earlier for what runs out of time."""
+        moments = (*self.changes.moments(), *self.transfers.moments(), *self.due.moments())
+        self.deadline = min([self.lease.look_at, *moments])
+
+    def on_reload(self, message: ConfigReloaded) -> None:
+        """Beat at the new rate from now on."""
+        super().on_reload(message)
+        self.peers.beat_now()
+
+    # ---- requests of peers ----
+
+    def on_rpc(self, rpc: RPC) -> None:
+        """Answer as any role does; but who deposes us is heard once leadership is cleaned up."""
+        self.check_sender(rpc.command)
+        if _deposes(self.core, self.term, rpc):
+            self.core.inbox.put_back(rpc)
+            self._step_down(f"{rpc.command.header.id} is in a later term")
+        else:
+            super().on_rpc(rpc)
+
+    def on_fsm_poisoned(self, message: FSMPoisoned) -> None:
+        """Lead no longer: this node can answer nobody."""
+        self._step_down(describe_poison(message.error))
+        super().on_fsm_poisoned(message)
+
+
+def _deposes(core: Core, term: int, rpc: RPC) -> bool:
+    """Tell whether a request ends the leadership of a term."""
+    request = rpc.command
+    if isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
+        if request.term == term:
+            # §5.2: one leader a term. Nothing of what the other one says may be believed.
+            core.log.error("another leader of our own term id=%s", request.header.id)
+            raise StorageFailedError(f"{core.local_id} leads this term already")
+        return request.term > term
+    if isinstance(request, RequestVoteRequest):
+        if not request.leadership_transfer or request.term <= term:
+            return False
+        return is_believed(core, request.header.id)
+    return False
+
+
+def run_leader(core: Core, snapshots: SnapshotReceiver) -> None:
+    """Lead until deposed or stopped."""
+    leader = Leader(core, snapshots)
+    core.abandon_leadership = leader.abandon
+    leader.run()

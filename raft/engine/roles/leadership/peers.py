@@ -1,0 +1,296 @@
+"""The other servers, as a leader serves them: one replicator each, as long as the leadership."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from weakref import ref
+
+from raft.engine.core import Core
+from raft.engine.fsm.rejections import disputed
+from raft.engine.membership.incarnations import Verdict
+from raft.engine.replication.commitment import Commitment
+from raft.engine.replication.heartbeat import Links, Promised
+from raft.engine.replication.replicator import PeerReplicator, PeerStatus, Reach
+from raft.engine.roles.leadership.voter_incarnations import Voters
+from raft.errors import NoThreadError
+from raft.messages import Note, RPCHeader
+from raft.observer import PeerObservation
+from raft.types import NO_INDEX, Configuration, Peer, Server, ServerID
+
+_PAUSE = 10.0  # heartbeat timeouts for which one without a vote that deposed us twice gets nothing
+_FAREWELL_TIMEOUTS = 2.0  # heartbeat timeouts that a removed peer has to learn of its removal
+
+
+def make_links(
+    core: Core,
+    commitment: Commitment,
+    *,
+    verify_sequence: Callable[[], int],
+    overdue: Callable[[], float],
+) -> Links:
+    """Return what all replicators share of the leadership that begins now."""
+    initial_commit = core.state.commit_index
+
+    def notes(peer: ServerID) -> tuple[Note, ...]:
+        return tuple(
+            note._replace(has=commitment.committed_at(peer, note.incarnation))
+            if note.server_id == peer
+            else note
+            for note in core.incarnations.told(core.header, core.runs.latest())
+        )
+
+    return Links(
+        runtime=core.runtime,
+        config=core.config,
+        threads=core.threads,
+        logger=core.log,
+        log=core.raft_log,
+        snapshots=core.snapshots,
+        transport=core.transport,
+        header=core.header,
+        term=core.hard_state.term,
+        commitment=commitment,
+        commit_index=lambda: max(initial_commit, commitment.commit_index),
+        verify_sequence=verify_sequence,
+        post=core.inbox.post,
+        tell=core.inbox.tell,
+        emit=core.emit,
+        notes=notes,
+        metrics=core.metrics,
+        overdue=overdue,
+    )
+
+
+class Peers:
+    """Starts and stops replicators by the latest configuration. Main thread only."""
+
+    def __init__(self, core: Core, links: Links, commitment: Commitment) -> None:
+        self._core = core
+        self._links = links
+        self.voters = Voters(core, links.term, commitment, self.probe_again)
+        self._replicators: dict[ServerID, PeerReplicator] = {}
+        # Removed, and being told so. Their own threads keep them for as long.
+        self._departing: list[ref[PeerReplicator]] = []
+        self._lacks_some = False  # those without a replicator are tried again
+        self._left_out: set[ServerID] = set()  # they have named terms that are not believed now
+
+    def follow(self, configuration: Configuration) -> None:
+        """Have one replicator for each other server of a configuration."""
+        wanted = {s.id: s for s in configuration.servers if s.id != self._core.local_id}
+        self._lacks_some = False
+        for server in wanted.values():
+            replicator = self._replicators.get(server.id)
+            if replicator is None:
+                self._start(server)
+            elif replicator.status().server.address != server.address:
+                replicator.move(server)
+                self._core.log.info("updating peer address peer=%s", server.id)
+        for server_id in [peer for peer in self._replicators if peer not in wanted]:
+            self._dismiss(self._replicators.pop(server_id))
+        self.voters.follow(configuration)
+        for server_id, replicator in self._replicators.items():
+            if configuration.has_vote(server_id) and not self.voters.has_met(server_id):
+                replicator.heart.meet_again()
+        self._publish()
+        if self._core.metrics is not None:
+            self._core.metrics.set_gauge("raft.peers", len(configuration.servers))
+
+    def _start(self, server: Server) -> None:
+        if server.id in self._left_out and self._doubts(server.id):
+            self._lacks_some = True
+            return
+        replicator = PeerReplicator(self._links, server, self._core.raft_log.last_index() + 1)
+        try:
+            replicator.start()
+        except NoThreadError as error:
+            self._lacks_some = True
+            replicator.stop()  # one of its threads may run
+            if self._core.threads.complaints.admits():
+                self._core.log.warning("cannot replicate yet peer=%s error=%s", server.id, error)
+            return
+        self._replicators[server.id] = replicator
+        self._core.emit(PeerObservation(removed=False, peer=server))
+        self._core.log.info("added peer, starting replication peer=%s", server.id)
+
+    def _counts(self, server_id: ServerID) -> bool:
+        """Tell whether a server is a voter, from the directory that it had before."""
+        core = self._core
+        has_vote = core.membership.latest.has_vote(server_id)
+        return has_vote and server_id not in core.incarnations.replaced()
+
+    def _doubts(self, server_id: ServerID) -> bool:
+        return self._core.elections.deposers.is_doubted(server_id) and not self._counts(server_id)
+
+    def believes(self, server_id: ServerID) -> bool:
+        """Tell whether a newer term of a server counts now; if not, it gets nothing until it does.
+
+        `Deposers` says for how long that is.
+        """
+        if not self._doubts(server_id):
+            return True
+        replicator = self._replicators.pop(server_id, None)
+        if replicator is not None:
+            replicator.stop()
+            self._left_out.add(server_id)
+            self._lacks_some = True
+            self._publish()
+        return False
+
+    def deposed_by(self, server_id: ServerID, incarnation: str, newer: int) -> None:
+        """Say whose newer term ended the leadership; see `Deposers` for those without a vote."""
+        core = self._core
+        core.log.info("peer has newer term, stepped down peer=%s newer=%d", server_id, newer)
+        if core.incarnations.verdict(server_id, incarnation) is Verdict.ANOTHER:
+            core.incarnations.report(server_id, incarnation)
+        if self._counts(server_id):
+            return
+        if pause := core.elections.deposers.note(server_id, _PAUSE * core.config.heartbeat_timeout):
+            core.log.warning(
+                "a server without a vote has newer terms again and again, not believing them for"
+                " seconds=%.1f peer=%s",
+                pause,
+                server_id,
+            )
+
+    def _dismiss(self, replicator: PeerReplicator) -> None:
+        server = replicator.status().server
+        seconds = self._core.config.heartbeat_timeout * _FAREWELL_TIMEOUTS
+        replicator.finish(self._core.raft_log.last_index(), seconds)
+        still_there = [each for each in self._departing if each() is not None]
+        self._departing = [*still_there, ref(replicator)]
+        self._core.emit(PeerObservation(removed=True, peer=server))
+        self._core.log.info("removed peer, stopping replication peer=%s", server.id)
+
+    def on_tick(self) -> None:
+        """Start what could not be started before, and look what the others say."""
+        if self._lacks_some:
+            self.follow(self._core.membership.latest)
+        self._compare_answers()
+        self.voters.on_tick({i: peer.heart.named for i, peer in self._replicators.items()})
+
+    def _compare_answers(self) -> None:
+        """Look whether a state machine has refused a command that another one has not."""
+        core, own = self._core, self._core.refusals()
+        if own is None:
+            return
+        for peer in core.peers_say():
+            index = disputed(own.pack(), peer.digest)
+            if index > core.disputes.get(peer.id, NO_INDEX):
+                core.disputes[peer.id] = index
+                core.log.error(
+                    "a command was answered by an exception on one server alone: the state machines"
+                    " are of different versions index=%d peer=%s",
+                    index,
+                    peer.id,
+                )
+
+    def kick(self, server_id: ServerID | None = None) -> None:
+        """Say that there is something new to send, to all or to one."""
+        for each, replicator in self._replicators.items():
+            if server_id in (None, each):
+                replicator.kick()
+
+    def probe_again(self) -> None:
+        """Have all told what has been noted since, with the question where the logs agree."""
+        for replicator in self._replicators.values():
+            replicator.probe_again()
+
+    def beat_now(self) -> None:
+        """Ask all for a heartbeat round that begins after this call."""
+        for replicator in self._replicators.values():
+            replicator.heart.beat_now()
+
+    def last_contacts(self) -> dict[ServerID, float]:
+        """Return when each was last heard; voters that do not count never were (departure 21)."""
+        return {
+            i: peer.heart.last_contact
+            for i, peer in self._replicators.items()
+            if i not in self.voters.strangers
+        }
+
+    def fit(self) -> set[ServerID]:
+        """Return the voters that could lead: they count, and have answered lately.
+
+        Those whose disk is almost full come into question only where there are no others.
+        """
+        return self.well() or self._heard()
+
+    def _heard(self) -> set[ServerID]:
+        now, patience = self._core.runtime.monotonic(), self._core.config.heartbeat_timeout
+        return {i for i, heard in self.last_contacts().items() if now - heard < patience}
+
+    def well(self) -> set[ServerID]:
+        """Return those of them that have room, and whose state machine is not late."""
+        return {i for i in self._heard() if not self._replicators[i].heart.peer.lacks_room}
+
+    def said_now(self) -> dict[ServerID, RPCHeader]:
+        """Return what each says of itself that is there; a blank header before its first answer."""
+        since = self._core.runtime.monotonic() - self._core.config.heartbeat_timeout
+        hearts = {i: peer.heart for i, peer in self._replicators.items()}
+        return {i: h.peer for i, h in hearts.items() if h.last_contact > since and not h.failures}
+
+    def promised(self, server_id: ServerID) -> Promised:
+        """Return what a server has promised last."""
+        replicator = self._replicators.get(server_id)
+        return Promised() if replicator is None else replicator.heart.promised
+
+    def last_error(self, server_id: ServerID) -> str:
+        """Return what failed last of what was sent to one; empty for nothing."""
+        peer = self._replicators.get(server_id)
+        return peer.heart.last_error if peer is not None else ""
+
+    def reach(self) -> dict[ServerID, Reach]:
+        """Return how far each has got, but for those that count for nothing."""
+        strangers = self.voters.strangers
+        return {i: peer.reach() for i, peer in self._replicators.items() if i not in strangers}
+
+    def next_indexes(self) -> dict[ServerID, int]:
+        """Return what each would be sent next."""
+        return {i: peer.status().next_index for i, peer in self._replicators.items()}
+
+    def _publish(self) -> None:
+        """Have `core.peers` tell of those that there are now."""
+        replicators = tuple(self._replicators.values())
+        self._core.peers = lambda: tuple([self._describe(peer.status()) for peer in replicators])
+        self._core.peers_say = lambda: [peer.heart.peer for peer in replicators]
+        self._core.peers_have = lambda: [i for p in replicators if (i := _has(p)) is not None]
+
+    def _describe(self, status: PeerStatus) -> Peer:
+        """Say what is known of a peer; any thread, without a lock."""
+        core, peer = self._core, status.server.id
+        now = core.state.published()
+        server = now.configuration.server(peer) or status.server
+        return Peer(
+            server.id,
+            server.address,
+            server.suffrage,
+            counts=now.configuration.has_vote(peer) and peer not in self.voters.strangers,
+            match_index=status.match_index,
+            next_index=status.next_index,
+            lag=max(0, now.last_log.index - status.match_index),
+            last_contact=core.silence(status.last_contact),
+            failures=status.failures,
+            last_error=status.last_error,
+            activity=status.activity,
+            digest=status.header.digest,
+            priority=status.header.priority,
+            round_trip=status.round_trip,
+        )
+
+    def stop(self) -> None:
+        """End all replication, farewells included; does not wait for it."""
+        self._core.peers, self._core.peers_have, self._core.peers_say = tuple, list, list
+        for replicator in (*self._replicators.values(), *(each() for each in self._departing)):
+            if replicator is not None:
+                replicator.stop()
+
+
+def _has(peer: PeerReplicator) -> int | None:
+    """Return up to where a peer has the log, or will soon; None if it does not answer.
+
+    That is so, too, until its first answer to a new leader.
+    """
+    sending, status = peer.sender.transfer, peer.status()
+    if sending is not None:
+        return sending.end
+    return None if status.failures else status.match_index or None

@@ -1,0 +1,1 @@
+"""Taking snapshots, and tracking a restore until it commits."""

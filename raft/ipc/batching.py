@@ -1,0 +1,195 @@
+"""Groups what the clients of an endpoint ask at one time, and takes it to the leader together.
+
+Nothing here waits, so that one thread can serve all clients.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from concurrent import futures
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from raft.engine.batching import make_crowd
+from raft.engine.forwarding.forwarder import Numbered
+from raft.engine.fsm.forwarded_calls import Call
+from raft.errors import ResultTimeoutError
+from raft.futures import Future, IndexFuture
+from raft.ipc.node_internals import inside
+from raft.ipc.submissions import Submissions
+from raft.messages import ReadIndexRequest, ReadIndexResponse, Response
+from raft.node import Raft
+from raft.runtime import THREADS, Deadline
+from raft.util.lockfree import Relay, take_out
+
+_MOST = 512  # requests that one waits for
+
+
+class _Prompt:
+    """The host of the futures. Callbacks run where the answer is given: they only queue."""
+
+    relay = Relay()
+    gate = staticmethod(THREADS.gate)
+
+    def run_callback(self, callback: Callable[[], None]) -> None:
+        callback()
+
+    def check_may_wait(self) -> None:
+        """Nobody waits for them."""
+
+
+_PROMPT = _Prompt()
+T = TypeVar("T")
+_Question = tuple[bytes, Future[Any], Deadline]
+_Begun = tuple[Future[Any], Callable[[], object]]  # the answer to come, and what ends the wait
+
+
+class _Group(Generic[T]):
+    """Requests of one kind, which wait for each other as those of the node's own callers do."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[T] = deque()
+        self._crowd = make_crowd(_MOST, THREADS)
+        self._unanswered: set[futures.Future[Any]] = set()  # also those that have not left
+        self._under_way = 0  # requests that had left and had no answer, at the latest look
+
+    def look(self) -> None:
+        """Note who has got an answer since the last look: before the next request is taken."""
+        under_way = max(0, len(self._unanswered) - len(self.waiting))
+        if under_way < self._under_way:
+            self._crowd.answered(self._under_way - under_way, len(self.waiting))
+            self._under_way = under_way
+
+    def expect(self, future: futures.Future[Any]) -> None:
+        """Wait for the answer to a new request."""
+        self._unanswered.add(future)
+        future.add_done_callback(self.answer)
+
+    def answer(self, future: futures.Future[Any]) -> None:
+        """Note that a request has its answer from the other servers; any thread."""
+        self._unanswered.discard(future)
+
+    def patience(self) -> float | None:
+        """Return for how many seconds those who wait do so for others, None if they leave now."""
+        self.look()
+        if not (count := len(self.waiting)):
+            return None
+        now = THREADS.monotonic()
+        at = self._crowd.leaves_at(count, now)
+        if at > now:
+            return at - now
+        self._crowd.left(count)
+        self._under_way += count
+        return None
+
+
+class Batch:
+    """Commands and questions from one `send` to the next. One thread uses it."""
+
+    def __init__(self, node: Raft) -> None:
+        self._node = node
+        self._core = inside(node)
+        self._line = self._core.line
+        self._calls: _Group[Call] = _Group()
+        self._questions: _Group[_Question] = _Group()
+        self.submissions = Submissions(node, _PROMPT)
+
+    def call(
+        self,
+        command: bytes,
+        operation_id: str | None,
+        extensions: bytes,
+        place: bytes = b"",
+        is_in_doubt: int = False,
+    ) -> _Begun:
+        """Begin what `Raft.call` does; `place` is that in the client's session.
+
+        A client that says 0 and 1 in place of False and True wants to hear when its session is
+        forgotten. Earlier nodes take both for the same.
+        """
+        is_told = type(is_in_doubt) is int
+        numbered = Numbered(place, bool(is_in_doubt), is_told) if place else None
+        return self._begin(command, operation_id, extensions, numbered)
+
+    def open_session(self) -> _Begun:
+        """Begin a session for a client."""
+        return self._begin(b"", None, b"", self._core.forwarder.place_of_opening())
+
+    def _begin(
+        self, command: bytes, operation_id: str | None, extensions: bytes, place: Numbered | None
+    ) -> _Begun:
+        self._calls.look()
+        begin = self._node._begin_call
+        begun = begin(command, operation_id, extensions, _PROMPT, self._calls.waiting, place)
+        self._calls.expect(begun[0])
+        return begun
+
+    def query(self, question: bytes, timeout: float | None, is_consistent: bool) -> _Begun:
+        """Begin what `Raft.query` does."""
+        future: Future[Any] = Future(_PROMPT)
+        if is_consistent:
+            self._questions.look()
+            self._questions.waiting.append((question, future, Deadline(THREADS, timeout)))
+            self._questions.expect(future)
+        else:
+            self._core.fsm.questions.ask(question, future)
+        return future, partial(future.fail, ResultTimeoutError("no answer in time"))
+
+    def send(self) -> float | None:
+        """Send the commands, and ask whether the state machine may be read.
+
+        If this node leads, it takes all commands at once, and is asked once for all readers. Return
+        in how many seconds this must be called again, for commands that wait for others.
+        """
+        calls_wait = self._calls.patience()
+        if calls_wait is None:
+            self._core.forwarder.send(self._calls.waiting)
+        questions_wait = self._questions.patience()
+        if questions_wait is None:
+            self._ask()
+        waits = (calls_wait, questions_wait, self.submissions.flush())
+        return min((each for each in waits if each is not None), default=None)
+
+    def _ask(self) -> None:
+        questions = take_out(self._questions.waiting)
+        if questions and self._line.is_here():
+            request = ReadIndexRequest(self._line.header)
+            self._line.ask_here(request, partial(self._confirmed, questions))
+        else:
+            self._wait_for_leader(questions)
+
+    # ---- any thread ----
+
+    def _confirmed(
+        self, questions: list[_Question], answer: Response | None, _: Exception | None
+    ) -> None:
+        """Have the state machine answer, if it may be read."""
+        if isinstance(answer, ReadIndexResponse) and answer.index:
+            for question, future, _deadline in questions:
+                self._read(question, future)
+        else:
+            self._wait_for_leader(questions)
+
+    def _wait_for_leader(self, questions: list[_Question]) -> None:
+        """Have the next leader asked."""
+        for question, future, deadline in questions:
+            if not self._line.is_possible():
+                future.fail(self._core.not_leader())
+                continue
+            barrier: IndexFuture[int] = IndexFuture(_PROMPT)
+            barrier.add_done_callback(partial(self._read_behind, question, future))
+            self._core.follower_reads.add(barrier, deadline)
+
+    def _read_behind(
+        self, question: bytes, future: Future[Any], barrier: futures.Future[int]
+    ) -> None:
+        error = barrier.exception(0)
+        if error is None:
+            self._read(question, future)
+        else:
+            future.fail(error)
+
+    def _read(self, question: bytes, future: Future[Any]) -> None:
+        self._questions.answer(future)  # now, as the state machine may answer much later
+        self._core.fsm.questions.ask(question, future)

@@ -1,0 +1,73 @@
+"""The futures of `RaftClient.apply`, `barrier` and `read_barrier`."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable
+from concurrent import futures
+from typing import Any
+
+from raft.compat.texts import is_unknown_method
+from raft.encoding.results import Raised, unpack_answer
+from raft.errors import AnswerLostError, ForkedProcessError, NotAppliedError, ProtocolError
+from raft.futures import STANDALONE, IndexFuture
+from raft.runtime import THREADS, start_thread
+from raft.util.lockfree import Chore, Relay, take_out
+
+
+class ClientHost:
+    """The `FutureHost` of the futures that one client returns in one process.
+
+    Callbacks run one after another on a separate thread, as they do on a node. On the thread that
+    reads the connection, a callback that waits for another answer would wait forever.
+    """
+
+    gate = staticmethod(THREADS.gate)
+
+    def __init__(self) -> None:
+        self.relay = Relay()
+        self.pid = os.getpid()
+        self._callbacks: Chore[Callable[[], None]] = Chore(THREADS, _run_all)
+
+    def run_callback(self, callback: Callable[[], None]) -> None:
+        self._callbacks.items.append(callback)
+        try:
+            start_thread("raft-client-events", self._callbacks.do)
+        except RuntimeError:  # no thread can be started
+            self._callbacks.do()
+
+    def check_may_wait(self) -> None:
+        if self.pid != os.getpid():
+            raise ForkedProcessError(
+                f"this request was sent by process {self.pid}, and only that process gets its"
+                " answer: wait for the result before you fork"
+            )
+
+
+def _run_all(callbacks: deque[Callable[[], None]]) -> None:
+    for callback in take_out(callbacks):
+        STANDALONE.run_callback(callback)
+
+
+def complete(future: IndexFuture[Any], _client: object, reply: futures.Future[Any]) -> None:
+    """Complete the user's future from the node's reply: a log index and a packed outcome.
+
+    Binding `_client` keeps the client alive, and so its connection open, until the reply is there.
+    """
+    error = reply.exception(0)
+    if isinstance(error, NotAppliedError) and is_unknown_method(error):
+        error = NotAppliedError(f"{error}: upgrade the node, or use `call` and `query`")
+    if error is not None:
+        future.fail(error)
+        return
+    index, packed = reply.result(0)
+    future.set_index(index)
+    try:
+        outcome = unpack_answer(packed)
+    except (ProtocolError, ValueError, TypeError) as unreadable:
+        outcome = Raised(AnswerLostError(f"the answer cannot be read: {unreadable}"))
+    if isinstance(outcome, Raised):
+        future.fail(outcome.error)
+    else:
+        future.respond(outcome)

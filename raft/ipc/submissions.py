@@ -1,0 +1,105 @@
+"""The endpoint's side of `RaftClient.apply`, `barrier` and `read_barrier`.
+
+On `Raft` these methods block while the leader's queue is full. The thread that serves all clients
+must not block, so requests wait here instead, in the order of their arrival.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from concurrent import futures
+from functools import partial
+from typing import Any, NamedTuple
+
+from raft.engine.inbox_messages import ReadBarrier
+from raft.errors import EnqueueTimeoutError
+from raft.futures import FutureHost, IndexFuture
+from raft.ipc.node_internals import inside
+from raft.node import Raft
+from raft.runtime import THREADS, Deadline
+from raft.types import LogType, check_type
+
+_RETRY_INTERVAL = 0.002  # seconds between attempts while the leader's queue is full
+
+
+class _Submission(NamedTuple):
+    future: IndexFuture[Any]
+    deadline: Deadline
+    attempt: Callable[[], IndexFuture[Any]]  # fails with EnqueueTimeoutError instead of blocking
+
+
+class Submissions:
+    """Hands clients' requests to the node without blocking. Used by the endpoint's I/O thread."""
+
+    def __init__(self, node: Raft, host: FutureHost) -> None:
+        self._node = node
+        self._host = host
+        self._waiting: deque[_Submission] = deque()
+
+    def apply(self, command: bytes, timeout: float | None) -> IndexFuture[Any]:
+        """Start `Raft.apply`."""
+        check_type("command", command, bytes)
+        return self._add(partial(self._append, LogType.COMMAND, command), timeout)
+
+    def barrier(self, timeout: float | None) -> IndexFuture[Any]:
+        """Start `Raft.barrier`."""
+        return self._add(partial(self._append, LogType.BARRIER, b""), timeout)
+
+    def read_barrier(self, timeout: float | None, lease: bool) -> IndexFuture[Any]:
+        """Start `Raft.read_barrier`."""
+        core = inside(self._node)
+        if core.line.is_here() or not core.line.is_possible():
+            return self._add(partial(self._read_on_leader, lease), timeout)
+        future: IndexFuture[int] = IndexFuture(self._host)
+        core.follower_reads.add(future, Deadline(THREADS, timeout))
+        return future
+
+    def withdraw(self, future: IndexFuture[Any]) -> None:
+        """Fail a request that still waits here. One that the node has accepted goes on."""
+        if any(each.future is future for each in self._waiting):
+            future.fail(EnqueueTimeoutError("the request was withdrawn before the node took it"))
+
+    def flush(self) -> float | None:
+        """Submit waiting requests; return the seconds until the next attempt, if any are left."""
+        while self._waiting and self._submit(self._waiting[0]):
+            self._waiting.popleft()
+        for future, deadline, _ in self._waiting:
+            if deadline.is_over():
+                future.fail(EnqueueTimeoutError("timed out: the leader's queue is full"))
+        return _RETRY_INTERVAL if self._waiting else None
+
+    def _add(
+        self, attempt: Callable[[], IndexFuture[Any]], timeout: float | None
+    ) -> IndexFuture[Any]:
+        submission = _Submission(IndexFuture(self._host), Deadline(THREADS, timeout), attempt)
+        if self._waiting or not self._submit(submission):
+            self._waiting.append(submission)
+        return submission.future
+
+    def _submit(self, submission: _Submission) -> bool:
+        """Return False if the leader's queue has no room for this request."""
+        if submission.future.done():  # withdrawn, or timed out
+            return True
+        attempt = submission.attempt()
+        if attempt.done() and isinstance(attempt.exception(0), EnqueueTimeoutError):
+            return False
+        attempt.add_done_callback(partial(_copy_outcome, submission.future))
+        return True
+
+    def _append(self, kind: LogType, data: bytes) -> IndexFuture[Any]:
+        return self._node._submit_apply(kind, data, b"", 0.0, self._host)
+
+    def _read_on_leader(self, lease: bool) -> IndexFuture[Any]:
+        future: IndexFuture[int] = IndexFuture(self._host)
+        self._node._submit(ReadBarrier(future, lease=lease), Deadline(THREADS, 0.0))
+        return future
+
+
+def _copy_outcome(target: IndexFuture[Any], source: futures.Future[Any]) -> None:
+    assert isinstance(source, IndexFuture)
+    target.set_index(source.index())
+    if (error := source.exception(0)) is None:
+        target.respond(source.result(0))
+    else:
+        target.fail(error)

@@ -1,0 +1,1 @@
+"""The client side: connecting to a node, validation, lease renewal."""

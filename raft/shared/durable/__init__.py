@@ -1,0 +1,1 @@
+"""Durable functions: definition, steps, workers and run handles."""

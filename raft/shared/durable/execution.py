@@ -1,0 +1,231 @@
+"""A worker's turn at a run: it replays the recorded steps, and records the next ones."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from collections.abc import Callable
+from typing import Any, NoReturn, Protocol
+
+from raft.encoding.values import dump_value
+from raft.logs import get_logger
+from raft.runtime import THREADS, let_pass
+from raft.shared.client.validation import nanoseconds
+from raft.shared.durable.finally_check import check_callers
+from raft.shared.durable.results import StepError, describe_failure, open_result, pack_error
+from raft.shared.durable.steps import Place, entered, pack_step
+from raft.shared.fsm.run_commands import MOST_BYTES, MOST_STEPS, SILENCE
+from raft.shared.fsm.run_store import DONE, FAILED, READY, WAITING, RunRecord
+
+_log = get_logger(__name__)
+
+FAILED_STAYS = 30 * 86400.0  # seconds
+_SURE = 0.98 * SILENCE / 1e9  # seconds; clocks may differ in speed by 2 %
+_LONGEST_PAUSE = 3600.0  # seconds between two tries
+_LONGEST_LOOK = 60.0  # seconds between two looks whether the code of a worker fits a run
+
+
+class Code(Protocol):
+    """What an attempt needs of a durable function."""
+
+    tries: int
+    pause: float
+    keep: float
+
+    def prepare(self, data: bytes) -> Callable[[], Any]:
+        """Return the call with the arguments of a run; `TypeError` if they do not fit."""
+
+
+class _Left(BaseException):
+    """Ends a function for now. No `except Exception` catches it."""
+
+
+def _prefix_of_keys(run: RunRecord) -> str:
+    """Return what names a run in the keys of its steps.
+
+    An id names it, if it has one: started again after a restore, it has another number.
+    """
+    if not run.id:
+        return str(run.number)
+    return hashlib.sha256(dump_value([run.function, run.id])).hexdigest()[:32]
+
+
+class Attempt(Place):
+    """One thread's work on a run, until the function ends, waits, or has lost the run."""
+
+    def __init__(
+        self,
+        run: RunRecord,
+        code: Code,
+        asked_at: float,
+        note: Callable[..., float | None],
+        is_stopping: Callable[[], bool],
+    ) -> None:
+        """Take a run that was asked for at a moment of `THREADS.elapsed`.
+
+        `note` returns the moment at which it asked, or None if the run is another worker's.
+        """
+        super().__init__(_prefix_of_keys(run))
+        self.run = run
+        self._code = code
+        self.tries = run.tries
+        self._asked_at = asked_at
+        self._send = note
+        self._is_stopping = is_stopping
+        self._at = 0  # how many steps the function has come to
+        self._bytes = run.weight()
+        self._caught: tuple[str, Exception] | None = None  # a step's error, unless it ends the try
+        self._has_left = False
+        self._report: list[Any] | None = None
+
+    def make(self) -> list[Any] | None:
+        """Run the function; return the arguments of `report`, None if the run is another's."""
+        try:
+            with entered(self):
+                value = self._prepare()()
+            self._come_to("the end of the function")
+            self._leave(DONE, self._code.keep, result=pack_step(self.run.function, value))
+        except BaseException as error:  # noqa: BLE001 - user code, which may call sys.exit
+            let_pass(error)
+            if not self._has_left:
+                self._fail(error)
+        return self._report
+
+    def _prepare(self) -> Callable[[], Any]:
+        try:
+            call = self._code.prepare(self.run.data)
+        except TypeError as error:
+            self.misfit(f"the arguments of the run do not fit this code: {error}")
+        if self.tries > self._code.tries:
+            self.tries -= 1
+            raise StepError(f"the process ended during try {self.tries} of {self._code.tries}")
+        self._make_sure()
+        return call
+
+    def is_final(self, error: BaseException) -> bool:
+        """Tell whether the run fails for good if the function ends by an error."""
+        return self.tries >= self._code.tries or isinstance(error, StepError)
+
+    def _fail(self, error: BaseException) -> None:
+        run, is_final = self.run, self.is_final(error)
+        (_log.error if is_final else _log.warning)(
+            "a run has failed%s function=%s run=%d try=%d",
+            " for good" if is_final else ", and is tried again",
+            *(run.function, run.number, self.tries),
+            exc_info=error,
+        )
+        pause = self._code.pause * 2.0 ** min(self.tries - 1, 40) * random.uniform(0.8, 1.2)
+        state, seconds = (
+            (FAILED, FAILED_STAYS) if is_final else (WAITING, min(pause, _LONGEST_PAUSE))
+        )
+        self._set_report(state, seconds, result=pack_error(error), error=describe_failure(error))
+
+    # ---- what the function calls ----
+
+    def step(self, name: str, work: Callable[[], Any]) -> Any:
+        """Return what a step has recorded, or do it and record that."""
+        key = self.next_key(name)
+        if (packed := self._come_to(name)) is None:
+            self._check_room()
+            self._make_sure()
+            try:
+                with entered(Place(key, is_step=True)):
+                    packed = pack_step(name, work())
+            except Exception as error:
+                self._caught = name, error
+                raise
+            self._record(name, packed)
+        return open_result(packed)
+
+    def wait(self, alarm: str, seconds: float | None, awaits: str = "") -> bytes | None:
+        """Return an answer, or None where the time was over; else leave until one of them comes."""
+        self._go_on()
+        is_over = [name for name, *_ in self.run.steps[self._at :][:1]] == [alarm]
+        if awaits and awaits in self.run.answers and not is_over:
+            return self.run.answers[awaits]
+        if self._come_to(alarm) is None:
+            self._check_room()
+            check_callers(until=Attempt.make.__code__)
+            self.tries = 0
+            self._leave(WAITING, seconds, awaits=awaits, alarm=alarm)
+        return None
+
+    def _go_on(self) -> None:
+        """Settle what the function has caught since its last step."""
+        if self._has_left:
+            raise _Left
+        if self._caught is not None:  # so the error is the result of that step
+            (name, error), self._caught = self._caught, None
+            self._record(name, pack_error(error))
+
+    def _come_to(self, name: str) -> bytes | None:
+        """Return the result of the next step, None if it has none; leave if the run has another."""
+        self._go_on()
+        if self._at >= len(self.run.steps):
+            return None
+        recorded, _, packed = self.run.steps[self._at]
+        self._at += 1
+        if recorded != name:
+            self.misfit(f"step '{self._at} {recorded}' of the run is {name!r} in this code")
+        return packed
+
+    def _check_room(self) -> None:
+        if self._at >= MOST_STEPS or self._bytes > MOST_BYTES:
+            raise StepError(
+                f"a run has at most {MOST_STEPS:,} steps, and {MOST_BYTES >> 20} MiB of results:"
+                " have it start another run for the rest"
+            )
+
+    # ---- the log ----
+
+    def _make_sure(self) -> None:
+        """Return when nobody else can have the run, so that something may begin."""
+        while not self._is_stopping():
+            if THREADS.elapsed() - self._asked_at < _SURE:
+                return
+            self._note("", b"")
+        self.tries -= 1
+        self._leave(READY, None, error=self.run.error)
+
+    def _record(self, name: str, packed: bytes) -> None:
+        self._note(name, packed)
+        self._at, self._bytes, self.tries = self._at + 1, self._bytes + len(packed), 1
+
+    def _note(self, name: str, packed: bytes) -> None:
+        run = self.run
+        if (asked_at := self._send(run.number, run.version, self._at, name, packed)) is None:
+            _log.warning(
+                "a run was cancelled, or another worker has it function=%s run=%d",
+                *(run.function, run.number),
+            )
+            self._has_left = True
+            raise _Left
+        self._asked_at = asked_at
+
+    def misfit(self, why: str) -> NoReturn:
+        """Leave the run to a worker with other code. That is no try."""
+        run = self.run
+        _log.warning(
+            "a run waits for other code function=%s run=%d: %s", run.function, run.number, why
+        )
+        self.tries -= 1
+        self._leave(WAITING, min(2.0 ** min(run.offers - run.tries, 10), _LONGEST_LOOK), error=why)
+
+    def _leave(self, state: str, seconds: float | None, **more: Any) -> NoReturn:
+        self._set_report(state, seconds, **more)
+        self._has_left = True
+        raise _Left
+
+    def _set_report(
+        self,
+        state: str,
+        seconds: float | None,
+        *,
+        awaits: str = "",
+        alarm: str = "",
+        result: bytes = b"",
+        error: str = "",
+    ) -> None:
+        run, delay = self.run, None if seconds is None else nanoseconds(seconds)
+        self._report = [run.number, run.version, state, delay, self.tries]
+        self._report += [awaits, alarm, result, error]

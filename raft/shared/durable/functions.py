@@ -1,0 +1,233 @@
+"""Functions that finish: if their process dies, another one goes on after their last step."""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial, update_wrapper
+from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
+
+from raft.encoding.values import digest_value, dump_value, load_value
+from raft.errors import InvalidConfigError, OperationIDError
+from raft.shared.client.connection import Parts
+from raft.shared.client.validation import check_count, check_delay, check_seconds, nanoseconds
+from raft.shared.durable.execution import Attempt
+from raft.shared.durable.finally_check import check_definition
+from raft.shared.durable.handles import Run
+from raft.shared.durable.results import RunNotFoundError, pack_data
+from raft.shared.durable.schedules import Schedule, find_zone
+from raft.shared.durable.steps import Place, entered, here, name_of, step_key
+from raft.shared.fsm.run_commands import IDS
+from raft.types import check_name
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_DAY = 86400.0
+
+_defined: weakref.WeakKeyDictionary[Parts, None] = weakref.WeakKeyDictionary()  # with functions
+
+
+class Options(TypedDict, total=False):
+    """What `Shared.durable` takes."""
+
+    name: str
+    tries: int
+    pause: float
+    most: int
+    every: float | None
+    cron: str
+    zone: str
+    keep: float
+    remember: float
+
+
+def defining_parts() -> list[Parts]:
+    """Return all with which this process has made a durable function."""
+    return list(_defined)
+
+
+def functions_at(parts: Parts) -> dict[str, Function[..., Any]]:
+    """Return the functions of this process for a node: each module may have its own `Shared`."""
+    found: dict[str, Function[..., Any]] = {}
+    for each in defining_parts():
+        if each.place() == parts.place() and not each.is_closed:
+            for function in each.functions.values():
+                _check_same(found.get(function.name), function)
+                found[function.name] = function
+    return found
+
+
+def _check_same(old: Function[..., Any] | None, new: Function[..., Any]) -> None:
+    """Raise if two functions have one name. A module may define its own again."""
+    if old is not None and old.origin != new.origin:
+        raise InvalidConfigError(
+            f"{old.origin} and {new.origin} are both called {new.name!r} in the cluster: give one"
+            ' of them another name, as in @shared.durable(name="...")'
+        )
+
+
+class Function(Generic[P, T]):
+    """A durable function: see `Shared.durable`. Calling it directly records nothing."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        function: Callable[P, T],
+        *,
+        name: str = "",
+        tries: int = 5,
+        pause: float = 1.0,
+        most: int = 0,
+        every: float | None = None,
+        cron: str = "",
+        zone: str = "UTC",
+        keep: float = _DAY,
+        remember: float = 7 * _DAY,
+    ) -> None:
+        _check_kind(function)
+        update_wrapper(self, function)
+        self._parts, self._function = parts, function
+        self._signature = inspect.signature(function)
+        self.name = name or name_of(function)
+        check_name("the name of a function", self.name)
+        self.origin = _origin(function)
+        self.tries = check_count("tries", tries, 1)
+        self.pause = check_delay("pause", pause)
+        self.keep = check_seconds("keep", keep)
+        self._remember = check_delay("remember", remember)
+        self.schedule = Schedule(every, cron, zone) if every is not None or cron else None
+        self.most = check_count("most", most, 0) or int(self.schedule is not None)
+        find_zone(zone)
+        if self.schedule is not None and not (self._takes() or self._takes(None)):
+            raise InvalidConfigError(
+                f"{self.name} has a schedule, so nobody gives it arguments: it may have one"
+                " parameter, which gets the due time"
+            )
+        check_definition(function)
+        _check_same(parts.functions.get(self.name), self)
+        parts.functions[self.name], _defined[parts] = self, None
+
+    def __repr__(self) -> str:
+        return f"<durable function {self.name}>"
+
+    def __call__(self, *args: P.args, **named: P.kwargs) -> T:
+        """Run it here and now. Inside another durable function its steps are steps of that."""
+        with entered(here.get() or Place()):
+            return self._function(*args, **named)
+
+    def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
+        """Start a run for a worker on any host. Returns when a majority has stored the run."""
+        return self.using().start(*args, **named)
+
+    def using(self, *, id: str | int = "", delay: float = 0.0, priority: int = 0) -> Starter[P, T]:
+        """Return an object whose `start` uses an `id`, a `delay` in seconds, or a `priority`.
+
+        Each id starts only one run. Runs with a higher priority go first.
+        """
+        key = "" if id == "" else _check_id(id)
+        return Starter(self, key, check_delay("delay", delay), check_count("priority", priority))
+
+    def run(self, id: str | int) -> Run[T]:
+        """Return the run that was started with an id; `RunNotFoundError` if there is none."""
+        key = _check_id(id)
+        found = self._parts.ask("get", IDS + self.name, [key])
+        if not found:
+            raise RunNotFoundError(f"{self.name} has no run with the id {key!r}")
+        return Run(self._parts, found[key][1])
+
+    # ---- for starters and workers ----
+
+    def _takes(self, *args: Any) -> bool:
+        try:
+            self._signature.bind(*args)
+        except TypeError:
+            return False
+        return True
+
+    def _pack(self, args: Any, named: Any) -> tuple[bytes, bytes]:
+        """Return the arguments of a run, and what is equal for equal calls."""
+        try:
+            bound = self._signature.bind(*args, **named)
+        except TypeError as error:
+            raise TypeError(f"{self.name}{self._signature}: {error}") from None
+        data = pack_data(f"the arguments of {self.name}", [args, named])
+        return data, dump_value(digest_value([bound.args, bound.kwargs]))
+
+    def prepare(self, data: bytes) -> Callable[[], Any]:
+        """Return the call with the arguments of a run; `TypeError` if they do not fit."""
+        args, named, *due = load_value(data)
+        if due and self._takes(None):
+            zone = self.schedule.zone if self.schedule else find_zone("UTC")
+            args = [datetime.fromtimestamp(due[0], zone)]
+        self._signature.bind(*args, **named)
+        return partial(self._function, *args, **named)
+
+
+@dataclass(frozen=True, slots=True)
+class Starter(Generic[P, T]):
+    """How a function is to be started: see `Function.using`."""
+
+    _function: Function[P, T]
+    _id: str
+    _delay: float
+    _priority: int
+
+    def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
+        """Have a worker run the function, unless it has a run with this id.
+
+        In a durable function this is a step. Raises `OperationIDError` if the run with this id has
+        other arguments.
+        """
+        function = self._function
+        data, digest = function._pack(args, named)
+        if isinstance(attempt := here.get(), Attempt):
+            parent = attempt.run.number
+
+            def start() -> int:
+                return self._send(self._id or step_key(), digest, data, parent)
+
+            return Run(function._parts, attempt.step(f"start {function.name}", start))
+        return Run(function._parts, self._send(self._id, digest, data, 0))
+
+    def _send(self, key: str, digest: bytes, data: bytes, parent: int) -> int:
+        function = self._function
+        how = nanoseconds(self._delay), self._priority, nanoseconds(function._remember), parent
+        number = function._parts.do_runs("start", function.name, key, digest, data, *how)
+        if not number:
+            raise OperationIDError(
+                f"{function.name} was started with the id {key!r} and other arguments: give each"
+                " call an id of its own"
+            )
+        return int(number)
+
+
+def _check_id(id: object) -> str:
+    key = str(id) if type(id) is int else id
+    check_name("the id of a run", key)
+    return str(key)
+
+
+def _check_kind(function: object) -> None:
+    if not callable(function):
+        raise TypeError(
+            f"shared.durable takes a function, not {function!r:.100}: give options by name, as in"
+            ' @shared.durable(name="sell")'
+        )
+    kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
+    if any(is_kind(function) for is_kind in kinds):
+        raise TypeError(
+            "a durable function is a plain def, without async or yield. Its steps may be async:"
+            " write step(fetch, url)"
+        )
+
+
+def _origin(function: Callable[..., Any]) -> str:
+    """Return where a function was written: the same if its module is imported a second time."""
+    inner = inspect.unwrap(function)
+    if (code := getattr(inner, "__code__", None)) is None:
+        return repr(inner)
+    return f"{code.co_qualname} in {code.co_filename}"

@@ -1,0 +1,349 @@
+"""Servers that have forgotten something, and operators on a bad day: the runs about forgetting.
+
+Each trial arranges what makes the forgetting matter, and then leaves the judgement to the
+invariants, or waits for service. None of them reads what the engine has noted. What the library
+promises is said in seconds of peace and in the true ends of logs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+
+from raft.node import Raft
+from raft.testing.simulation.cluster import SimCluster, SimServer
+from raft.testing.simulation.disk import Content
+from raft.testing.simulation.fault_limits import configurations, is_whole, may_harm
+from raft.testing.simulation.faults import Faults
+from raft.testing.simulation.operations import Action, Operations, add_voter, transfer_to
+from raft.types import Configuration, ServerID
+
+_HEARD = 4.0  # seconds of peace after which all have heard of a start, or of another leader
+_ARRANGING = 4.0  # seconds for one step towards a trial; it is given up then
+_SERVICE = 30.0  # seconds: ten heartbeat timeouts for a stranger, and many contested elections
+_WRITES = 0.6  # seconds in which clients write
+_ELECTIONS = 3.0  # seconds in which those who may not elect anybody try to
+_SILENT = 1.5  # seconds after which a crash is no news any more
+_BOOT = 1.5  # seconds by which one machine may start later than another
+_MOMENT = 0.001
+
+
+@dataclass(frozen=True, slots=True)
+class _Copy:
+    """The disk of a server at some time, and who had a vote then."""
+
+    server: SimServer
+    content: Content
+    voters: frozenset[ServerID]
+
+
+class Stage:
+    """Brings a cluster into the shape that a trial needs. Each step may fail."""
+
+    def __init__(
+        self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
+    ) -> None:
+        self._cluster = cluster
+        self._operations = operations
+        self._repair = repair
+
+    def set(self, count: int) -> SimServer | None:
+        """Return the leader of so many whole voters, beside which all others are blank.
+
+        Not where strangers have been: a blank server rightly joins those that name it.
+        """
+        cluster = self._cluster
+        self._repair()
+        for _ in range(2 * len(cluster.servers) + 2):
+            leader = self.peace()
+            if leader is None or cluster.network.strangers:
+                return None
+            members = _members(leader)
+            voters = [cluster.servers[each.id] for each in members.voters()]
+            outside = [s for s in cluster.up() if members.server(s.id) is None]
+            if len(voters) == count:
+                for server in outside:
+                    server.blank()
+                    server.start()
+                return leader
+            if len(voters) > count:
+                leaver = next(each for each in voters if each is not leader)
+                leader.call(_remove(leaver), _ARRANGING)
+            else:
+                leader.call(add_voter(self.spare(voters)), _ARRANGING)
+        return None
+
+    def spare(self, voters: Collection[SimServer]) -> SimServer:
+        """Return a running server that has no vote."""
+        others = [each for each in self._cluster.up() if each not in voters]
+        server = others[0] if others else self._cluster.add()
+        server.start()
+        return server
+
+    def peace(self, seconds: float = 0.0) -> SimServer | None:
+        """Return the leader once all members have been whole, and with it, for so many seconds."""
+        cluster, scheduler = self._cluster, self._cluster.scheduler
+        if not self.until(self._is_well) or (leader := cluster.leader()) is None:
+            return None
+        term, end = leader.last_led, leader.disk.last_entry()
+        scheduler.sleep(seconds)
+        members = [cluster.servers[each.id] for each in _members(leader).servers]
+        have_it = self.until(lambda: all(s.disk.last_entry() >= end for s in members))
+        is_same = cluster.leader() is leader and leader.last_led == term
+        return leader if have_it and is_same and self._is_well() else None
+
+    def _is_well(self) -> bool:
+        cluster, leader = self._cluster, self._cluster.leader()
+        if leader is None or not self._operations.is_quiet() or self._operations.lost():
+            return False
+        members = [cluster.servers[each.id] for each in _members(leader).servers]
+        return (
+            all(each == _members(leader) for each in configurations(cluster))
+            and all(s.is_up() and s.is_running() and is_whole(s) for s in members)
+            and all(s.disk.last_entry().term == leader.last_led for s in members)
+        )
+
+    def until(self, predicate: Callable[[], object], period: float = 0.05) -> bool:
+        """Wait for something; tell whether it came."""
+        scheduler = self._cluster.scheduler
+        give_up = scheduler.now + _ARRANGING
+        while not predicate():
+            if scheduler.now > give_up:
+                return False
+            scheduler.sleep(period)
+        return True
+
+
+class Forgetting(Faults):
+    """Runs on the nemesis' own task."""
+
+    def __init__(
+        self,
+        cluster: SimCluster,
+        operations: Operations,
+        repair: Callable[[], None],
+        commits: Callable[[], bool],
+    ) -> None:
+        """Take the parts of a run, what undoes every fault, and what tries a write."""
+        super().__init__(cluster)
+        self._operations = operations
+        self._stage = Stage(cluster, operations, repair)
+        self._commits = commits
+        self._known: list[_Copy] = []  # all voters have heard of a later time than theirs
+        self.deck = [
+            (30, self.let_copy_decide),
+            (30, self.go_back),
+            (20, self.lose_one_of_two),
+            (15, self.add_third_unheard),
+            (30, self.spoil_after_orderly_stop),
+            (15, self.return_alone),
+            (15, self.remove_the_wrong_one),
+        ]
+
+    def _copy(self, server: SimServer) -> _Copy:
+        voters = frozenset(each.id for each in _members(server).voters())
+        return _Copy(server, server.disk.content.copy(), voters)
+
+    def _expect_service(self, what: str) -> None:
+        self._cluster.wait_for(self._commits, _SERVICE, f"service {what}")
+
+    # ---- older copies of one of three, or of five ----
+
+    def let_copy_decide(self) -> bool:
+        """Have a bare majority commit and crash. One of it comes back over an older copy.
+
+        Since the copy was made its server has restarted, or the leader has changed.
+        """
+        cluster, pick = self._cluster, self._scheduler.pick
+        leader = None if cluster.keeps_states else self._stage.set(3 if pick(4) else 5)
+        if leader is None:
+            return False
+        voters = self._targets.voters(leader)
+        victim = voters[pick(len(voters))]
+        copy = self._copy(victim)
+        if pick(2):
+            victim.crash()
+            victim.start()
+        else:
+            term = leader.last_led
+            leader.call(transfer_to(voters[voters.index(leader) - 1]), _ARRANGING)
+            if not self._stage.until(lambda: any(s.last_led > term for s in voters)):
+                return False
+        if (leader := self._stage.peace(_HEARD)) is None:
+            return False
+        self._known.append(copy)
+        others = [each for each in voters if each not in (leader, victim)]
+        having = [*dict.fromkeys([leader, victim, *others])][: len(voters) // 2 + 1]
+        cluster.cut_off(having)
+        self._scheduler.sleep(_WRITES)
+        for server in having:
+            server.crash()
+        cluster.network.heal()
+        victim.forget(copy.content)
+        self._scheduler.sleep(_ELECTIONS)
+        return True
+
+    def go_back(self) -> bool:
+        """Have a server come back over an older copy, amid whatever else is wrong."""
+        cluster = self._cluster
+        if not self._known or not self._operations.is_quiet():
+            return False
+        copy = self._known[self._scheduler.pick(len(self._known))]
+        in_force = {frozenset(s.id for s in each.voters()) for each in configurations(cluster)}
+        if copy.server.lost or in_force != {copy.voters} or not may_harm(cluster, copy.server):
+            return False
+        if self._scheduler.pick(2):
+            cluster.cut_off([self._targets.leader()])
+        copy.server.forget(copy.content)
+        return True
+
+    # ---- two voters ----
+
+    def lose_one_of_two(self) -> bool:
+        """Have one of two come back empty, or old, while the other often restarts. That has all."""
+        cluster, pick = self._cluster, self._scheduler.pick
+        if (leader := self._stage.set(2)) is None:
+            return False
+        victim, other = self._scheduler.chance.sample(self._targets.voters(leader), 2)
+        copy = self._copy(victim).content if pick(2) and not cluster.keeps_states else None
+        self._scheduler.sleep(_WRITES)
+        if pick(3):
+            other.crash()
+        victim.forget(copy)
+        other.start()
+        self._expect_both(victim, f"after {victim} has forgotten")
+        return True
+
+    def _expect_both(self, victim: SimServer, what: str) -> None:
+        """Wait until a server of two counts again. Nobody has to rebuild it."""
+        self._expect_service(what)
+        victim.disk.content.was_replaced = False
+
+    def add_third_unheard(self) -> bool:
+        """Give a third server its vote while one of two hears nothing, and then empty the other.
+
+        The one that is left takes the cluster for one of two. So nothing may have been committed.
+        """
+        cluster = self._cluster
+        if (leader := self._stage.set(2)) is None:
+            return False
+        voters = self._targets.voters(leader)
+        unheard, third = voters[voters.index(leader) - 1], self._stage.spare(voters)
+        leader.call(lambda node: node.add_nonvoter(third.id, third.address).result(2), _ARRANGING)
+        if self._stage.peace() is not leader:
+            return False
+        term = leader.last_led
+        cluster.cut_off([unheard])
+        leader.call(lambda node: node.add_voter(third.id, third.address), _ARRANGING)
+        self._scheduler.sleep(_WRITES / 2)
+        if not leader.is_leader() or leader.last_led != term:
+            return False
+        third.crash()
+        cluster.network.heal()
+        leader.forget()
+        self._expect_both(leader, f"by {unheard} and the emptied {leader}")
+        third.start()
+        return True
+
+    def spoil_after_orderly_stop(self) -> bool:
+        """Stop all as `with` does, the leader first. One finds damage then, and a third stays down.
+
+        Of two the whole one can lead always. Of three, if its log is not the shorter one.
+        """
+        pick = self._scheduler.pick
+        if (leader := self._stage.set(2 if pick(2) else 3)) is None:
+            return False
+        voters, term = self._targets.voters(leader), leader.last_led
+        pair = [leader, voters[voters.index(leader) - 1]]
+        self.tasks.append(self._world.spawn("operator", partial(_hand_over, *pair)))
+        if not self._stage.until(
+            lambda: all(each.disk.content.vote().term > term for each in pair), _MOMENT
+        ):
+            return False
+        self._scheduler.sleep(pick(2) * 20 * _MOMENT * self._scheduler.chance.random())
+        for server in voters:
+            server.crash()
+        victim, whole = self._scheduler.chance.sample(pair, 2)
+        is_longer = victim.disk.last_entry() > whole.disk.last_entry()
+        logs = victim.disk.content.logs
+        if not logs or (is_longer and len(voters) > 2):
+            return False
+        if is_longer or pick(2):
+            victim.disk.spoil(max(logs))
+        elif victim.disk.content.snapshots:
+            victim.disk.lose_snapshots()  # and the members with them, mostly
+        else:
+            victim.disk.spoil(min(logs))  # the members of the first day
+        for server in pair:
+            server.start()
+        self._expect_service(f"by {whole} and the damaged {victim}")
+        return True
+
+    # ---- the first server of a cluster ----
+
+    def return_alone(self) -> bool:
+        """Have a server come back over a copy of the time when it was alone, beside its cluster.
+
+        Often the power of all was cut, and the others start later.
+        """
+        cluster, pick = self._cluster, self._scheduler.pick
+        if cluster.keeps_states or (first := self._stage.set(1)) is None:
+            return False
+        copy, count = self._copy(first), 2 + pick(2)
+        leader = self._stage.set(count)
+        if leader is None or self._stage.peace(_WRITES) is None:
+            return False
+        others = [each for each in self._targets.voters(leader) if each is not first]
+        for server in others if pick(2) else ():
+            server.crash()
+        first.forget(copy.content)
+        self._scheduler.sleep(_BOOT * self._scheduler.chance.random())
+        for server in others:
+            server.start()
+        self._scheduler.sleep(_ELECTIONS)
+        if count == 2:
+            self._expect_both(first, f"by {others[0]} and the old {first}")
+        return True
+
+    # ---- operators ----
+
+    def remove_the_wrong_one(self) -> bool:
+        """While a voter is down, ask to remove the healthy ones; often just after an election."""
+        cluster, pick = self._cluster, self._scheduler.pick
+        if (leader := self._stage.set(3 + pick(2))) is None:
+            return False
+        others = [each for each in self._targets.voters(leader) if each is not leader]
+        down, *healthy = self._scheduler.chance.sample(others, len(others))
+        down.crash()
+        self._scheduler.sleep(_SILENT)
+        if pick(2):
+            leader.call(transfer_to(healthy[0]), _ARRANGING)
+            self._stage.until(lambda: cluster.leader() is healthy[0], _MOMENT)
+            leader, healthy[0] = healthy[0], leader
+        asking = [
+            self._world.spawn("operator", partial(_ask, leader, _remove(each))) for each in healthy
+        ]
+        for task in asking:
+            task.join()
+        self._expect_service(f"without {down}")
+        return True
+
+
+def _members(server: SimServer) -> Configuration:
+    return Configuration() if server.node is None else server.node._core.membership.latest
+
+
+def _remove(server: SimServer) -> Action:
+    def remove(node: Raft) -> object:
+        return node.remove_server(server.id, 0, _ARRANGING / 2).result(_ARRANGING / 2)
+
+    return remove
+
+
+def _ask(server: SimServer, action: Action) -> None:
+    server.call(action, _ARRANGING)
+
+
+def _hand_over(leader: SimServer, target: SimServer) -> None:
+    _ask(leader, transfer_to(target))

@@ -1,0 +1,344 @@
+"""One server's trouble must stay its own: state machines hang, disks and memory have a size.
+
+`Troubles` strike beside all other faults, and the usual checks look at what comes of it.
+`ServiceTrials` strike a cluster that is otherwise well, and say what its clients are owed.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+from raft.node import Raft
+from raft.testing.simulation.cluster import SimCluster, SimServer
+from raft.testing.simulation.fault_limits import can_go_on, is_any_lacking, is_whole
+from raft.testing.simulation.faults import Faults
+from raft.testing.simulation.operations import Operations
+from raft.testing.simulation.runtime import SimulationError
+from raft.testing.simulation.sizes import KEPT_FREE, MIB, Volume
+
+_LOOK_PERIOD = 0.1  # seconds
+_SETTLING = 6.0  # seconds that a cluster gets to recover from earlier faults, before a trial
+_PROMPT = 1.5  # seconds for an answer, as long as the same server leads
+RECOVERY = 12.0  # seconds for an answer in any case: elections, handovers, making room
+_WATCHED = 6.0  # seconds for which service must last
+_SLOW_COMMAND = 1.0  # seconds; clients send more than one command in that time
+_SLOW_MEMBER = 100.0  # times as long as usual for each write: a quarter of a second
+_HANGING_DISK = 2000.0  # the same: five seconds
+_LARGE_VALUE = 4 * MIB
+_LARGE_STATE = 400 * MIB
+_SLOW_SNAPSHOT = 4.0  # times as long as usual: four seconds for a large state
+_WRITERS = 2
+_WRITERS_PAUSE = 0.05  # seconds; together they write more than 100 MiB a second
+
+
+def delay(servers: Sequence[SimServer], seconds: float) -> None:
+    """Let state machines take so long for each command, view and restore, until a restart."""
+    for server in servers:
+        if server.fsm is not None:
+            server.fsm.delay = seconds
+
+
+class Troubles(Faults):
+    """Faults that last until the next repair."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        super().__init__(cluster)
+        self.deck = [(6, self.delay_machine), (2, self.delay_all_machines), (4, self.shrink_disk)]
+
+    def repair(self) -> None:
+        """Let state machines be fast and small, and disks have room for everything."""
+        for server in self._cluster.servers.values():
+            server.disk.volume = None
+            if server.fsm is not None:
+                server.fsm.delay, server.fsm.ballast = 0.0, 0
+
+    def _draw_delay(self) -> float:
+        return math.inf if self._scheduler.pick(2) else self._scheduler.chance.random()
+
+    def delay_machine(self) -> None:
+        """Let one state machine hang, or be slow."""
+        server = self._targets.leader() if self._scheduler.pick(2) else self._targets.one()
+        delay([server], self._draw_delay())
+
+    def delay_all_machines(self) -> None:
+        """Let all state machines hang, or be slow."""
+        delay(self._cluster.up(), self._draw_delay())
+
+    def shrink_disk(self) -> None:
+        """Leave one disk, or each, room for a few seconds of commands at most."""
+        servers = self._cluster.up() if self._scheduler.pick(2) else [self._targets.leader()]
+        for server in servers:
+            is_small = self._scheduler.pick(2) > 0
+            used = server.disk.used(has_small_state=is_small)
+            server.disk.volume = Volume(used + self._scheduler.pick(2 * KEPT_FREE), is_small)
+
+
+class Callers(Faults):
+    """Trials whose clients use the node of their own host, and expect service from it.
+
+    They run on the nemesis' own task, and fail the run if clients do not get what they are owed.
+    """
+
+    _name = b"s"  # begins their commands
+
+    def __init__(
+        self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
+    ) -> None:
+        """Take the parts of a run, and what undoes every fault."""
+        super().__init__(cluster)
+        self._operations = operations
+        self._repair = repair
+        self._numbers = itertools.count(1)
+
+    def write(self, server: SimServer, size: int = 0) -> bool:
+        """Send a command with so many bytes more; tell whether it was answered promptly."""
+        command = b"%s-%d" % (self._name, next(self._numbers))
+        _, answer = server.call(
+            lambda node: node.call(command, _PROMPT, extensions=bytes(size)), 2 * _PROMPT
+        )
+        return isinstance(answer, int)
+
+    def read(self, server: SimServer) -> bool:
+        """Tell whether a consistent read is answered promptly."""
+
+        def read(node: Raft) -> int:
+            return node.read_barrier(_PROMPT).result(_PROMPT)
+
+        return isinstance(server.call(read, 2 * _PROMPT)[1], int)
+
+    def expect_service(self, servers: Sequence[SimServer], seconds: float, why: str) -> None:
+        """Read and write on each server for a while: only a change of the leader may delay that."""
+        cluster, until = self._cluster, self._scheduler.now + seconds
+        requests: dict[str, Callable[[SimServer], bool]] = {
+            "a read": self.read,
+            "a write": partial(self.write, size=_LARGE_VALUE),
+        }
+        while self._scheduler.now < until:
+            for server, (what, request) in itertools.product(servers, requests.items()):
+                leader, changes = cluster.leader(), cluster.leader_changes
+                is_known = leader is not None and _follows(server, leader)
+                if request(server):
+                    continue
+                text = f"{what} on {server}, while {why}"
+                if is_known and cluster.leader() is leader and cluster.leader_changes == changes:
+                    raise SimulationError(f"no answer to {text}: {cluster.describe()}")
+                cluster.wait_for(partial(request, server), RECOVERY, text)
+            self._scheduler.sleep(_LOOK_PERIOD)
+
+    @contextmanager
+    def writing(self, servers: Sequence[SimServer]) -> Iterator[None]:
+        """Have large values written on these servers meanwhile."""
+        is_over = False
+
+        def run() -> None:
+            while not is_over:
+                self.write(servers[self._scheduler.pick(len(servers))], _LARGE_VALUE)
+                self._scheduler.sleep(_WRITERS_PAUSE)
+
+        for number in range(_WRITERS):
+            self.tasks.append(self._world.spawn(f"writer-{number}", run))
+        try:
+            yield
+        finally:
+            is_over = True
+
+    def _settle(self) -> list[SimServer]:
+        """Repair everything; return the members, the leader first, or nobody if one is not well."""
+        self._repair()
+        until = self._scheduler.now + _SETTLING
+        while self._scheduler.now < until and not is_any_lacking(self._cluster):
+            members = self._members()
+            if (
+                self._operations.is_quiet()
+                and all(is_whole(server) and self.write(server) for server in members)
+                and members
+                and members == self._members()
+            ):
+                return members
+            self._scheduler.sleep(_LOOK_PERIOD)
+        return []
+
+    def _members(self) -> list[SimServer]:
+        leader = self._cluster.leader()
+        if leader is None or leader.node is None:
+            return []
+        listed = leader.node.get_configuration().result().servers
+        return [leader, *(self._cluster.servers[s.id] for s in listed if s.id != leader.id)]
+
+    def _draw(self, servers: Sequence[SimServer]) -> SimServer:
+        return servers[self._scheduler.pick(len(servers))]
+
+    def _dispensable(self, members: list[SimServer]) -> list[SimServer]:
+        """Return the members of which the others can do without any one."""
+        cluster = self._cluster
+        return [s for s in members if can_go_on(cluster, [m for m in members if m is not s])]
+
+
+def _follows(server: SimServer, leader: SimServer) -> bool:
+    return server.node is not None and server.node.leader_with_id()[1] == leader.id
+
+
+class ServiceTrials(Callers):
+    """Trials of state machines that are late, of small disks, and of slow snapshots."""
+
+    def __init__(
+        self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
+    ) -> None:
+        super().__init__(cluster, operations, repair)
+        self.deck = [
+            (5, self.serve_beside_late_machine),
+            (4, self.lead_with_late_machines),
+            (7, self.serve_with_small_disks),
+            (3, self.bound_memory),
+            (3, self.serve_while_backup_comes),
+            (3, self.catch_up_with_large_state),
+        ]
+
+    # ---- state machines ----
+
+    def serve_beside_late_machine(self) -> bool:
+        """Let one state machine hang or be slow: the others serve, and one of them leads."""
+        members = self._settle()
+        if len(members) < 2:
+            return False
+        late = members[0] if self._scheduler.pick(4) else self._draw(members)
+        others = [server for server in members if server is not late]
+        is_any_better = any(voter is not late for voter in self._targets.voters(members[0]))
+        delay([late], math.inf if self._scheduler.pick(2) else _SLOW_COMMAND)
+        why, until = f"the state machine of {late} is late", self._scheduler.now + RECOVERY
+        with self.writing(others):
+            while is_any_better and late.is_leader() and self._scheduler.now < until:
+                self.expect_service(others, _LOOK_PERIOD, why)
+        self.expect_service(others, _WATCHED, why)
+        if is_any_better and late.is_leader():
+            raise SimulationError(f"{late} leads, though {why}: {self._cluster.describe()}")
+        return True
+
+    def lead_with_late_machines(self) -> bool:
+        """Let all state machines hang or be slow: there is a leader, and it stays the same."""
+        members, cluster = self._settle(), self._cluster
+        if len(members) < 2:
+            return False
+        delay(members, math.inf if self._scheduler.pick(2) else _SLOW_COMMAND)
+        with self.writing(members):
+            self._scheduler.sleep(_WATCHED)
+        leader = cluster.leader()
+        left = [server for server in members if server is not leader]
+        if leader is not None and self._scheduler.pick(2) and can_go_on(cluster, left):
+            leader.crash()
+            cluster.wait_for(cluster.leader, RECOVERY, "a leader, while all machines are late")
+            return True
+        changes = cluster.leader_changes
+        self._scheduler.sleep(RECOVERY)
+        if cluster.leader_changes > changes + 1:
+            raise SimulationError("leadership goes round, while all state machines are late")
+        return True
+
+    # ---- disks and memory ----
+
+    def serve_with_small_disks(self) -> bool:
+        """Write more than the disks hold: writes go on, and each server makes room by itself.
+
+        One follower may be late meanwhile, by its disk or by its state machine.
+        """
+        members, cluster = self._settle(), self._cluster
+        if not members:
+            return False
+        is_small = self._scheduler.pick(2) > 0
+        state = max(server.disk.used(has_small_state=False, has_log=False) for server in members)
+        # A large state needs room for three snapshots, and for the log between two of them.
+        size = (50 + self._scheduler.pick(100)) * MIB if is_small else 300 * MIB + 3 * state
+        for server in members:
+            used = server.disk.used(has_small_state=is_small)
+            own = max(size, used + KEPT_FREE)
+            # Entries that no snapshot covers can go only after a snapshot, so that must fit.
+            logs = server.disk.content.logs.values()
+            covered = sum(log.size() for log in logs if server.disk.covers(log.index))
+            is_hopeless = not is_small and used - covered + state + KEPT_FREE > own
+            server.disk.volume = Volume(used + size if is_hopeless else own, is_small)
+        dispensable = [server for server in self._dispensable(members) if server is not members[0]]
+        late = [self._draw(dispensable)] if dispensable and self._scheduler.pick(3) else []
+        if late and is_small and self._scheduler.pick(2):
+            delay(late, math.inf)
+        elif late:
+            late[0].disk.slowness = _SLOW_MEMBER
+        others = [server for server in members if server not in late]
+        with self.writing(others):
+            until = self._scheduler.now + _WATCHED
+            while self._scheduler.now < until:
+                self._expect_write(self._draw(others))
+                self._scheduler.sleep(_LOOK_PERIOD)
+        for server in late:
+            server.disk.slowness = 1.0
+        delay(late, 0.0)
+        for server in members:
+            self._expect_write(server)
+            cluster.wait_for(server.disk.has_room, RECOVERY, f"{server} to make room on its disk")
+        return True
+
+    def _expect_write(self, server: SimServer) -> None:
+        what = f"a write on {server}, while disks are small"
+        self._cluster.wait_for(partial(self.write, server), RECOVERY, what)
+
+    def bound_memory(self) -> bool:
+        """Let the leader's disk hang while the others commit: its memory stays bounded."""
+        members = self._settle()
+        if len(members) < 3 or (node := members[0].node) is None:
+            return False
+        leader, config = members[0], members[0].config
+        # The newest entries, those without an answer, and as many that wait for the disk.
+        most = config.recent_log_bytes + 2 * (config.max_pending_bytes + config.max_command_bytes)
+        leader.disk.slowness = _HANGING_DISK
+        with self.writing(members), self.writing(members):
+            until = self._scheduler.now + _WATCHED
+            while leader.is_leader() and self._scheduler.now < until:
+                self._scheduler.sleep(_LOOK_PERIOD)
+                if (held := node._core.raft_log._recent.bytes) > most:
+                    self._cluster.invariants.fail(
+                        f"memory: {leader} holds {held // MIB} MiB of entries while its disk hangs"
+                    )
+        leader.disk.slowness = 1.0
+        leader.crash()  # the write under way would outlast the repair
+        return True
+
+    # ---- snapshots that take their time ----
+
+    def serve_while_backup_comes(self) -> bool:
+        """Begin a restore whose backup does not come for a while: reads and writes go on."""
+        members = self._settle()
+        if not members:
+            return False
+        ask = self._operations.plan_restore(members[0], seconds=_WATCHED)
+        if ask is not None:
+            ask()
+            self.expect_service(members, _WATCHED - 2 * _PROMPT, "a backup is on its way")
+        return ask is not None
+
+    def catch_up_with_large_state(self) -> bool:
+        """Have a follower need a large snapshot while large values are written: it catches up."""
+        members, cluster = self._settle(), self._cluster
+        dispensable = [server for server in self._dispensable(members) if server is not members[0]]
+        if not dispensable:
+            return False
+        leader, laggard = members[0], self._draw(dispensable)
+        for server in members:
+            if server.fsm is not None:
+                server.fsm.ballast = _LARGE_STATE
+        laggard.crash()
+        self.write(leader)
+        self._operations.compact(leader, threshold=4)
+        self._scheduler.sleep(_PROMPT)
+        cluster.network.snapshot_slowness = _SLOW_SNAPSHOT
+        changes = cluster.leader_changes
+        laggard.start()
+
+        def is_over() -> bool:
+            return cluster.leader_changes > changes or self.read(laggard)
+
+        with self.writing([leader]):
+            cluster.wait_for(is_over, 2 * RECOVERY, f"{laggard} to catch up with a large state")
+        return True

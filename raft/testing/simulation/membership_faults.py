@@ -1,0 +1,168 @@
+"""Faults in which a server misses who belongs to the cluster by now: others joined and lead."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raft.node import Raft
+from raft.testing.simulation.cluster import SimCluster, SimServer
+from raft.testing.simulation.fault_limits import is_any_lacking, is_lacking
+from raft.testing.simulation.leader_faults import Succession
+from raft.testing.simulation.operations import (
+    MOST_VOTERS,
+    Action,
+    Operations,
+    add_voter,
+    transfer_to_anybody,
+)
+
+_LONGEST_SUCCESSION = 3.0  # seconds that the others are given to elect somebody
+_LONGEST_WELCOME = 6.0  # seconds until a new server has the log, its vote, and leads
+_LONGEST_STORING = 1.0
+_LOOK_PERIOD = 0.02  # seconds that a server has to begin something
+_MOST_BARRIERS = 50  # that it appends in vain: others go back by doubling steps to look for more
+_MOST_SERVERS = 12  # that a run has; each takes time
+
+
+class Newcomers(Succession):
+    """Has servers join that one of the voters knows nothing of, or only what was before."""
+
+    def __init__(
+        self, cluster: SimCluster, operations: Operations, prove: Callable[[], bool]
+    ) -> None:
+        """Take the parts of a run, and a trial that needs everybody to know the members."""
+        super().__init__(cluster, operations)
+        self._prove = prove
+        self.deck = [(4, self.hand_over_to_newcomer), (2, self.replace_the_others)]
+
+    def hand_over_to_newcomer(self) -> bool:
+        """Have a voter miss that a server is added, which leads from then on (thesis 4.1).
+
+        Often that voter led, and was asked to add the same server: its log ends with that.
+        """
+        leader, cluster = self._leader_in_peace(), self._cluster
+        voters = self._targets.voters(leader) if leader else []
+        if leader is None or not 1 < len(voters) < MOST_VOTERS:
+            return False
+        newcomer = self._draw_newcomer(voters)
+        if len(voters) > 2 and self._scheduler.pick(2):
+            begins_anew = self._scheduler.pick(2) > 0
+            if begins_anew:
+                self._begin_logs_anew(leader, voters, newcomer)
+            leader = self._change_in_vain(leader, newcomer, forgets=begins_anew)
+            if begins_anew:  # the next one has yet to find out what all have in common
+                self._scheduler.sleep(_LONGEST_STORING * self._scheduler.chance.random())
+                leader.call(transfer_to_anybody, _LONGEST_STORING)
+                cluster.network.heal()
+                self._scheduler.sleep(_LONGEST_STORING)
+                leader = cluster.leader() or leader
+        else:
+            others = [server for server in voters if server is not leader]
+            cluster.cut_off([others[self._scheduler.pick(len(others))]])
+        self._hand_over(leader, newcomer)
+        cluster.network.heal()
+        return self._end()
+
+    def _begin_logs_anew(
+        self, leader: SimServer, voters: list[SimServer], newcomer: SimServer
+    ) -> None:
+        """Have a change of the members be the first that the others' logs hold.
+
+        One that leads next has little in common with its predecessor, and may send its snapshot,
+        which does not know of the change.
+        """
+        for server in voters:
+            if server is not leader:
+                self._operations.compact(server)
+        self._scheduler.sleep(_LOOK_PERIOD)
+        leader.call(_add_nonvoter(newcomer), _LONGEST_WELCOME)
+
+    def _change_in_vain(
+        self, leader: SimServer, newcomer: SimServer, *, forgets: bool
+    ) -> SimServer:
+        """Cut a leader off, and have it append a change, and more; return who leads the others.
+
+        By a restart it forgets what it knew to be committed.
+        """
+        self._cluster.cut_off([leader])
+        for _ in range(self._scheduler.pick(_MOST_BARRIERS)):
+            self._ask_soon(leader, lambda node: node.barrier(1.0).result(1.0))
+        self._scheduler.sleep(_LOOK_PERIOD)
+        self._ask_soon(leader, add_voter(newcomer, catch_up=self._scheduler.pick(2) > 0))
+        self._wait(lambda: self._successor([leader]) is not None, _LONGEST_SUCCESSION)
+        if forgets:
+            leader.crash()
+            leader.start()
+        return self._successor([leader]) or leader
+
+    def replace_the_others(self) -> bool:
+        """Replace all voters but one while that is down; the others are gone, or run on.
+
+        It has to find out who belongs to the cluster by now, though nobody whom it knows does. It
+        may have known those as non-voters.
+        """
+        leader, cluster = self._leader_in_peace(), self._cluster
+        voters = self._targets.voters(leader) if leader else []
+        if leader is None or len(voters) != 3 or len(cluster.servers) + 2 > _MOST_SERVERS:
+            return False
+        missing = next(server for server in voters if server is not leader)
+        newcomers = [self._draw_newcomer(voters)]
+        newcomers.append(self._draw_newcomer([*voters, *newcomers]))
+        if self._scheduler.pick(2):
+            for server in newcomers:
+                leader.call(_add_nonvoter(server), _LONGEST_WELCOME)
+            self._scheduler.sleep(0.2)  # until all know them
+        missing.crash()
+        for server in newcomers:
+            leader.call(add_voter(server), _LONGEST_WELCOME)
+        self._hand_over(leader, newcomers[0])
+        successor = cluster.leader()
+        if successor is not None:
+            gone = [server for server in voters if server is not missing]
+            for server in gone:
+                successor.call(_remove(server), _LONGEST_WELCOME)
+            if self._scheduler.pick(2):
+                for server in gone:
+                    server.crash()
+        missing.start()
+        return self._end()
+
+    # ---- parts ----
+
+    def _end(self) -> bool:
+        """Often see at once whether the others can do without some of those who know most."""
+        if self._scheduler.pick(2):
+            self._prove()
+        return True
+
+    def _leader_in_peace(self) -> SimServer | None:
+        """Return the leader, if nothing is to be rebuilt and no change is under way."""
+        is_quiet = self._operations.is_quiet() and not is_any_lacking(self._cluster)
+        return self._cluster.leader() if is_quiet else None
+
+    def _draw_newcomer(self, voters: list[SimServer]) -> SimServer:
+        """Return a server without a vote: a new one, or one that was a member in some way."""
+        others = [s for s in self._cluster.up() if s not in voters and not is_lacking(s)]
+        if others and (self._scheduler.pick(2) or len(self._cluster.servers) >= _MOST_SERVERS):
+            return others[self._scheduler.pick(len(others))]
+        newcomer = self._cluster.add()
+        newcomer.start()
+        return newcomer
+
+    def _hand_over(self, leader: SimServer, newcomer: SimServer) -> None:
+        """Have a server get its vote, and then lead."""
+
+        def hand_over(node: Raft) -> None:
+            add_voter(newcomer)(node)
+            node.leadership_transfer_to_server(newcomer.id, newcomer.address).result(1.0)
+
+        leader.call(hand_over, _LONGEST_WELCOME)
+        self._wait(newcomer.is_leader, _LONGEST_STORING)
+
+
+def _add_nonvoter(server: SimServer) -> Action:
+    return lambda node: node.add_nonvoter(server.id, server.address, 0, 1.0).result(2.0)
+
+
+def _remove(server: SimServer) -> Action:
+    return lambda node: node.remove_server(server.id, 0, 1.0).result(2.0)

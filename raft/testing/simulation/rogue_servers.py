@@ -1,0 +1,128 @@
+"""Servers that could talk to the members, and must not be listened to (departure 22, strangers).
+
+A stranger with a certificate of the cluster's authority, a server that was removed, and a non-voter
+know the cluster's id and all that its log says. They send any request, at any time, to servers that
+have no reason to take them for a voter. Nothing may change by it.
+"""
+
+from __future__ import annotations
+
+import io
+from functools import partial
+
+from raft.codec import encode_message
+from raft.engine.receivers.sender_check import PATIENCE
+from raft.messages import (
+    AppendEntriesRequest,
+    InstallSnapshotRequest,
+    Request,
+    RequestPreVoteRequest,
+    RequestVoteRequest,
+    RPCHeader,
+    TimeoutNowRequest,
+)
+from raft.node import Raft
+from raft.testing.simulation.cluster import SimCluster, SimServer
+from raft.testing.simulation.faults import Faults
+from raft.testing.simulation.network import Answer, Frame
+from raft.types import EMPTY_CONFIGURATION, Configuration, Log, LogType, ServerID
+
+_STRANGER: ServerID = "intruder"
+_SECONDS = 2.0  # that one intrusion lasts
+_PAUSE = 0.05  # seconds at most between two requests
+_FIRST_TERM = 1_000_000  # far later than what a run gets to, and near enough to be believed
+_NEXT_TERM = 1_000
+
+
+class Intruders(Faults):
+    """Draws who intrudes, where, and with what."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        super().__init__(cluster)
+        self._term = _FIRST_TERM  # no two requests claim the same one
+        self.deck = [(2, self.intrude)]
+
+    def intrude(self) -> None:
+        """For a while, send requests that nobody may act on; other faults go on meanwhile."""
+        self.tasks.append(self._world.spawn("intruder", self._run))
+
+    def _run(self) -> None:
+        until = self._scheduler.now + _SECONDS
+        while self._scheduler.now < until:
+            servers = list(self._cluster.servers.values())
+            self._attack(servers[self._scheduler.pick(len(servers))])
+            self._scheduler.sleep(_PAUSE * self._scheduler.chance.random())
+
+    def _attack(self, target: SimServer) -> None:
+        node, process, host = (
+            target.node,
+            target.process,
+            self._cluster.network.host(target.address),
+        )
+        if node is None or process is None or host is None or not target.is_up():
+            return
+        patience = PATIENCE * node._core.config.heartbeat_timeout
+        left = patience - node._core.state.leaderless_seconds()
+        believes_at = self._scheduler.now + left / process.rate
+        if believes_at < self._scheduler.now + _PAUSE:
+            return  # its voters may all have been replaced: docs/security.md says so
+        if node._core.membership.latest == EMPTY_CONFIGURATION:
+            return  # a blank server rightly follows the one that adds it
+        senders = [i for i in (_STRANGER, *self._cluster.servers) if self._is_strange(node, i)]
+        sender = senders[self._scheduler.pick(len(senders))]
+        self._term += _NEXT_TERM
+        request = self._draw(node, RPCHeader(sender, f"{sender}:1"), self._term)
+        frame = Frame(*encode_message(request), node._core.cluster_id, target.id)
+        respond = partial(self._look, node, request, self._term, believes_at)
+        reader = io.BytesIO(b"intruder")
+        self._scheduler.add_task(
+            f"{target.id}-conn-{sender}", process, lambda: host.receive(frame, respond, reader)
+        )
+
+    def _is_strange(self, node: Raft, sender: ServerID) -> bool:
+        """Tell whether nothing that a server knows, or may be told, makes another a voter.
+
+        One that led, and removed itself, is the leader of its term all the same.
+        """
+        members = node._core.membership
+        if node._core.state.leader()[1] == sender:
+            return False
+        others = [s.node._core.membership for s in self._cluster.up() if s.node is not None]
+        return not members.may_lead(sender) and not any(
+            other.latest_index > members.latest_index and other.may_lead(sender) for other in others
+        )
+
+    def _draw(self, node: Raft, header: RPCHeader, term: int) -> Request:
+        last = node._core.raft_log.last()
+        # Only who can never become a member sends what a state machine could apply.
+        logs: tuple[Log, ...] = ()
+        if header.id == _STRANGER:
+            logs = (Log(last.index + 1, term, LogType.COMMAND, b"intruder").sealed(),)
+        commit = last.index + len(logs)
+        requests: list[Request] = [
+            AppendEntriesRequest(header, term),
+            AppendEntriesRequest(header, term, last.index, last.term, logs, commit),
+            AppendEntriesRequest(header, node.current_term(), last.index, last.term, (), commit),
+            RequestVoteRequest(header, term, commit, term, leadership_transfer=True),
+            RequestVoteRequest(header, term, commit, term),
+            RequestPreVoteRequest(header, term, commit, term),
+            InstallSnapshotRequest(header, term, commit + 1, term, Configuration(), 0, 8),
+            TimeoutNowRequest(header),
+        ]
+        return requests[self._scheduler.pick(len(requests))]
+
+    def _look(
+        self, node: Raft, request: Request, term: int, believes_at: float, answer: Answer
+    ) -> None:
+        """Check that a request was refused, and changed no term."""
+        if self._scheduler.now > believes_at or not self._is_strange(node, request.header.id):
+            return  # the server was slow, and its patience is over; or it became a member meanwhile
+        text = f"intruder: {node._core.local_id} listened to {request}"
+        if node._core.state.term == term:
+            self._cluster.invariants.fail(text)
+        elif answer.frame is not None:
+            response = answer.outcome()
+            is_refusal = not getattr(response, "success", False)
+            is_refusal &= not getattr(response, "granted", False)
+            if not is_refusal or isinstance(request, TimeoutNowRequest):
+                self._cluster.invariants.fail(text)

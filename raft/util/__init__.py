@@ -1,0 +1,1 @@
+"""File helpers and lock-free waiting. Nothing here knows about Raft."""

@@ -1,0 +1,79 @@
+"""When a leader hands over to a server with a higher priority."""
+
+import pytest
+
+from raft.engine.roles.leadership.priority import Preference
+from raft.testing.script import ScriptedNode
+from raft.types import Peer, ServerSuffrage
+
+WHILE = 10.0  # seconds, with the election timeout of one second
+
+
+def peer(server_id="n2", priority=5, **more):
+    known = {"counts": True, "lag": 0, "last_contact": 0.1} | more
+    return Peer(server_id, f"{server_id}:1", ServerSuffrage.VOTER, priority=priority, **known)
+
+
+@pytest.fixture
+def core():
+    node = ScriptedNode(config={"priority": 2, "election_timeout": 1.0, "heartbeat_timeout": 1.0})
+    node.core.peers = lambda: (peer(),)
+    return node.core
+
+
+def handed_over_after(core, preference, began):
+    """How long it takes until the preferred server is to lead."""
+    for tenth in range(1, 100_000):
+        if preference.look(began + tenth / 10):
+            return tenth / 10
+    return None
+
+
+def test_the_best_one_leads_once_it_has_been_well_for_a_while(core):
+    core.peers = lambda: (peer("n3", 3), peer(), peer("n4", 4))
+    preference = Preference(core)
+
+    assert preference.look(100.0) is None
+    assert preference.look(100.0 + WHILE - 0.1) is None
+    assert preference.look(100.0 + WHILE).id == "n2"
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        peer(priority=2),
+        peer(priority=1),
+        peer(counts=False),
+        peer(failures=1),
+        peer(last_contact=1.5),
+        peer(lag=100_000),
+        Peer("n2", "n2:1", ServerSuffrage.NONVOTER, counts=False, priority=5),
+    ],
+)
+def test_nobody_else_leads_who_is_no_better_or_not_well(core, other):
+    core.peers = lambda: (other,)
+
+    assert handed_over_after(core, Preference(core), 100.0) is None
+
+
+def test_a_moment_of_weakness_begins_the_while_anew(core):
+    preference = Preference(core)
+    preference.look(100.0)
+    core.peers = lambda: (peer(failures=1),)
+    preference.look(105.0)
+    core.peers = lambda: (peer(),)
+    preference.look(106.0)
+
+    assert preference.look(106.0 + WHILE - 0.1) is None
+    assert preference.look(106.0 + WHILE) is not None
+
+
+def test_one_that_loses_leadership_again_and_again_gets_it_less_and_less(core):
+    """It does not take the cluster along; and once it has led for long, that is forgotten."""
+    now, pauses = 100.0, []
+    for _ in range(4):
+        pauses.append(round(handed_over_after(core, Preference(core), now)))
+        now += pauses[-1] + 1.0
+
+    assert pauses == [10, 20, 40, 80]
+    assert round(handed_over_after(core, Preference(core), now + 10_000.0)) == 10

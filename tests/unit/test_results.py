@@ -1,0 +1,109 @@
+"""Answers as bytes: plain data comes back, exceptions keep their class where it is known."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from raft.encoding.results import Raised, pack_answer, unpack_answer
+from raft.errors import FSMError, ProtocolError
+
+
+class NotEnoughError(Exception):
+    """An exception of an application."""
+
+
+class WantsTwoError(Exception):
+    made = 0
+
+    def __init__(self, first, second):
+        super().__init__(f"{first} and {second}")
+        self.second = second
+        WantsTwoError.made += 1
+
+
+class WrongError(UnicodeDecodeError):
+    """Keeps other arguments than it was made with."""
+
+    def __init__(self):
+        super().__init__("utf-8", b"x", 0, 1, "odd")
+        self.args = ("odd",)
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        *(None, True, -7, 2**80, 1.5, "ü", b"\x00", [1, [2]], {"a": b"b"}, datetime.now(UTC)),
+        {1: {2.5: {None: [3]}}, "a": {-4, b"b"}},
+        [{}, set(), {1: {}}],
+    ],
+)
+def test_plain_data_comes_back(answer):
+    assert unpack_answer(pack_answer(answer)) == answer
+
+
+@pytest.mark.parametrize("answer", [object(), datetime(2026, 1, 1), {"a": object()}])
+def test_other_objects_are_refused(answer):
+    with pytest.raises(ValueError, match="is not plain data"):
+        pack_answer(answer)
+
+
+@pytest.mark.parametrize("error", [ValueError("no", 7), KeyError("x"), NotEnoughError("3 left")])
+def test_an_exception_keeps_its_class_and_arguments(error):
+    returned, raised = (unpack_answer(pack_answer(each)) for each in (error, Raised(error)))
+
+    assert (type(returned), returned.args) == (type(error), error.args)
+    assert (type(raised.error), raised.error.args) == (type(error), error.args)
+
+
+def test_no_code_of_an_exception_runs():
+    """Its class and arguments may come from a stranger's backup, and some classes do a lot."""
+    packed = pack_answer(WantsTwoError("a", "b"))
+    made = WantsTwoError.made
+
+    error = unpack_answer(packed)
+
+    assert (type(error), str(error), error.second) == (WantsTwoError, "a and b", "b")
+    assert WantsTwoError.made == made
+
+
+def test_an_exception_that_cannot_be_made_again_is_named():
+    wrong = WrongError()
+    wrong.add_note("at shop.py:7")
+
+    error = unpack_answer(pack_answer(wrong))
+
+    assert type(error) is FSMError
+    assert str(error).startswith("WrongError: ")
+    assert error.__notes__ == ["at shop.py:7"]
+
+
+def test_an_exception_of_a_module_that_is_not_here_is_named(monkeypatch):
+    packed = pack_answer(NotEnoughError(object()))
+    monkeypatch.delitem(__import__("sys").modules, __name__)
+
+    assert str(unpack_answer(packed)).startswith("NotEnoughError: <object")
+
+
+def test_only_exceptions_are_made():
+    """A name in a snapshot calls no other class."""
+    packed = pack_answer(ValueError("x")).replace(b"jValueError", b"jmemoryview")
+
+    assert type(unpack_answer(packed)) is FSMError
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param(b"\xff", id="no CBOR"),
+        pytest.param(
+            b"\x82\x00\xc4\x82\x00\xc2\x5a\x00\x04\x00\x00" + b"\xff" * 2**18, id="digits"
+        ),
+        pytest.param(b"\x82\x00\xd8\x1c\x81\xd8\x1d\x00", id="a list in itself"),
+        # Any number of them have one hash: to put 40,000 into a dict took half a minute.
+        pytest.param(pack_answer({1: {(-1, -2): 3}}), id="a key that is a list"),
+        pytest.param(pack_answer({1: {2**61 - 1, 2**64}}), id="a member that is a large number"),
+    ],
+)
+def test_bytes_that_are_damaged_or_hold_the_interpreter_are_an_error(data):
+    with pytest.raises(ProtocolError):
+        unpack_answer(data)
