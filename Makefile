@@ -52,34 +52,34 @@ simulate: $(VENV)/.installed-dev  ## run SEEDS seeds of simulated clusters, and 
 	$(RUN) -m raft.testing.simulation --count $(SEEDS) --jobs 2 --strict $(ARGS)
 
 bugs: $(VENV)/.installed-dev  ## put known bugs in, one by one: does the simulation find each?
-	$(RUN) -m tests.simulation.bugs.run $(ARGS)
+	$(RUN) -m tests.faults.simulation.bugs.run $(ARGS)
 
 mutants: $(VENV)/.installed-dev  ## break the deciding rules one by one: do the tests notice?
-	$(RUN) -m tests.mutants.run $(ARGS)
+	$(RUN) -m tests.faults.mutants.run $(ARGS)
 
 torture: $(VENV)/.installed-dev  ## real processes under faults for MINUTES; what clients saw is checked
-	$(RUN) -m tests.torture.run --minutes $(MINUTES) $(ARGS)
+	$(RUN) -m tests.faults.torture.run --minutes $(MINUTES) $(ARGS)
 
 crash-images: $(VENV)/.installed-dev  ## lose power at every point of what the stores write (needs strace)
-	$(RUN) -m tests.crash.run --images $(IMAGES) $(ARGS)
+	$(RUN) -m tests.faults.crash.run --images $(IMAGES) $(ARGS)
 
 fuzz: $(VENV)/.installed-dev  ## hostile input for every listener, INPUTS of it for each protocol
-	$(RUN) -m tests.fuzz.run --inputs $(INPUTS) $(ARGS)
+	$(RUN) -m tests.faults.fuzz.run --inputs $(INPUTS) $(ARGS)
 
 stalls: $(VENV)/.installed-dev  ## stand interpreters still for MINUTES: no election may come of it
-	$(RUN) -m tests.traps.stalls --minutes $(MINUTES)
+	$(RUN) -m tests.faults.races.stalls --minutes $(MINUTES)
 
 races: $(VENV)/.installed-dev  ## COUNT times starts, transfers and shutdowns against every call
-	$(RUN) -m tests.traps.races --count $(COUNT) $(ARGS)
+	$(RUN) -m tests.faults.races.races --count $(COUNT) $(ARGS)
 
 interrupts: $(VENV)/.installed-dev  ## have signal handlers raise and call at each point of every call
-	$(RUN) -m tests.traps.interruptions $(ARGS)
+	$(RUN) -m tests.faults.races.interruptions $(ARGS)
 
 interop: $(VENV)/.installed-dev  ## clusters of Go and Python servers, with hashicorp/raft (needs Go)
-	$(RUN) -m tests.interop.run $(ARGS)
+	$(RUN) -m tests.e2e.interop.run $(ARGS)
 
 wan: $(VENV)/.installed-dev  ## slow and long networks, made up on this machine (needs root)
-	timeout 3600 $(RUN) -m tests.wan.run $(ARGS)
+	timeout 3600 $(RUN) -m tests.faults.wan.run $(ARGS)
 
 released: $(VENV)/.installed-dev  ## hold data, programs and API to what earlier commits promised
 	$(RUN) -m tests.released.check $(ARGS)
@@ -87,11 +87,11 @@ released: $(VENV)/.installed-dev  ## hold data, programs and API to what earlier
 suites: $(SUITES) suite-of-django-6  ## run the tests that Django and others have for every cache
 
 $(SUITES): suite-of-%: $(VENV)/.installed-dev
-	$(RUN) -m tests.contrib.suites $*
+	$(RUN) -m tests.integration.contrib.suites $*
 
 # In an environment of its own, as it needs a newer Python than we do.
 suite-of-django-6: $(VENV)/.installed-dev
-	$(RUN) -m tests.contrib.newer_django $(VENV)/newer
+	$(RUN) -m tests.integration.contrib.newer_django $(VENV)/newer
 
 lint: $(VENV)/.installed-dev  ## check format, lint and types
 	$(RUN) -m ruff format --check .

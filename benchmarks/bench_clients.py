@@ -25,7 +25,7 @@ from pathlib import Path
 from benchmarks.neighbours import PATIENCE, SERVERS, VALUE, Operations, connect, serving
 from raft.client import RaftClient
 from raft.shared import Shared
-from tests.processes.hosts import ROOT, leader_of, start_hosts
+from tests.e2e.processes.hosts import ROOT, leader_of, start_hosts
 
 WORKERS = "4 x 16 threads"
 LOADS = {  # processes, clients, threads

@@ -31,8 +31,8 @@ from raft.encoding.values import dump_value
 from raft.shared import Shared, step
 from raft.shared.fsm.machine import MARK, RUNS_MARK, Table
 from raft.types import Log, LogType
-from tests.processes.crew import Crew, check, until
-from tests.processes.hosts import leader_of
+from tests.e2e.processes.crew import Crew, check, until
+from tests.e2e.processes.hosts import leader_of
 
 RUNS = {0: 500, 4: 125}  # runs per round, by their number of steps
 AWAITED_RUNS = 50  # in the case that waits for each result

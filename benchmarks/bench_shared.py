@@ -27,7 +27,7 @@ from raft.encoding.values import dump_value
 from raft.folder import open_node
 from raft.shared import Shared, SharedMachine
 from raft.shared.fsm.machine import MARK
-from tests.processes.hosts import ROOT, leader_of, start_hosts
+from tests.e2e.processes.hosts import ROOT, leader_of, start_hosts
 
 PROCESSES, WATCHERS = 16, 1000
 SETTLE = 20.0  # seconds until all processes have begun, on two cores

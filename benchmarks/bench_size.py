@@ -15,7 +15,7 @@ from pathlib import Path
 
 from raft.client import RaftClient
 from raft.shared import Shared
-from tests.processes.hosts import PATIENCE, Host
+from tests.e2e.processes.hosts import PATIENCE, Host
 
 LOADS = ((1, 100), (100_000, 100), (10_000, 10_000))  # keys, and bytes of a value
 _BATCH = 500_000  # bytes of a command

@@ -27,7 +27,7 @@ from pathlib import Path
 from benchmarks.compare_service import Service
 from benchmarks.compare_systems import SERVICES
 from benchmarks.systems import MissingError, describe_python
-from tests.processes.hosts import PATIENCE
+from tests.e2e.processes.hosts import PATIENCE
 
 WRITES = 100
 LAG = 0.02  # seconds for which a follower is paused

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import raft
 from benchmarks.systems import MissingError
 from raft.shared import Shared
-from tests.processes.hosts import PATIENCE, ROOT, leader_of, start_hosts
+from tests.e2e.processes.hosts import PATIENCE, ROOT, leader_of, start_hosts
 
 T = TypeVar("T")
 ENVIRONMENT = os.environ | {"PYTHONPATH": f"{ROOT}{os.pathsep}{os.environ.get('PYTHONPATH', '')}"}

@@ -18,7 +18,7 @@ from benchmarks import neighbours, systems
 from benchmarks.compare_service import LocalOurs, Ours, Service, need, retry, version_of
 from benchmarks.systems import MissingError
 from examples.kv.tour import free_address
-from tests.processes.hosts import PATIENCE
+from tests.e2e.processes.hosts import PATIENCE
 
 
 class Redis(Service):

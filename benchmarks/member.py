@@ -206,7 +206,7 @@ class Writer:
 
 
 def _others(node: Raft, fsm: CountingFSM) -> Orders:
-    """Return what a node does for `bench_recovery`, `tests.interop` and `tests.wan`."""
+    """Return what a node does for `bench_recovery`, `tests.e2e.interop` and `tests.faults.wan`."""
 
     def write(order: dict[str, Any]) -> str:
         try:

@@ -1,6 +1,6 @@
 """Trying changes of the sources: a copy of the tree, in which one change at a time is made.
 
-Shared by the mutants (`tests/mutants`) and the seeded bugs (`tests/simulation/bugs`).
+Shared by the mutants (`tests/faults/mutants`) and the seeded bugs (`tests/faults/simulation/bugs`).
 """
 
 from __future__ import annotations

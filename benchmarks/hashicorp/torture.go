@@ -1,4 +1,4 @@
-// The same program as a server of the torture bench: the orders of tests/torture/member.py.
+// The same program as a server of the torture bench: the orders of tests/faults/torture/member.py.
 package main
 
 import (
@@ -17,7 +17,7 @@ import (
 	boltdb "github.com/hashicorp/raft-boltdb/v2"
 )
 
-// settings are those of tests/torture/member.py.
+// settings are those of tests/faults/torture/member.py.
 type settings struct {
 	ID, Folder, Bind string
 	Links            map[string]int

@@ -23,7 +23,7 @@ from raft.runtime import THREADS, Throttle
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.fsm import RecordingFSM
-from tests.cluster.helpers import ANSWER
+from tests.integration.cluster.helpers import ANSWER
 
 
 class TracedFSM(RecordingFSM):

@@ -12,7 +12,7 @@ from raft import InvalidConfigError, MetricsSink
 from raft.metrics import METRICS, Kind, Unit
 from raft.prometheus import PrometheusSink, prometheus_name
 from raft.testing.cluster import Cluster
-from tests.cluster.helpers import apply_count
+from tests.integration.cluster.helpers import apply_count
 
 PEER = (("peer_id", "n2"),)
 

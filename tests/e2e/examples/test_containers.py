@@ -1,0 +1,124 @@
+"""The files of examples/containers and the units of docs/install.md, without an engine.
+
+Nodes start with their commands and variables. Only addresses and paths are those of this machine.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+import yaml
+
+import raft
+from examples.kv.tour import free_address
+from raft.shared import Shared
+from raft.testing.cluster import wait_for
+from tests.e2e.processes.hosts import PATIENCE, ROOT
+from tests.e2e.processes.test_ports import probe
+
+FOLDER = ROOT / "examples/containers"
+IMAGE = (FOLDER / "Containerfile").read_text()
+COMPOSE = yaml.safe_load((FOLDER / "compose.yaml").read_text())
+OBJECTS = list(yaml.safe_load_all((FOLDER / "kubernetes.yaml").read_text()))
+POD = OBJECTS[-1]["spec"]["template"]["spec"]
+(CONTAINER,) = POD["containers"]
+
+
+def of_image(word: str) -> list[str]:
+    return re.findall(rf"^{word} (.*)$", IMAGE, re.MULTILINE)
+
+
+def assigned(lines: list[str]) -> dict[str, str]:
+    return dict(each.split("=", 1) for each in shlex.split(" ".join(lines)))
+
+
+def compose() -> list[dict[str, str]]:
+    services = [COMPOSE["services"][name] for name in ("n1", "n2", "n3")]
+    return [assigned(of_image("ENV")) | each["environment"] for each in services]
+
+
+def kubernetes() -> list[dict[str, str]]:
+    given = assigned(of_image("ENV")) | {e["name"]: e.get("value") for e in CONTAINER["env"]}
+    name, count = OBJECTS[-1]["metadata"]["name"], OBJECTS[-1]["spec"]["replicas"]
+    return [given | {"HOST": f"{name}-{number}"} for number in range(count)]
+
+
+def systemd() -> list[dict[str, str]]:
+    unit = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/install.md").read_text(), re.DOTALL)[0]
+    assert re.search(r"^ExecStart=\S+/raft serve$", unit, re.MULTILINE)
+    given = assigned(re.findall(r"^Environment=(.*)$", unit, re.MULTILINE))
+    return [given | {"HOST": name, "RAFT_HEALTH": "added"} for name in ("n1", "n2", "n3")]
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("deployment", [compose, kubernetes, systemd])
+def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path, monkeypatch):
+    (secret := tmp_path / "secret").write_text("s" * 32)
+    nodes = deployment()
+    members = {each.partition("=")[0]: free_address() for each in nodes[0]["MEMBERS"].split(",")}
+    with ExitStack() as running:
+        for node in nodes:
+            (folder := tmp_path / node["HOST"]).mkdir()
+            here = {
+                "MEMBERS": ",".join(map("=".join, members.items())),
+                "SECRET_FILE": str(secret),
+                "FOLDER": str(folder),
+                "RAFT_SOCKET": f"unix://{folder}/s",
+                "RAFT_LISTEN": members[node["HOST"]],
+                "RAFT_HEALTH": free_address(),
+                "RAFT_CLIENTS": free_address(),
+            }
+            assert node.keys() - here.keys() == {"HOST"}, "a variable that nobody reads"
+            node |= {name: here[name] for name in node.keys() & here.keys()}
+            command = [sys.executable, "-m", *json.loads(*of_image("CMD"))]
+            environment = os.environ | {
+                "PYTHONPATH": str(ROOT),
+                "RAFT_SOCKET": f"unix://{folder}/s",
+            }
+            process = subprocess.Popen(command, cwd=folder, env=environment | node)
+            running.enter_context(process)
+            running.callback(process.kill)
+        wait_for(lambda: all(probe(n["RAFT_HEALTH"], "/readyz") == 200 for n in nodes), PATIENCE)
+
+        monkeypatch.setenv("SECRET_FILE", str(secret))
+        for count, node in enumerate(nodes, 1):
+            address = node.get("RAFT_SOCKET") or f"tcp://{node['RAFT_CLIENTS']}"
+            with closing(Shared(address, timeout=PATIENCE)) as shared:
+                assert shared.counter("visits").add() == count
+
+
+def test_the_ports_and_paths_of_the_manifests_are_those_of_the_nodes():
+    node = kubernetes()[0]
+    peers, clients, _, _ = OBJECTS
+    ports = {each["name"]: f"0.0.0.0:{each['containerPort']}" for each in CONTAINER["ports"]}
+    mounts = {each["name"]: Path(each["mountPath"]) for each in CONTAINER["volumeMounts"]}
+
+    assert list(ports.values()) == [node[f"RAFT_{n}"] for n in ("LISTEN", "CLIENTS", "HEALTH")]
+    for service in (peers, clients):
+        (port,) = service["spec"]["ports"]
+        assert ports[port["name"]] == f"0.0.0.0:{port['port']}"
+    assert f"raft-0=raft-0.{peers['metadata']['name']}:7000," in node["MEMBERS"]
+    assert CONTAINER["readinessProbe"]["httpGet"] == {"path": "/readyz", "port": "health"}
+    assert CONTAINER["livenessProbe"]["httpGet"] == {"path": "/livez", "port": "health"}
+    assert [str(mounts["data"])] == of_image("WORKDIR") == of_image("VOLUME")
+    assert mounts["secret"] == Path(node["SECRET_FILE"]).parent
+    assert [str(POD["securityContext"]["runAsUser"])] == of_image("USER")
+    assert CONTAINER["image"] == f"raft-threads:{raft.__version__.partition('.dev')[0]}"
+
+
+def test_compose_keeps_the_data_of_each_node_and_the_image_has_its_sources():
+    for name in ("n1", "n2", "n3"):
+        assert COMPOSE["services"][name]["volumes"] == [f"{name}:{of_image('WORKDIR')[0]}"]
+    build = COMPOSE["services"]["n1"]["build"]
+    context = (FOLDER / build["context"]).resolve()
+
+    assert context / build["dockerfile"] == FOLDER / "Containerfile"
+    assert all((context / name).exists() for line in of_image("COPY") for name in line.split()[:-1])

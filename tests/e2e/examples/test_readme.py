@@ -1,0 +1,151 @@
+"""The programs of the README, and those with `open_node` in the manual, run as printed."""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from examples.kv.tour import free_address
+
+ROOT = Path(__file__).resolve().parents[3]
+README = (ROOT / "README.md").read_text()
+
+
+def python_blocks(text: str) -> list[str]:
+    return re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+
+
+def run(*arguments: str, folder: Path) -> str:
+    done = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=folder,
+        env={"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"},
+        capture_output=True,
+        text=True,
+        timeout=40,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.fixture
+def programs(tmp_path: Path) -> None:
+    """Save the programs as docs/state-machines.md says, with ports that nobody uses."""
+    text = (ROOT / "docs/state-machines.md").read_text()
+    for number in "123":
+        text = text.replace(f"127.0.0.1:700{number}", free_address())
+    program, three = [each for each in python_blocks(text) if "open_node(" in each]
+    (tmp_path / "program.py").write_text(program)
+    (tmp_path / "three.py").write_text(three)
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.usefixtures("programs")
+def test_three_servers_add_up_together(tmp_path: Path) -> None:
+    servers = {
+        name: subprocess.Popen(
+            [sys.executable, "three.py", name],
+            cwd=tmp_path,
+            env={"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
+            bufsize=1,
+        )
+        for name in ("n1", "n2", "n3")
+    }
+
+    def add(name: str, number: int | str) -> str:
+        stdin, stdout = servers[name].stdin, servers[name].stdout
+        assert stdin is not None
+        assert stdout is not None
+        stdin.write(f"{number}\n")
+        return stdout.readline()
+
+    try:
+        for server in servers.values():
+            assert server.stdout is not None
+            assert server.stdout.readline() == "Type numbers.\n"
+        assert [add("n1", 1), add("n2", 2), add("n3", 4)] == [f"total: {n}\n" for n in (1, 3, 7)]
+        servers["n1"].send_signal(signal.SIGINT)
+        servers["n1"].wait(20)
+        assert add("n2", 8) == "total: 15\n"
+        assert add("n3", "") == "invalid literal for int() with base 10: b''\n"
+        servers["n2"].send_signal(signal.SIGINT)
+        servers["n2"].wait(20)
+        refused = add("n3", 16)
+        assert "total" not in refused
+        assert servers["n3"].stdout is not None
+        assert (
+            servers["n3"].stdout.readline()
+            == "No leader is known here, so no command works on this host.\n"
+        )
+    finally:
+        for server in servers.values():
+            server.kill()
+            server.communicate()
+
+
+@pytest.mark.timeout(60)  # two starts with an election each
+@pytest.mark.usefixtures("programs")
+def test_the_program_with_open_node_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
+    assert run("program.py", folder=tmp_path).split() == ["3"]
+    assert run("program.py", folder=tmp_path).split() == ["6"]
+
+
+@pytest.mark.timeout(60)  # two starts with an election each
+def test_the_first_program_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
+    program, _, _ = python_blocks(
+        README
+    )  # tests/integration/shared/test_guide.py runs the other two
+    (tmp_path / "counter.py").write_text(program.replace("127.0.0.1:7001", free_address()))
+
+    assert run("counter.py", folder=tmp_path) == "3\n"
+    assert run("counter.py", folder=tmp_path) == "6\n"
+
+
+@pytest.mark.timeout(60)  # two starts with an election each
+def test_the_counter_counts_its_starts(tmp_path: Path) -> None:
+    run("-m", "examples.counter", "data", folder=tmp_path)
+
+    assert run("-m", "examples.counter", "data", folder=tmp_path).startswith("started 2 times")
+
+
+@pytest.mark.parametrize("link", re.findall(r"\]\(([\w./]+)\)", README))
+def test_the_map_of_the_documents_leads_somewhere(link: str) -> None:
+    assert (ROOT / link).exists()
+
+
+@pytest.mark.parametrize("target", sorted(set(re.findall(r"^make (\w+)", README, re.MULTILINE))))
+def test_the_make_targets_exist(target: str) -> None:
+    assert re.search(rf"^{target}:", (ROOT / "Makefile").read_text(), re.MULTILINE)
+
+
+def test_the_nodes_help_explains_its_options() -> None:
+    text = run("-m", "examples.kv.node", "--help", folder=ROOT)
+
+    assert all(option in text for option in ("--id", "--raft", "--http", "--data", "--join"))
+
+
+def test_a_node_that_cannot_run_says_why_in_one_line(tmp_path: Path) -> None:
+    arguments = ["--id", "n1", "--raft", "nowhere", "--http", "127.0.0.1:1"]
+    done = subprocess.run(
+        [sys.executable, "-m", "examples.kv.node", *arguments, "--data", str(tmp_path)],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=20,
+        check=False,
+    )
+
+    assert done.returncode == 1
+    assert done.stderr.startswith("the node cannot run: ")
+    assert "host:port" in done.stderr
+    assert len(done.stderr.splitlines()) == 1

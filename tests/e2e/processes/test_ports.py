@@ -1,0 +1,161 @@
+"""The ports of `raft serve` for probes and for programs of other machines."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import socket
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from examples.kv.tour import free_address
+from raft.cli.certificates import Authority
+from raft.cli.main import main
+from raft.cli.probes import answering_probes
+from raft.client import RaftClient
+from raft.errors import InvalidConfigError, RaftError
+from raft.shared import Shared
+from raft.shared.client.discovery import connect
+from raft.testing.cluster import wait_for
+from raft.transport.listening import split_address
+from tests.e2e.processes.hosts import PATIENCE, Host
+
+pytestmark = pytest.mark.timeout(120)
+
+
+def probe(address: str, path: str, method: str = "GET") -> int:
+    """Return the status of a probe, 0 if nobody listens."""
+    with suppress(ConnectionError), closing(HTTPConnection(address, timeout=PATIENCE)) as asked:
+        asked.request(method, path)
+        with asked.getresponse() as answer:
+            return answer.status
+    return 0
+
+
+@pytest.fixture
+def start(tmp_path: Path):
+    hosts = []
+    yield lambda *arguments, **more: hosts.append(Host(tmp_path, *arguments, **more)) or hosts[-1]
+    for host in hosts:
+        host.kill()
+
+
+def test_a_node_without_a_majority_is_alive_and_not_ready(start):
+    health, members = free_address(), f"n1={free_address()},n2={free_address()}"
+    start("n1", members, RAFT_HEALTH=health)
+    wait_for(lambda: probe(health, "/livez") == 200, PATIENCE)
+    assert probe(health, "/readyz") == 503
+
+    other = start("n2", members)
+    wait_for(lambda: probe(health, "/readyz") == 200, PATIENCE)
+    other.kill()
+
+    wait_for(lambda: probe(health, "/readyz") == 503, PATIENCE)
+    assert probe(health, "/livez") == 200
+
+
+def test_a_node_that_takes_long_to_start_is_alive(start, tmp_path):
+    (tmp_path / "slow.py").write_text("import threading\nmake_node = threading.Event().wait\n")
+    health = free_address()
+
+    host = start("n1", "", "slow", RAFT_HEALTH=health)
+
+    wait_for(lambda: probe(health, "/livez") == 200, PATIENCE)
+    assert probe(health, "/readyz") == 503
+    assert host.end(signal.SIGTERM) == 0
+
+
+def test_silent_and_wrong_requests_keep_no_probe_waiting():
+    address = free_address()
+    with answering_probes(address, lambda: True), ExitStack() as held:
+        for data in [b"", b"GET /ready", b"\xff" * 9000, b"\n\n"] * 30:
+            held.enter_context(socket.create_connection(split_address(address))).sendall(data)
+
+        assert probe(address, "/readyz?verbose") == probe(address, "/livez", "HEAD") == 200
+        assert probe(address, "/") == 404
+    assert probe(address, "/livez") == 0
+
+
+def test_an_address_that_is_taken_gets_advice(monkeypatch):
+    monkeypatch.setattr("raft.cli.probes._WAIT", 0.0)
+    address = free_address()
+    with (
+        socket.create_server(split_address(address)),
+        pytest.raises(InvalidConfigError, match="RAFT_HEALTH: cannot listen at"),
+        answering_probes(address, bool),
+    ):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("variables", "advice"),
+    [
+        ({"RAFT_CLIENTS": "127.0.0.1:7100"}, "set SECRET_FILE or RAFT_TLS"),
+        ({"RAFT_CLIENTS": "7100"}, "RAFT_CLIENTS is '7100': give HOST:PORT"),
+        ({"RAFT_HEALTH": "yes"}, "RAFT_HEALTH is 'yes': give HOST:PORT"),
+    ],
+)
+def test_wrong_variables_start_nothing(start, tmp_path, variables, advice):
+    host = start(**variables)
+
+    assert host.process.wait(PATIENCE) == 1
+    assert advice in host.log.read_text()
+    assert not (tmp_path / "n1").exists()
+
+
+def test_programs_and_commands_use_the_port_by_their_environment(
+    start, tmp_path, monkeypatch, capsys
+):
+    (secret := tmp_path / "secret").write_text("s" * 32)
+    port = free_address()
+    start(RAFT_CLIENTS=port, SECRET_FILE=str(secret))
+    monkeypatch.setenv("RAFT_SOCKET", f"tcp://{port}")
+    with pytest.raises(InvalidConfigError, match="set SECRET_FILE or RAFT_TLS"):
+        Shared().sizes()
+    monkeypatch.setenv("SECRET_FILE", str(secret))
+
+    with closing(Shared(timeout=PATIENCE)) as shared:
+        assert shared.counter("visits").add() == 1
+    assert main(["shared"]) == main(["doctor"]) == 0
+    assert "counter/visits: 1" in capsys.readouterr().out
+    with pytest.raises(SystemExit):
+        main(["backup", f"{tmp_path}/backup"])
+    assert "an endpoint of this host" in capsys.readouterr().err
+
+    secret.write_text("x" * 32)
+    with connect(f"tcp://{port}") as client, pytest.raises(RaftError, match="secret"):
+        client.is_ready(0.5)
+
+
+def test_a_list_of_nodes_gets_advice():
+    with pytest.raises(InvalidConfigError, match="give one that leads to all nodes"):
+        RaftClient("tcp://127.0.0.1:1,127.0.0.1:2", secret=b"s" * 32)
+
+
+def test_the_port_admits_named_certificates_and_reloads_its_list(start, tmp_path, monkeypatch):
+    authority = Authority.create(tmp_path / "ca", "test", 30)
+    node, web, other = (authority.issue(name, 30) for name in ("n1", "web", "other"))
+    shutil.copy(authority.revoke([], 30), node / "revoked.crl")
+    port = free_address()
+    host = start(RAFT_CLIENTS=port, RAFT_TLS=str(node), RAFT_AUTHORIZE="web, worker")
+
+    def is_admitted(folder: Path, timeout: float) -> bool:
+        monkeypatch.setenv("RAFT_TLS", str(folder))
+        with suppress(RaftError), connect(f"tcp://{port}") as client:
+            client.is_ready(timeout)
+            return True
+        return False
+
+    with pytest.raises(InvalidConfigError, match="set RAFT_AUTHORIZE"):
+        monkeypatch.setenv("RAFT_TLS", str(web)) or connect(f"tcp://{port}")
+    monkeypatch.setenv("RAFT_AUTHORIZE", "n1")
+    assert is_admitted(web, PATIENCE)
+    assert not is_admitted(other, 0.5)
+
+    shutil.copy(authority.revoke(["web"], 30), node / "revoked.crl")
+    host.process.send_signal(signal.SIGHUP)
+    wait_for(lambda: not is_admitted(web, 0.5), PATIENCE)
+    assert is_admitted(authority.issue("worker", 30), PATIENCE)

@@ -1,0 +1,54 @@
+"""The applications of docs/servers.md and docs/asyncio.md with the shared parts, as they stand."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import urllib.request
+from contextlib import suppress
+
+import pytest
+
+from examples.kv.tour import free_address
+from raft.testing.cluster import wait_for
+from tests.e2e.processes.hosts import PATIENCE, ROOT, Host
+
+
+def post(address: str, path: str) -> str:
+    with (
+        suppress(OSError),
+        urllib.request.urlopen(f"http://{address}{path}", b"", PATIENCE) as answer,
+    ):
+        return str(answer.read(), "ascii")
+    return ""
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(
+    ("page", "where", "more"),
+    [
+        ("servers", "--bind {0}:{1}", {}),
+        ("asyncio", "--host {0} --port {1}", {"/users/Ada": '"Welcome, Ada"'}),
+    ],
+)
+def test_the_application_counts_its_visits(tmp_path, page, where, more):
+    text = (ROOT / f"docs/{page}.md").read_text()
+    programs = re.findall(r"```python\n# (\S+\.py)\n(.*?)```", text, re.DOTALL)
+    name, program = next(each for each in programs if '"/visit"' in each[1])
+    (tmp_path / name).write_text(program)
+    (command,) = re.findall(r"`raft serve &` and `(.*?)`", text)
+    host, address = Host(tmp_path), free_address()
+    with subprocess.Popen(
+        [sys.executable, "-m", *command.split(), *where.format(*address.split(":")).split()],
+        cwd=tmp_path,
+        env=host.environment | {"HOME": str(tmp_path)},  # gunicorn keeps a socket there
+    ) as server:
+        try:
+            assert wait_for(lambda: post(address, "/visit"), PATIENCE) == "1"
+            assert post(address, "/visit") == "2"
+            assert {path: post(address, path) for path in more} == more
+        finally:
+            server.terminate()
+            server.wait(PATIENCE)
+            host.kill()

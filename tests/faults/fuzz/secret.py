@@ -1,0 +1,50 @@
+"""A listener that wants a shared secret, and a hostile peer that has seen others use it.
+
+It knows the mark, and which secret is meant, from the wire; not the secret. What it says after the
+handshake must end the connection before any of it is taken for data.
+"""
+
+from __future__ import annotations
+
+import random
+import socket
+
+from raft.runtime import THREADS
+from raft.transport.secret import (
+    _HELLO_BYTES,
+    _MARK,
+    _NAME_BYTES,
+    _NONCE_BYTES,
+    SecretStream,
+    _name,
+)
+from tests.faults.fuzz.inputs import Inputs
+from tests.faults.fuzz.streams import StreamTarget
+
+SECRET = bytes(range(32))
+
+
+class SecretTarget(StreamTarget):
+    """A listener whose peers know the secret."""
+
+    is_proof_in_handshake = False
+
+    def open(self, sock: socket.socket, *, inbound: bool) -> SecretStream:
+        """Return an end of a connection."""
+        return SecretStream(sock, "n1:1", THREADS, lambda _: None, (SECRET,), inbound=inbound)
+
+    def draw(self, chance: random.Random) -> bytes:
+        """Return what one hostile connection says."""
+        if chance.random() < 0.2:
+            return Inputs(chance).draw()
+        nonce = chance.randbytes(_NONCE_BYTES)
+        name = _name(SECRET, nonce) if chance.random() < 0.8 else chance.randbytes(_NAME_BYTES)
+        said = _MARK + nonce + name
+        if chance.random() < 0.2:
+            said = said[: chance.randrange(_HELLO_BYTES)]
+        for _ in range(chance.randrange(5)):
+            size = chance.choice((0, 1, 5, 32, 1000, 65536))
+            lie = chance.choice((0, 1, 65537, 2**31, 2**32 - 1))
+            length = size if chance.random() < 0.6 else lie
+            said += length.to_bytes(4, "big") + chance.randbytes(size + 32)
+        return said

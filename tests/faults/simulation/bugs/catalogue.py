@@ -1,0 +1,35 @@
+"""All seeded bugs, in one list."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs import (
+    clients,
+    commits,
+    elections,
+    forgetting,
+    forwarding,
+    guests,
+    leases,
+    logs,
+    members,
+    reviewed,
+    service,
+    snapshots,
+)
+
+# Runs about these topics look for some bugs, and usual runs for the others.
+TOPICS = dict.fromkeys(service.BUGS, "service") | dict.fromkeys(forgetting.BUGS, "forgetting")
+
+BUGS = (
+    *elections.BUGS,
+    *logs.BUGS,
+    *commits.BUGS,
+    *snapshots.BUGS,
+    *members.BUGS,
+    *clients.BUGS,
+    *guests.BUGS,
+    *forwarding.BUGS,
+    *leases.BUGS,
+    *reviewed.BUGS,
+    *TOPICS,
+)

@@ -1,0 +1,58 @@
+"""Bugs of what clients are told: outcomes and reads."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import bug
+
+BUGS = (
+    bug(
+        "lost command is called not applied",
+        "hashicorp/raft #561, consul #2893: an unknown outcome looks like a refusal",
+        "Leader.abandon",
+        "        self.inflight.fail_all(lost)\n        refusal = self.core.not_leader()\n",
+        "        refusal = self.core.not_leader()\n        self.inflight.fail_all(refusal)\n",
+    ),
+    bug(
+        "command aborted by a restore is called not applied",
+        "hashicorp/raft #561: an unknown outcome looks like a refusal",
+        "Leader._give_way_to_restore",
+        'AbortedByRestoreError("aborted: a snapshot is being restored")',
+        'RestoreInProgressError("a snapshot is restored")',
+    ),
+    bug(
+        "answered before it is committed",
+        "a caller hears of success when its entry is dispatched",
+        "Leader._dispatch",
+        "            apply.future.set_index(index)\n",
+        "            apply.future.set_index(index)\n            apply.succeed(index)\n",
+    ),
+    bug(
+        "read confirmed by an earlier round",
+        "etcd #20418; hashicorp/raft's VerifyLeader: what was sent before counts (H11)",
+        "Heartbeats.run",
+        "            if answer.success and sequence > self._confirmed and self._counts:\n",
+        "            sequence = links.verify_sequence()\n"
+        "            if answer.success and sequence > self._confirmed and self._counts:\n",
+    ),
+    bug(
+        "read without asking anybody",
+        "a leader takes its own word for leading (rqlite PR #1950)",
+        "Verifications.take_confirmed",
+        "self.sequence if server.id == local_id else self._confirmed(server.id)",
+        "self.sequence",
+    ),
+    bug(
+        "read before the term's no-op",
+        "etcd #7331, redisraft PR #22: a new leader does not know yet what is committed (H12)",
+        "Reads.answer_confirmed",
+        "            is_known = committed >= self._start_index and core.pending",
+        "            is_known = core.pending",
+    ),
+    bug(
+        "read before it is applied",
+        "the state machine is read before it has got to the commit index",
+        "Reads.answer_confirmed",
+        "                core.fsm.answer_when_applied(committed, read.future)\n",
+        "                read.future.respond(committed)\n",
+    ),
+)

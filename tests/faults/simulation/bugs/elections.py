@@ -1,0 +1,94 @@
+"""Bugs of terms, votes and the vote record."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import bug
+
+BUGS = (
+    bug(
+        "vote record in memory only",
+        "PySyncObj #201: term and vote are forgotten in a crash (S10)",
+        "Core.save_hard_state",
+        'self.write("vote record", lambda: hard_state.save(self.stable))',
+        'self.write("vote record", lambda: None)',
+    ),
+    bug(
+        "term without its vote",
+        "hashicorp/raft #661: vote and term are two writes, one is lost (H7)",
+        "Core.save_hard_state",
+        "lambda: hard_state.save(self.stable)",
+        "lambda: HardState(hard_state.term).save(self.stable)",
+    ),
+    bug(
+        "vote given before it is durable",
+        "the answer leaves before the disk has the vote (H7, S6)",
+        "request_vote.receive_request_vote",
+        "        if request.term > core.state.term:\n",
+        "        if reason is None:\n"
+        "            rpc.respond(RequestVoteResponse(core.header, request.term, granted=True))\n"
+        "        if request.term > core.state.term:\n",
+    ),
+    bug(
+        "stepping down erases the vote",
+        "CCF PR #8094, redpanda PR #19: a candidate that follows votes again in the term (H16)",
+        "Core.adopt_term",
+        "        if term > self.hard_state.term:\n            self.save",
+        "        if term >= self.hard_state.term:\n            self.save",
+    ),
+    bug(
+        "own candidacy is not a vote",
+        "a candidate votes for another in its own term",
+        "Candidate._start_election",
+        "core.save_hard_state(HardState(term, core.local_id, core.header.address))",
+        "core.save_hard_state(HardState(term))",
+    ),
+    bug(
+        "second vote of a term",
+        "two votes in one term (§5.2)",
+        "request_vote.receive_request_vote",
+        "reason = _refusal_of_vote(core, request) or _refusal_of_log(",
+        "reason = _refusal_of_log(",
+    ),
+    bug(
+        "vote for a log that is behind",
+        "no election restriction (§5.4.1)",
+        "request_vote._refusal_of_log",
+        "    if not is_up_to_date(own, last) and not _lacks_nothing_committed(core, request):",
+        "    if False:",
+    ),
+    bug(
+        "longer logs win",
+        "logs are compared by length, not by the term of their last entry (§5.4.1)",
+        "request_vote.is_up_to_date",
+        "    return candidate >= own",
+        "    return candidate.index >= own.index",
+    ),
+    bug(
+        "late votes count",
+        "answers of a lost round count in the next one",
+        "Candidate.on_vote",
+        "        if vote.round != self.round:\n            return\n",
+        "",
+    ),
+    bug(
+        "elected by less than a majority",
+        "openraft #1802 and others: a quorum one too small",
+        "Candidate._ask",
+        "self.tally = Tally(core.membership.latest.quorum())",
+        "self.tally = Tally(max(1, core.membership.latest.quorum() - 1))",
+    ),
+    bug(
+        "voter that forgot counts",
+        "2026: a volume is lost, the pod restarts empty under its id (departure 21)",
+        "Incarnations.verdict",
+        "        return Verdict.ANOTHER\n",
+        "        return Verdict.KNOWN\n",
+    ),
+    bug(
+        "vote of one that forgot counts",
+        "only what it has stored is not believed (departure 21)",
+        "Candidate.on_vote",
+        "        if verdict is Verdict.ANOTHER:\n            noted.report(",
+        "        if False:\n            noted.report(",
+    ),
+)

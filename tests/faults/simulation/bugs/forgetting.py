@@ -1,0 +1,92 @@
+"""Bugs by which a server that has forgotten does harm; runs about forgetting find them."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import bug
+
+BUGS = (
+    bug(
+        "older copy is not noticed",
+        "8be7f14: a machine was set back, and its vote elected one that lacked writes",
+        "Runs.lacks",
+        "return bool(run) and run not in runs and not is_too_old",
+        "return False",
+    ),
+    bug(
+        "older copy votes as before",
+        "it is named on every host, and still decides an election",
+        "rollback_check.be_copy",
+        "incarnation = draw_incarnation(core.runtime)",
+        "incarnation = core.header.incarnation",
+    ),
+    bug(
+        "runs begin only at starts",
+        "the copy of a machine that has not restarted since has the run that all know",
+        "Runs.keep_up",
+        "if term != of_term or is_over:",
+        "if of_term == NO_TERM:",
+    ),
+    bug(
+        "only the leader knows the runs",
+        "it is lost, and nobody who is left can tell the copy what it is",
+        "Voters.on_tick",
+        "        self._tell()\n",
+        "",
+    ),
+    bug(
+        "only voter asks nobody",
+        "8be7f14: a copy of the first server led alone, beside its cluster",
+        "Others.__init__",
+        "if is_alone and has_just_started and",
+        "if False and",
+    ),
+    bug(
+        "only voter does not wait for who starts later",
+        "after a power cut nobody listens yet, and that is taken for an answer",
+        "Ballot._run",
+        "vote._replace(members_index=None)",
+        "vote",
+    ),
+    bug(
+        "emptied one of two never counts",
+        "8be7f14: once the other one had restarted, nobody led any more",
+        "Incarnations.verdict",
+        "if noted is None or self._is_everybody_needed():",
+        "if noted is None:",
+    ),
+    bug(
+        "third voter is added behind the back of one",
+        "that one counts the other, which has come back empty, and both lack writes",
+        "Commitment._recalculate",
+        "index = min(index, both)",
+        "pass",
+    ),
+    bug(
+        "damaged one of two refuses the whole one",
+        "8be7f14: one flipped bit, and two servers had no leader",
+        "request_vote._lacks_nothing_committed",
+        "not core.damage.is_whole()",
+        "False",
+    ),
+    bug(
+        "damaged entry is taken for one of the latest term",
+        "8be7f14: after an orderly stop the damaged server refused a log as long as its own",
+        "HardState.latest_term_at",
+        "return self.log_end.term if index <= self.log_end.index else self.term",
+        "return self.term",
+    ),
+    bug(
+        "lost members keep a server from starting",
+        "8be7f14: without entry 1, or its snapshots, it took itself for the only voter",
+        "store_recovery.knows_others",
+        "bool(core.incarnations.notes)",
+        "False",
+    ),
+    bug(
+        "removal that ends the cluster is made",
+        "8be7f14: just after an election, or when two asked at once",
+        "Changes._lacking_majority",
+        "if not silent or 2 * len(silent) < len(left):",
+        "if True:",
+    ),
+)

@@ -1,0 +1,92 @@
+"""Bugs of commands that servers forward to the leader."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import bug
+
+BUGS = (
+    bug(
+        "command that may be on its way is forwarded again",
+        "a broken connection is taken for proof that the leader has nothing",
+        "Forwarder._settle",
+        "                    self._doubt(batch, refusal)\n                    return True\n",
+        "                    pass\n",
+    ),
+    bug(
+        "command in a snapshot is forwarded again",
+        "a caller whose answer is lost has its command sent anew, as if it had no effect",
+        "Forwarder._send_again",
+        "        if is_in_doubt and self._session is None:\n            return False\n",
+        "",
+    ),
+    bug(
+        "forwarded command is called not applied too early",
+        "the time of the caller is over, and nobody asks whether the leader has the command",
+        "Forwarder.give_up",
+        "        if call.withdraw():\n",
+        "        if True:\n",
+    ),
+    bug(
+        "forwarded commands of two runs have one id",
+        "a caller gets the answer to a command from before the restart of its server",
+        "Forwarder.__init__",
+        'b"/" + runtime.random_bytes(_ID_BYTES)\n',
+        'b"/" + bytes(_ID_BYTES)\n',
+    ),
+    bug(
+        "follower shows a restore that may not have happened",
+        "a user restore came by the last leader, and the next one lacks it (seed 13)",
+        "Role.on_read_confirmed",
+        "            if core.pending_restore.meta is None:\n",
+        "            if True:\n",
+    ),
+    bug(
+        "follower is read before it has come so far",
+        "the leader's answer is taken for the state machine's",
+        "Role.on_read_confirmed",
+        "                core.fsm.answer_when_applied(message.index, future)\n",
+        "                future.respond(message.index)\n",
+    ),
+    bug(
+        "snapshot lacks the answers of sessions",
+        "a command that was in the log before it is applied again after it",
+        "ExactlyOnce._rows",
+        "            for number, kept in session.answers.items():\n",
+        "            for number, kept in ():\n",
+    ),
+    bug(
+        "restore keeps the sessions that were there",
+        "a user restored another state, to which the answers do not belong",
+        "ExactlyOnce._take",
+        "        self._now, self._stamp, self._sessions, self._keys = 0, 0, {}, {}\n",
+        "",
+    ),
+    bug(
+        "command whose answer nobody needs is applied again",
+        "it is late, its answer was dropped, and so it looks new",
+        "ExactlyOnce._find",
+        "        if operation.number < session.needed_from:\n",
+        "        if False:\n",
+    ),
+    bug(
+        "operation id counts in one session only",
+        "a client asks another server after its timeout",
+        "ExactlyOnce._by_key",
+        "        if not key:\n",
+        "        if True:\n",
+    ),
+    bug(
+        "command that is sent again gets another number",
+        "the state machine takes it for another command",
+        "ClientSession.admit",
+        "        if call.is_numbered:\n",
+        "        if call.is_numbered and not (self._name and call.is_in_doubt):\n",
+    ),
+    bug(
+        "command that was sent twice is called not applied",
+        "the last leader refused it, the one before had taken it",
+        "Call.withdraw",
+        "        return not self.is_in_doubt\n",
+        "        return True\n",
+    ),
+)

@@ -1,0 +1,57 @@
+"""Bugs of the short ways: threads that decide, write and send in place of others."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import bug
+
+BUGS = (
+    bug(
+        "guest answers before its write is durable",
+        "the write is left to the disk thread, and nobody waits for it (law 6)",
+        "core._write_as_guest",
+        "    write = None if inbox.closed else disk.do(name, action)\n",
+        "    write = None if inbox.closed else disk.submit(name, action)\n",
+    ),
+    bug(
+        "guest is not told from the main thread",
+        "it waits for its disk where the main thread waits for news",
+        "Core.write",
+        "        if self.inbox.turn.has_guest:\n",
+        "        if False:\n",
+    ),
+    bug(
+        "guests keep the disk thread from its work",
+        "a guest that ends its write does not wake the disk thread, which has found it at work",
+        "Disk._leave",
+        "            if is_news or self._guests or self._waits_for_guest or self._has_work():\n",
+        "            if is_news:\n",
+    ),
+    bug(
+        "commits are not told while others send",
+        "repl finds another thread sending when followers are due to hear of a commit",
+        "PeerReplicator._wait",
+        "                    self._kicked, remaining = True, period\n",
+        "                    remaining = period\n",
+    ),
+    bug(
+        "what cannot leave at once is forgotten",
+        "a request that would have to wait is not left to the repl thread",
+        "PeerReplicator._release",
+        "            if not is_sent:\n",
+        "            if False:\n",
+    ),
+    bug(
+        "turn is lent in the midst of a decision",
+        "the main thread waits for its disk, and a guest decides on what it has half done",
+        "Inbox.take",
+        "            if only_clients:\n                self.turn.wait(seconds)\n",
+        "            if False:\n                self.turn.wait(seconds)\n",
+    ),
+    bug(
+        "guest believes a write that failed",
+        "the error of a write is lost on the way to the guest",
+        "core._write_as_guest",
+        "    turn.guest_writes = False\n",
+        "    turn.guest_writes = False\n    write.error = None\n",
+    ),
+)

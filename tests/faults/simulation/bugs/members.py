@@ -1,0 +1,100 @@
+"""Bugs of membership, and of who is who."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import Bug, bug
+from tests.patching import Change
+
+BUGS = (
+    bug(
+        "two changes at a time",
+        "a change begins before the one before is committed (§4.1)",
+        "Leader._may_change",
+        "        is_ready = core.membership.is_stable() and core.state.commit_index >="
+        " self.start_index\n",
+        "        is_ready = core.state.commit_index >= self.start_index\n",
+    ),
+    bug(
+        "change before an entry of the term",
+        "raft-dev 2015; braft #182, copycat #23: a change before the term's no-op (H27)",
+        "Leader._may_change",
+        "        is_ready = core.membership.is_stable() and core.state.commit_index >="
+        " self.start_index\n",
+        "        is_ready = core.membership.is_stable()\n",
+    ),
+    bug(
+        "old majority commits a change",
+        "a configuration is not in force when it is appended (§4.1)",
+        "Changes._make",
+        "        self._commitment.set_configuration(configuration)\n",
+        "",
+    ),
+    bug(
+        "cluster id is not stored",
+        "a server forgets in a restart whose data it has (H29)",
+        "Core.adopt_cluster_id",
+        'self.write("cluster id", lambda: self.stable.set(CLUSTER_ID_KEY, theirs.encode()))\n',
+        "pass\n",
+    ),
+    bug(
+        "answer of another server counts",
+        "after an address moved one machine answers for two (law of the wire)",
+        "delivery.check_server",
+        "    if wanted and actual and wanted != actual:\n",
+        "    if False:\n",
+    ),
+    bug(
+        "every server that claims to lead is followed",
+        "Consul and Nomad, 2021: any certificate of the authority could replace the log",
+        "Role.check_sender",
+        "            check_leader(core, request)\n",
+        "            pass\n",
+    ),
+    bug(
+        "non-voter raises the term",
+        "its request for a vote deposes the leader, though it gets none",
+        "request_vote._refusal_of_candidate",
+        "    if not is_believed(core, candidate.id):\n",
+        "    if core.membership.latest.server(candidate.id) is None:\n",
+    ),
+    bug(
+        "anybody hands leadership over",
+        "a stranger's TimeoutNow makes a follower depose the leader (3.10)",
+        "request_vote.receive_timeout_now",
+        "    if not leader_id or request.header.id != leader_id:\n",
+        "    if False:\n",
+    ),
+    bug(
+        "unknown leader is never followed",
+        "a server that missed changes of the membership is shut out for good (4.1)",
+        "sender_check.is_believed",
+        "    return is_known(core, server_id) or core.state.leaderless_seconds() > patience\n",
+        "    return is_known(core, server_id)\n",
+    ),
+    bug(
+        "truncated configuration stays",
+        "members are not rolled back with the log (H27)",
+        "append_entries._store",
+        "    members.truncate(first)\n",
+        "",
+    ),
+    Bug(
+        "transfer flag outlives leadership",
+        "hashicorp/raft #696: no more writes when that node leads again (H3)",
+        (
+            Change(
+                "Transfers.leave",
+                "        if current is None:\n            return\n        if current.phase",
+                "        if current is None:\n            return\n"
+                "        self._core.fsm.is_transferring = True\n        if current.phase",
+            ),
+            Change(
+                "Transfers.refusal",
+                "        if self._current is None:\n            return None\n"
+                "        return LeadershipTransferInProgressError",
+                "        if not (self._current or hasattr(self._core.fsm, 'is_transferring')):\n"
+                "            return None\n        return LeadershipTransferInProgressError",
+            ),
+        ),
+    ),
+)

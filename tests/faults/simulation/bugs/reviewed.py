@@ -1,0 +1,114 @@
+"""Bugs that two reviews found in commit 2236290, each put back into today's code."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import Bug, bug
+from tests.patching import Change
+
+BUGS = (
+    bug(
+        "whole entries behind a spoiled one are deleted",
+        "2236290: nobody else may have them (departure 16)",
+        "store_recovery._end_before",
+        "    core.raft_log.end_before(spoiled)\n",
+        "    core.logs.delete_range(spoiled, last.index)\n",
+    ),
+    bug(
+        "damaged server has no vote",
+        "2236290: one flipped bit stops a cluster of two for good, two stop one of three",
+        "request_vote._refusal_of_log",
+        "    own, last = core.damage.last(),",
+        "    if not core.damage.is_whole():\n"
+        '        return "log is damaged"\n'
+        "    own, last = core.damage.last(),",
+    ),
+    bug(
+        "backup that killed the process is tried at each start",
+        "2236290: it is stored before it is tried, and the log has not given way to it",
+        "startup.usable_snapshots",
+        "            return meta.index < first\n",
+        "            last = logs.get_log(logs.last_index())\n"
+        "            return meta.index < first or last.term <= meta.term\n",
+    ),
+    bug(
+        "log is compacted while a snapshot is sent",
+        "2236290: a follower that needs long for a snapshot needs the next one after it, for ever",
+        "Core.compact",
+        "        elif behind:\n",
+        "        elif False:\n",
+    ),
+    bug(
+        "server halts over a restore that others lack",
+        "2236290: its leader lost the quorum during a restore by hand, and has to be rebuilt",
+        "append_entries._has_previous",
+        "        return False  # departure 19",
+        "        if index == NO_INDEX and request.entries and request.term > unsettled.term:\n"
+        "            from raft.errors import RaftInternalError\n\n"
+        '            raise RaftInternalError(f"{unsettled.id} was never committed")\n'
+        "        return index == NO_INDEX  # departure 19",
+    ),
+    bug(
+        "lost snapshot keeps a server from starting",
+        "2236290: the log has a gap behind the older one, though other servers have the entries",
+        "startup.load_state",
+        "                _mend(core, meta, missing)\n",
+        "                raise missing\n",
+    ),
+    bug(
+        "old snapshot brings old members back",
+        "2236290: its configuration replaces a later one that is committed, and two leaders commit",
+        "Membership.restore",
+        "        if index < self.committed_index:\n            return\n",
+        "",
+    ),
+    bug(
+        "sessions are not read with a state that was kept",
+        "2236290: `ExactlyOnce` refuses on one server what the others apply",
+        "StateMachine.begin_at",
+        "        if any(self.program.knows):\n",
+        "        if False:\n",
+    ),
+    Bug(
+        "data directory of a removed server is remembered",
+        "2236290: it is added again with an empty one, and never counts; also after a demotion",
+        (
+            Change(
+                "Voters.follow",
+                "for i, met in self._met.items() if configuration.server(i) is not None}",
+                "for i, met in self._met.items()}",
+            ),
+            Change("Voters.forget", "        self._met.pop(server_id, None)\n", "        pass\n"),
+        ),
+    ),
+    bug(
+        "server with a full disk is preferred",
+        "2236290: it hands leadership over, and gets it back, again and again",
+        "tell_state",
+        "        priority=0 if is_unwell else core.config.priority,\n",
+        "        priority=core.config.priority,\n",
+    ),
+    bug(
+        "leader that was a non-voter is not believed",
+        "2236290: for an hour, while one that nobody has heard of is believed after ten timeouts",
+        "sender_check.is_believed",
+        "    patience = PATIENCE * core.config.heartbeat_timeout\n",
+        "    is_new = core.membership.latest.server(server_id) is None\n"
+        "    patience = (PATIENCE if is_new else 3600) * core.config.heartbeat_timeout\n",
+    ),
+    bug(
+        "server of a much later term cannot join",
+        "2236290: it is a thousand terms ahead, and the leader believes that of voters alone",
+        "Leader.on_newer_term",
+        "        if message.term == self.term and is_member and",
+        "        has_vote = self.core.membership.latest.has_vote(sender)\n"
+        "        is_member &= has_vote or message.seen <= self.term + 1000\n"
+        "        if message.term == self.term and is_member and",
+    ),
+    bug(
+        "restore that was cut short counts as done",
+        "2236290: a state machine that keeps its state by itself misses a whole snapshot",
+        "startup._restore_newest",
+        "not core.config.no_snapshot_restore_on_start or under_way != NO_ENTRY",
+        "not core.config.no_snapshot_restore_on_start",
+    ),
+)

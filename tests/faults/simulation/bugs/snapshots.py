@@ -1,0 +1,159 @@
+"""Bugs of snapshots: installing, starting from one, and restores by users."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import Bug, bug
+from tests.patching import Change
+
+BUGS = (
+    bug(
+        "install keeps a conflicting log",
+        "hashicorp/raft #697: Figure 3.13's last rules are missing (H4)",
+        "SnapshotReceiver._holds",
+        "            return self._core.raft_log.term_at(last.index) == last.term",
+        "            return self._core.raft_log.term_at(last.index) > 0",
+    ),
+    bug(
+        "start keeps a conflicting log",
+        "the same after a crash between snapshot and log (H4, H24)",
+        "RaftLog.must_drop",
+        "        return log.term != boundary.term\n",
+        "        return False\n",
+    ),
+    Bug(
+        "stale snapshot is installed",
+        "hashicorp/raft: a snapshot that comes too late takes the place of newer entries (H4)",
+        (
+            Change(
+                "SnapshotReceiver._is_known",
+                "            return index <= min(core.known_committed_index(),"
+                " core.raft_log.last().index)\n",
+                "            return False\n",
+            ),
+            Change(
+                "SnapshotReceiver._go_on",
+                "        core.fsm.restore(meta, may_go_back=may_go_back)\n",
+                "        core.fsm.restore(meta)\n",
+            ),
+        ),
+    ),
+    bug(
+        "snapshot claims more than it holds",
+        "rqlite #2747: an index is adopted that the state machine has not reached",
+        "Snapshotter._write",
+        'SnapshotMeta("", last.index, ',
+        'SnapshotMeta("", self._log.durable_index(), ',
+    ),
+    bug(
+        "start does not read the snapshot",
+        "rqlite #2747: its index is adopted, its content is not",
+        "FsmRunner.start_from",
+        "self._machine.restore(meta, self._runtime)",
+        "self._machine.move_to(meta)",
+    ),
+    bug(
+        "half restored state machine goes on",
+        "rqlite #2759, hashicorp/raft: a failed restore is only logged (H23)",
+        "Restores._restore",
+        "            self._failed(meta, error)\n"
+        "            self._tell_refused(error)\n"
+        "            raise\n",
+        "            self._machine.move_to(meta)\n",
+    ),
+    bug(
+        "backup is not tried first",
+        "a snapshot that no state machine can read takes the place of the log (departure 19)",
+        "stored.begin",
+        "                core.fsm.restores.try_out(trial)\n",
+        "                self._tried(current, None)\n",
+    ),
+    bug(
+        "refused backup stays on the disk",
+        "a restart starts from what its caller was told to have no effect (departure 19)",
+        "UserRestores._tried",
+        "            error = self._take_back(restore.meta, error)\n",
+        "            pass\n",
+    ),
+    Bug(
+        "no snapshot in place of a lost one",
+        "a follower that needs what its leader has lost stays out for ever",
+        (
+            Change(
+                "LostSnapshot.wanted",
+                "        core.snapshotter.take_now(self._taken)\n",
+                "        pass\n",
+            ),
+            Change(
+                "Snapshotter._should_snapshot",
+                " or self._is_lost():\n",
+                ":\n",
+            ),
+        ),
+    ),
+    bug(
+        "restart forgets the members in the log",
+        "configurations behind the snapshot are not read at start",
+        "startup._load_log",
+        "    scan_configurations(core, core.raft_log.boundary().index + 1)\n",
+        "",
+    ),
+    bug(
+        "installed snapshot brings no members",
+        "the configuration of a snapshot is not taken over (hashicorp/raft #617, H20)",
+        "SnapshotReceiver._go_on",
+        "            core.membership.reset(meta.configuration_index, meta.configuration)\n"
+        "            core.incarnations",
+        "            core.incarnations",
+    ),
+    Bug(
+        "user restore at a used index",
+        "hashicorp/raft #159: a restore needs an index that no entry has (H26)",
+        (
+            Change(
+                "UserRestores.begin",
+                "max(core.raft_log.last_index() + _ROOM, min(theirs.index, _LARGEST_TAKEN) + 1),",
+                "core.raft_log.last_index(),",
+            ),
+            Change(
+                "UserRestores._outrun", "self._core.raft_log.last_index() >= meta.index", "False"
+            ),
+        ),
+    ),
+    bug(
+        "user restore counts at once",
+        "hashicorp/raft: it shows before it is committed; its leader dies (departure 19)",
+        "UserRestores.begin",
+        "            unsettled=True,\n",
+        "            unsettled=False,\n",
+    ),
+    bug(
+        "user restore counts at its receivers",
+        "the mark of an uncommitted restore is not sent along (departure 19)",
+        "SnapshotSender._send",
+        "                unsettled=meta.unsettled,\n",
+        "                unsettled=False,\n",
+    ),
+    bug(
+        "user restore counts after a restart",
+        "the mark of an uncommitted restore is not looked at when a node starts (departure 19)",
+        "startup.load_state",
+        "        if meta.unsettled:\n            core.pending_restore.meta = meta\n",
+        "        if False:\n            core.pending_restore.meta = meta\n",
+    ),
+    Bug(
+        "reads show an uncommitted restore",
+        "what may never have happened is read (departure 19)",
+        (
+            Change(
+                "Reads.answer_confirmed",
+                " and core.pending_restore.meta is None\n",
+                "\n",
+            ),
+            Change(
+                "FsmRunner._went_to",
+                "        if not meta.unsettled:\n            self._answer_readers()",
+                "        if True:\n            self._answer_readers()",
+            ),
+        ),
+    ),
+)

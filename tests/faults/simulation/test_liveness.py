@@ -1,0 +1,68 @@
+"""What must happen in time: service by those who are left, and what a busy leader has to do."""
+
+import pytest
+
+from raft.service.dead_servers import remove_dead_server
+from raft.testing.simulation.fault_limits import can_go_on
+from raft.testing.simulation.liveness import Trials
+from raft.testing.simulation.operations import Operations
+from raft.testing.simulation.runtime import SimulationError
+from raft.testing.simulation.scenario import TIMEOUT
+from tests.faults.simulation.worlds import in_led_cluster
+
+
+def quick(config):
+    config.heartbeat_timeout = config.election_timeout = TIMEOUT
+    config.leader_lease_timeout = TIMEOUT * 0.75
+
+
+def in_quick_cluster(story, count=3, seed=1):
+    return in_led_cluster(story, count, seed=seed, commands=5, configure=quick)
+
+
+def trials(cluster):
+    return Trials(cluster, Operations(cluster), lambda: None)
+
+
+@pytest.mark.parametrize(("count", "down"), [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)])
+def test_as_many_servers_go_down_as_the_others_can_do_without(count, down):
+    def story(cluster, leader):
+        assert trials(cluster).do_without_some()
+        return sum(not server.is_up() for server in cluster.servers.values())
+
+    assert in_quick_cluster(story, count) == down
+
+
+def test_a_cluster_that_could_serve_and_does_not_is_found():
+    def story(cluster, leader):
+        cluster.network.loss = 1.0
+        trials(cluster).do_without_some()
+
+    with pytest.raises(SimulationError, match="for a leader that commits among"):
+        in_quick_cluster(story)
+
+
+def test_damage_stops_nobody_while_one_server_is_whole():
+    def story(cluster, leader):
+        servers, found = list(cluster.servers.values()), []
+        cluster.wait_for(lambda: len({s.disk.last_entry() for s in servers}) == 1, 60, "the log")
+        for server in servers:
+            found.append(can_go_on(cluster, servers))
+            server.disk.spoil(3)
+        servers[0].disk.mend()
+        found.append(can_go_on(cluster, servers))
+        return [*found, can_go_on(cluster, servers[:2]), can_go_on(cluster, servers[1:])]
+
+    assert in_quick_cluster(story) == [True, True, True, True, True, False]
+
+
+def test_servers_that_stood_still_together_are_not_dead():
+    def story(cluster, leader):
+        for server in cluster.servers.values():
+            server.process.pause()
+        cluster.scheduler.sleep(100.0)
+        for server in cluster.servers.values():
+            server.process.resume()
+        return leader.call(lambda node: remove_dead_server(node, 50.0), 60.0)
+
+    assert in_quick_cluster(story, 5) == (True, "")

@@ -1,0 +1,190 @@
+"""All links between the servers of the bench, in one process: one proxy for each directed link.
+
+Run as `python -m tests.faults.torture.links SERVERS FOLDER`, SERVERS being the JSON of {id: host:port},
+and FOLDER a place to record everything, or "". It obeys one JSON a line and answers each with one:
+to `ports` with {from: {to: port}}, to all others with null. What server `a` says to
+server `b` travels on the connections that `a` dialed, and as answers on those that `b` dialed: a
+way that is closed holds both up. What is held up is not lost, as in any network that TCP runs on;
+`cut` ends the connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import sys
+import threading
+from collections import defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from benchmarks.bench_apply import Node
+
+CHUNK = 64 * 1024
+ANSWER_SECONDS = 30.0
+Pair = tuple[str, str]  # (from, to)
+
+
+class Way:
+    """What one server says to one other."""
+
+    def __init__(self) -> None:
+        self.is_open = asyncio.Event()
+        self.is_open.set()
+        self.delay = 0.0  # seconds for each piece
+
+    async def carry(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, record: Path | None
+    ) -> None:
+        """Copy until the end of the stream, to a file as well if there is one."""
+        while data := await reader.read(CHUNK):
+            if record is not None:
+                with record.open("ab") as file:
+                    file.write(data)
+            if self.delay:
+                await asyncio.sleep(self.delay)
+            await self.is_open.wait()
+            writer.write(data)
+            await writer.drain()
+
+
+class Proxies:
+    """A listener for each directed link, and the connections that came through it."""
+
+    def __init__(self, servers: dict[str, str], folder: Path | None) -> None:
+        self._servers = servers
+        self._folder = folder  # for what is said on each connection
+        self._numbers = itertools.count()
+        self._ports: dict[str, dict[str, int]] = {name: {} for name in servers}
+        self._ways: dict[Pair, Way] = {}
+        self._writers: defaultdict[Pair, set[asyncio.StreamWriter]] = defaultdict(set)
+
+    async def listen(self) -> None:
+        """Open all listeners."""
+        pairs = [(a, b) for a in self._servers for b in self._servers if a != b]
+        self._ways = {pair: Way() for pair in pairs}
+        for pair in pairs:
+            server = await asyncio.start_server(self._acceptor(pair), "127.0.0.1", 0)
+            self._ports[pair[0]][pair[1]] = server.sockets[0].getsockname()[1]
+
+    def _acceptor(self, pair: Pair) -> Any:
+        async def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            writers = self._writers[pair]
+            writers.add(writer)
+            ends = [writer]
+            try:
+                there, back = self._ways[pair], self._ways[pair[::-1]]
+                await there.is_open.wait()  # nobody answers a call that does not arrive
+                await back.is_open.wait()
+                host, _, port = self._servers[pair[1]].rpartition(":")
+                far_reader, far_writer = await asyncio.open_connection(host, int(port))
+                ends.append(far_writer)
+                writers.add(far_writer)
+                request, answer = self._files(pair)
+                tasks = [
+                    asyncio.ensure_future(there.carry(reader, far_writer, request)),
+                    asyncio.ensure_future(back.carry(far_reader, writer, answer)),
+                ]
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
+            except OSError:
+                pass  # the far end is down, or has closed
+            finally:
+                for end in ends:
+                    writers.discard(end)
+                    end.transport.abort()
+
+        return accepted
+
+    def _files(self, pair: Pair) -> tuple[Path, Path] | tuple[None, None]:
+        if self._folder is None:
+            return None, None
+        name = f"{'-'.join(pair)}-{next(self._numbers)}"
+        files = self._folder / f"{name}.request", self._folder / f"{name}.answer"
+        for file in files:
+            file.touch()
+        return files
+
+    def obey(self, order: dict[str, Any]) -> dict[str, dict[str, int]] | None:
+        """Carry out one order."""
+        what = order["do"]
+        if what == "ports":
+            return self._ports
+        if what == "heal":
+            for way in self._ways.values():
+                way.is_open.set()
+                way.delay = 0.0
+            return None
+        for pair in map(tuple, order["pairs"]):
+            way = self._ways[pair]
+            if what == "close":
+                way.is_open.clear()
+            elif what == "slow":
+                way.delay = order["delay"]
+            elif what == "cut":
+                for writer in list(self._writers[pair]):
+                    writer.transport.abort()
+            else:
+                raise ValueError(f"unknown order {what}")
+        return None
+
+
+async def run(servers: dict[str, str], folder: Path | None) -> None:
+    """Serve until standard input ends."""
+    proxies = Proxies(servers, folder)
+    await proxies.listen()
+    orders = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(orders), sys.stdin
+    )
+    while line := await orders.readline():
+        print(json.dumps(proxies.obey(json.loads(line))), flush=True)
+
+
+class Links:
+    """The bench's end of the process; use it with `with`."""
+
+    def __init__(self, servers: dict[str, str], record: Path | None = None) -> None:
+        """Start the process; `record` is a folder for what is said on each connection."""
+        program = (sys.executable, "-m", "tests.faults.torture.links")
+        self._process = Node(*program, json.dumps(servers), str(record or ""))
+        self.ports: dict[str, dict[str, int]] = self._order(do="ports")
+
+    def __enter__(self) -> Links:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.stop()
+
+    def close(self, pairs: Iterable[Pair]) -> None:
+        """Hold up all that travels these ways."""
+        self._order(do="close", pairs=list(pairs))
+
+    def slow(self, pairs: Iterable[Pair], delay: float) -> None:
+        """Let each piece take so many seconds more."""
+        self._order(do="slow", pairs=list(pairs), delay=delay)
+
+    def cut(self, pairs: Iterable[Pair]) -> None:
+        """End all connections that were dialed along these ways."""
+        self._order(do="cut", pairs=list(pairs))
+
+    def heal(self) -> None:
+        """Open all ways, at full speed."""
+        self._order(do="heal")
+
+    def _order(self, **order: Any) -> Any:
+        """Give the process a while to answer; one that hangs is killed, which ends the wait."""
+        timer = threading.Timer(ANSWER_SECONDS, self._process.child.kill)
+        timer.start()
+        try:
+            return self._process.ask(**order)
+        finally:
+            timer.cancel()
+
+
+if __name__ == "__main__":
+    asyncio.run(run(json.loads(sys.argv[1]), Path(sys.argv[2]) if sys.argv[2] else None))

@@ -1,0 +1,280 @@
+"""Real processes under every fault that the bench knows, and a check of all that clients saw.
+
+`make torture MINUTES=n` runs three servers for half of the time and five for the other half: each a
+process with SQLite on disk, a proxy for each directed link between them, clients, a nemesis. At the
+end everything is repaired; all servers must be voters of one cluster with equal states, every key
+is read once more, and the history must be linearizable. What was refused as certainly not applied
+is no part of the history: should it show all the same, a read has seen a value that nobody wrote.
+With `--members` an operator takes the place of the nemesis, and changes the cluster as users do.
+With `--shared` clients use a shared dict, and processes that are killed and stopped, too, take
+locks and items of a queue. With `--runs` these processes run durable functions instead.
+With `--mixed` every other server is the Go program of benchmarks/hashicorp, which takes the same
+orders, and has the same commands, snapshots and states.
+With `--released NAME` every other server runs the sources that tests/released keeps under that
+name, and so do half of the processes of `--shared`.
+
+Exit status: 0 when all is well, 1 when something was found (the folder with logs, stores and
+histories is kept), 2 when the bench could not do its work.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shutil
+import sys
+import tempfile
+import time
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from benchmarks.systems import MissingError
+from raft.testing.linearizability import Kind, UndecidedError, violations
+from tests.faults.torture import parts, porcupine, runs
+from tests.faults.torture.clients import Client, Clients, History, read_everything
+from tests.faults.torture.nemesis import Nemesis
+from tests.faults.torture.operations import Operator
+from tests.faults.torture.servers import TortureError, World
+from tests.faults.torture.sources import RELEASED, states_with
+from tests.released.nodes import unpack
+
+CLIENTS = 10
+THOUGHT = 0.03  # seconds between an answer and the next operation, on average
+FAST_TIMEOUT = 0.3  # seconds of heartbeat and election timeout
+SETTLE_SECONDS = 60.0
+
+
+@dataclass(frozen=True)
+class Round:
+    """One cluster for some time."""
+
+    kinds: str  # a letter for each server: see `World`
+    seconds: float
+    seed: int
+    timeout: float  # seconds; 0 for the defaults
+    reads_are_stale: bool
+    has_operator: bool
+    has_parts: bool = False  # clients use `raft.shared`
+    released: Path | None = None  # sources of a released state, for servers of kind `r`
+    has_runs: bool = False  # the processes that use the parts run durable functions
+
+    def run(self, folder: Path, history: History) -> dict[str, Any]:
+        """Torture a cluster; return its figures, and fill the history."""
+        pace = 1.0 if self.timeout else 3.0  # of faults: an election must fit in between
+        with World(
+            self.kinds,
+            folder,
+            self.timeout,
+            reads_are_stale=self.reads_are_stale,
+            has_parts=self.has_parts,
+            released=self.released,
+        ) as world:
+            world.begin()
+            world.wait_for("a first leader", world.leader, SETTLE_SECONDS)
+            begun = time.monotonic()  # on a busy machine, compiling takes longer than a round
+            clients = Clients(world, history, CLIENTS, THOUGHT, self.seed)
+            work = runs if self.has_runs else parts
+            workers = work.Workers(world, folder, self.seed) if self.has_parts else None
+            nemesis = (
+                Operator(world, self.seed, Client(world, history, 0, 0.0, asks_leaders=True))
+                if self.has_operator
+                else Nemesis(world, self.seed, 2.5 * pace, 1.5 * pace)
+            )
+            try:
+                nemesis.run(begun + self.seconds)
+                nemesis.end()
+            finally:
+                clients.end()
+                if workers is not None:
+                    workers.end()
+            read_everything(world, history)
+            text = world.wait_for("equal states", lambda: _common_state(world), SETTLE_SECONDS)
+            state = json.loads(text)
+            if workers is None:
+                wrong = compare(history, state)
+            else:
+                notes = workers.notes()
+                print(f"  {work.figures(notes)}")
+                wrong = work.violations(notes, state)
+                nemesis.counts.update(workers.counts)
+            return {
+                "servers": self.kinds,
+                "seconds": round(time.monotonic() - begun),
+                "faults": dict(nemesis.counts),
+                "leaders": len(world.terms),
+                "share with a leader": world.looks_with_leader / max(1, world.looks),
+                "starts": sum(server.starts for server in world.servers.values()),
+                "installs": [server.installs() for server in world.servers.values()],
+                "wrong": nemesis.wrong + wrong,
+                "waits": nemesis.waits,
+            }
+
+
+def _common_state(world: World) -> str | None:
+    """Return the JSON that all state machines have, byte for byte; None while they differ."""
+    states = [server.ask({"do": "state"}).get("ok") for server in world.servers.values()]
+    if states[0] is None or any(state != states[0] for state in states):
+        return None
+    return str(states[0][1])
+
+
+def compare(history: History, state: dict[str, str]) -> list[str]:
+    """Return what is wrong with the values that the state machines have been given.
+
+    Each command writes a value of its own, and a state machine keeps all of them.
+    """
+    changes = [o for o in history.done if o.kind is not Kind.READ]
+    acknowledged = {o.value for o in changes if o.returned and (o.swapped or o.kind is Kind.WRITE)}
+    unknown = {o.value for o in changes if o.returned is None}
+    applied = Counter(value for values in state.values() for value in values.split())
+    wrong = {
+        "acknowledged and lost": acknowledged - applied.keys(),
+        "refused and applied": applied.keys() - acknowledged - unknown,
+        "applied more than once": {value for value, count in applied.items() if count > 1},
+    }
+    return [f"{what}: {sorted(values)}" for what, values in wrong.items() if values]
+
+
+def check(history: History, folder: Path, *, needs_porcupine: bool) -> list[str]:
+    """Return what is wrong with a history, by our checker and by Porcupine."""
+    if not history.outcomes["acknowledged"]:
+        raise TortureError("no operation was acknowledged, so this round shows nothing")
+    path = folder / "history.jsonl"
+    porcupine.save(history.done, path)
+    try:
+        found = violations(history.done)
+    except UndecidedError as error:
+        raise TortureError(str(error)) from error
+    verdict = porcupine.check(path, folder)
+    if verdict is None:
+        if needs_porcupine:
+            raise TortureError("Go is needed for Porcupine: install it")
+        print("  Porcupine: not asked, there is no Go here")
+    else:
+        print(f"  Porcupine: {'linearizable' if verdict else 'NOT linearizable'}")
+        if verdict != (not found):
+            found.append("Porcupine and our own checker disagree")
+    return found
+
+
+def report(figures: dict[str, Any], history: History) -> None:
+    """Print the figures of one round."""
+    outcomes = history.outcomes
+    faults = figures["faults"]
+    print(
+        f"servers={figures['servers']} seconds={figures['seconds']}"
+        f" operations={len(history.done)} acknowledged={outcomes['acknowledged']}"
+        f" unknown={outcomes['unknown']} refused={outcomes['refused']}"
+        f" faults={sum(faults.values())} leaders={figures['leaders']}"
+        f" starts={figures['starts']} installs={'+'.join(map(str, figures['installs']))}"
+        f" share-with-a-leader={figures['share with a leader']:.1%}"
+    )
+    print("  " + " ".join(f"{name}={count}" for name, count in sorted(faults.items())))
+    if figures["waits"]:
+        waits = figures["waits"]
+        print(f"  moments-of-peace={len(waits)} longest-wait-for-a-write={max(waits):.1f}s")
+
+
+def torture(rounds: list[Round], folder: Path, *, needs_porcupine: bool) -> int:
+    """Run all rounds; return how many things were found."""
+    found: list[str] = []
+    operations = faults = 0
+    for number, one in enumerate(rounds):
+        place = folder / f"round-{number + 1}"
+        place.mkdir()
+        history = History()
+        figures = one.run(place, history)
+        report(figures, history)
+        found += figures["wrong"] + check(history, place, needs_porcupine=needs_porcupine)
+        operations += len(history.done)
+        faults += sum(figures["faults"].values())
+    for text in found:
+        print(f"VIOLATION {text}")
+    print(f"operations={operations} faults={faults} violations={len(found)}")
+    return len(found)
+
+
+def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
+    """Return the settings of the command line."""
+    parser = argparse.ArgumentParser(prog="make torture", description=__doc__.splitlines()[0])
+    parser.add_argument("--minutes", type=float, default=4.0)
+    parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)
+    parser.add_argument("--servers", type=int, nargs="+", default=[3, 5])
+    others = parser.add_mutually_exclusive_group()
+    others.add_argument(
+        "--mixed", action="store_true", help="have every other server run hashicorp/raft"
+    )
+    others.add_argument(
+        "--released", metavar="NAME", help="have every other server run a state of tests/released"
+    )
+    parser.add_argument(
+        "--default-timeouts", action="store_true", help="not the short ones of a test"
+    )
+    parser.add_argument(
+        "--members", action="store_true", help="have an operator change the cluster, not faults"
+    )
+    parser.add_argument(
+        "--shared", action="store_true", help="have clients use the parts of raft.shared"
+    )
+    others.add_argument("--runs", action="store_true", help="have workers run durable functions")
+    parser.add_argument(
+        "--stale-reads", action="store_true", help="put a bug in, which must be found"
+    )
+    parser.add_argument("--porcupine", action="store_true", help="fail without Go")
+    options = parser.parse_args(arguments)
+    needed = "raft.shared" if options.shared else "raft.endpoint"
+    if options.released and options.released not in (names := states_with(needed)):
+        parser.error(
+            f"--released {options.released}: this run needs a released state that has {needed}."
+            f" These have it: {', '.join(names)}"
+        )
+    return options
+
+
+def kinds(count: int, seed: int, *, is_mixed: bool, has_released: bool = False) -> str:
+    """Return the kinds of so many servers; with Go the seed decides of which there is one more."""
+    if has_released:
+        return ("pr" * count)[:count]
+    return ("gp" * count)[seed % 2 :][:count] if is_mixed else "p" * count
+
+
+def main() -> int:
+    """Run the bench as the command line says."""
+    options = parse_arguments()
+    seconds = options.minutes * 60 / len(options.servers)
+    timeout = 0.0 if options.default_timeouts else FAST_TIMEOUT
+    print(f"seed={options.seed}", flush=True)
+    folder = Path(tempfile.mkdtemp(prefix="torture-"))
+    released = None
+    if options.released:
+        released = unpack(RELEASED / options.released / "sources.tar.xz", folder)
+    rounds = [
+        Round(
+            kinds(count, seed, is_mixed=options.mixed, has_released=released is not None),
+            seconds,
+            seed,
+            timeout,
+            options.stale_reads,
+            options.members,
+            options.shared or options.runs,
+            released,
+            options.runs,
+        )
+        for seed, count in enumerate(options.servers, options.seed)
+    ]
+    try:
+        found = torture(rounds, folder, needs_porcupine=options.porcupine)
+    except (TortureError, MissingError) as error:
+        print(f"{error}\nlogs and stores: {folder}", file=sys.stderr)
+        return 2
+    if found:
+        print(f"logs, stores and histories: {folder}")
+        return 1
+    shutil.rmtree(folder)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

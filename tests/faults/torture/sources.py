@@ -1,0 +1,23 @@
+"""Which `raft` a process of the bench runs: that of this checkout, or that of a released state."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[3]
+RELEASED = ROOT / "tests" / "released"
+
+
+def states_with(module: str) -> list[str]:
+    """Return the names of the released states that have a module."""
+    promises = sorted(RELEASED.glob("*/api.json"))
+    return [at.parent.name for at in promises if module in json.loads(at.read_text())["modules"]]
+
+
+def options_for(sources: Path) -> dict[str, Any]:
+    """Return the options of a process that is to import `raft` from these sources."""
+    # `python -m` looks first in the folder in which it starts.
+    return {"cwd": sources, "env": os.environ | {"PYTHONPATH": str(ROOT)}}

@@ -1,0 +1,57 @@
+"""Our server of the WAN measurements: that of the benchmarks, on a disk that can be made slow.
+
+It takes these orders, too:
+
+    last      the index of the last entry in its log
+    fill      write `count` commands of so many `bytes`, many at a time
+    disk      have each write of the store take so many `seconds` longer
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from benchmarks.member import PATIENCE, Orders, main
+from raft import Log, Raft
+from raftsqlite import SQLiteStore
+
+
+class SlowStore(SQLiteStore):
+    """A store whose writes take longer, as on a slow disk."""
+
+    delay = 0.0
+
+    def set(self, key: bytes, value: bytes) -> None:
+        """Store a value, late."""
+        time.sleep(self.delay)
+        super().set(key, value)
+
+    def store_logs(self, logs: Sequence[Log]) -> None:
+        """Store entries, late."""
+        time.sleep(self.delay)
+        super().store_logs(logs)
+
+    def replace_suffix(self, first: int, logs: Sequence[Log]) -> None:
+        """Replace the end of the log, late."""
+        time.sleep(self.delay)
+        super().replace_suffix(first, logs)
+
+
+def orders(node: Raft) -> Orders:
+    """Return what a node does for `tests.faults.wan` alone."""
+
+    def fill(order: dict[str, Any]) -> None:
+        command = bytes(order["bytes"])
+        for future in [node.apply(command, PATIENCE) for _ in range(order["count"])]:
+            future.result(PATIENCE)
+
+    def slow_down(order: dict[str, Any]) -> None:
+        SlowStore.delay = order["seconds"]
+
+    return {"last": lambda _: node.last_index(), "fill": fill, "disk": slow_down}
+
+
+if __name__ == "__main__":
+    main(SlowStore, orders)

@@ -1,0 +1,689 @@
+"""The commands of `raft` for a running node, as an operator or a script gives them."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+import raft
+from raft.backup import save_backup
+from raft.cli import admin as running
+from raft.cli.admin import DONE, FAILED, NO_LEADER
+from raft.cli.main import _parser, main
+from raft.cli.watch import Sight, table
+from raft.client import RaftClient
+from raft.endpoint import Endpoint
+from raft.errors import CatchUpInProgressError, EnqueueTimeoutError, SnapshotError
+from raft.ipc.protocol import HANDSHAKE
+from raft.testing.cluster import Cluster, wait_for
+from raft.testing.invariants import Invariants
+from raft.types import ReplicaComparison, ServerSuffrage
+from tests.integration.cluster.helpers import ANSWER, apply_count
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with Cluster(3) as cluster:
+        apply_count(cluster.leader(), 3)
+        yield cluster
+
+
+class Operator:
+    """Runs `raft` for the node that leads when the test begins."""
+
+    def __init__(self, address: str, output: pytest.CaptureFixture[str]) -> None:
+        self.address = address
+        self._output = output
+        self.errors = ""
+
+    def run(self, *arguments: str, status: int = DONE) -> str:
+        """Run a command, which must end like this; return what it prints."""
+        found = main(["--socket", self.address, *arguments])
+        text, self.errors = self._output.readouterr()
+        assert found == status, text + self.errors
+        return text
+
+
+@pytest.fixture
+def operator(
+    cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> Iterator[Operator]:
+    address = f"unix://{tmp_path}/raft.sock"
+    with Endpoint(cluster.leader().node, address):
+        yield Operator(address, capsys)
+
+
+def test_a_script_gets_the_status_as_json(cluster: Cluster, operator: Operator) -> None:
+    leader = cluster.leader()
+
+    found = json.loads(operator.run("status", "--json"))
+
+    assert found["leader"] == {"id": leader.id, "address": leader.address}
+    assert found["commit_index"] == leader.node.commit_index()
+    assert {peer["suffrage"] for peer in found["peers"]} == {"voter"}
+    assert json.loads(operator.run("snapshot", "--json"))["snapshot"]
+    assert json.loads(operator.run("transfer", "--json"))["leader"] != leader.id
+
+
+def test_every_command_takes_json() -> None:
+    (commands,) = (each for each in _parser()._actions if isinstance(each.choices, dict))
+
+    assert len(commands.choices) > 20
+    assert [
+        name for name, one in commands.choices.items() if "--json" not in one.format_help()
+    ] == []
+
+
+def test_a_script_gets_changes_of_the_members_as_json(cluster: Cluster, operator: Operator) -> None:
+    old, new = cluster.followers()[0], cluster.add()
+    named = {"id": new.id, "address": new.address}
+
+    def run(*arguments: str) -> Any:
+        return json.loads(operator.run(*arguments, "--json"))
+
+    assert run("add", "--nonvoter", new.id, new.address) == named | {"suffrage": "nonvoter"}
+    assert run("replace", old.id, new.id, new.address) == named | {"removed": old.id}
+    assert run("move", new.id, new.address) == named
+    assert run("demote", new.id) == {"id": new.id, "suffrage": "nonvoter"}
+    assert run("remove", new.id) == {"removed": new.id}
+    assert operator.run("remove", new.id, "--json", status=FAILED) == ""
+
+
+def test_a_script_learns_what_a_restore_has_kept(operator: Operator, tmp_path: Path) -> None:
+    backup = str(tmp_path / "monday.raft")
+    index = json.loads(operator.run("backup", backup, "--json"))["index"]
+
+    found = json.loads(operator.run("restore", backup, "--json"))
+
+    assert found["backup"]["index"] == index <= found["replaced"]["index"]
+    assert [found["kept"]] == [str(path) for path in tmp_path.glob("before-*.raft")]
+
+
+def test_what_cron_runs_is_silent_until_something_is_wrong(
+    cluster: Cluster, operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft.cli.doctor._LOOK", 0.0)
+    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE", ANSWER)
+    troubles: list[str] = []
+    monkeypatch.setattr(RaftClient, "explain", lambda *_, **__: troubles)
+    backup = str(tmp_path / "monday.raft")
+
+    for command in (["doctor"], ["status", "--json"], ["snapshot"], ["backup", backup]):
+        assert (operator.run(*command, "--quiet"), operator.errors) == ("", "")
+
+    troubles.append("The disk is slow.")
+    assert "The disk is slow." in operator.run("doctor", "-q", status=running.TROUBLE)
+    assert "The disk is slow." in operator.run("status", "-q")
+    operator.run("backup", "-q", __file__, status=FAILED)
+    assert "is not a backup" in operator.errors
+
+
+def test_a_comparison_that_left_a_server_out_is_not_quiet(
+    operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found = [ReplicaComparison(5, (), ()), ReplicaComparison(5, (), ("n3",))]
+    monkeypatch.setattr(RaftClient, "compare_replicas", Mock(side_effect=found))
+
+    assert operator.run("compare", "-q") == ""
+    assert operator.run("compare", "-q") == "n3 has not answered\n"
+
+
+def test_a_health_check_learns_from_the_exit_status_that_there_is_no_leader(
+    cluster: Cluster, operator: Operator
+) -> None:
+    leader = cluster.leader()
+    operator.run("status")
+
+    cluster.disconnect(leader)
+    cluster.wait_for(lambda: not leader.node.leader_with_id()[1])
+
+    assert json.loads(operator.run("status", "--json", status=NO_LEADER))["leader"] is None
+    operator.run("remove", "n9", status=FAILED)
+    assert operator.errors.startswith("raft: ")
+
+
+def test_an_operator_sees_who_led_and_why_that_changed(
+    cluster: Cluster, operator: Operator
+) -> None:
+    old = cluster.leader()
+    new = json.loads(operator.run("transfer", "--json"))["leader"]
+
+    events = json.loads(operator.run("history", "--json"))["events"]
+
+    texts = [event["text"] for event in events]
+    end = texts.pop(2)  # it may hear that from the one that leads now, or from its voter
+    assert end in {f"{old.id} leads no longer: {i} is in a later term" for i in cluster.members}
+    assert texts == [
+        f"{old.id} leads, at {old.address}",
+        f"{old.id} hands leadership to {new}",
+        f"{new} leads, at {cluster.members[new].address}",
+    ]
+    assert events[0]["term"] < events[3]["term"]
+    assert operator.run("history").splitlines()[3].endswith(events[3]["text"])
+
+
+def test_a_write_is_timed_on_its_way(cluster: Cluster, operator: Operator) -> None:
+    leader, (cut, other) = cluster.leader(), cluster.followers()
+    cluster.disconnect(cut)
+
+    found = json.loads(operator.run("ping", "--json"))
+
+    assert found["stored"].keys() == {leader.id, other.id}
+    assert 0 < found["logged"] <= min(found["stored"].values())
+    assert max(found["stored"].values()) <= found["committed"] <= found["applied"]
+    assert operator.run("ping").startswith("A write takes ")
+
+
+def test_a_server_comes_in_without_a_vote(cluster: Cluster, operator: Operator) -> None:
+    new = cluster.add()
+
+    operator.run("add", "--nonvoter", new.id, new.address)
+
+    server = cluster.leader().node.get_configuration().result(1).server(new.id)
+    assert server == new.server(ServerSuffrage.NONVOTER)
+    operator.run("add", new.id, new.address)
+    operator.run("add", "--nonvoter", new.id, new.address, status=FAILED)
+    assert f"{new.id} has a vote already" in operator.errors
+
+
+def test_a_replacement_goes_on_where_an_interrupted_one_has_ended(
+    cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, old = cluster.leader(), cluster.followers()[0]
+    cluster.stop(old)
+    new = cluster.add()
+    cluster.disconnect(new)
+    begun = leader.node.add_voter(new.id, new.address, catch_up=True)
+
+    refused: list[CatchUpInProgressError] = []
+    add_voter = RaftClient.add_voter
+
+    def add(*arguments: Any, **named: Any) -> int:
+        try:
+            return add_voter(*arguments, **named)
+        except CatchUpInProgressError as error:  # the earlier command is still at it
+            refused.append(error)
+            cluster.heal(new)
+            raise
+
+    monkeypatch.setattr(RaftClient, "add_voter", add)
+
+    said = operator.run("replace", old.id, new.id, new.address).splitlines()
+
+    begun.result(ANSWER)
+    assert refused
+    assert said == [
+        f"{new.id} gets the log. Then it gets a vote",
+        f"{new.id} has a vote. Now {old.id} is removed",
+        f"{new.id} has the place of {old.id}: now stop {old.id}, and its web server",
+    ]
+    members = leader.node.get_configuration().result(1)
+    assert members.has_vote(new.id)
+    assert members.server(old.id) is None
+    assert operator.run("replace", old.id, new.id, new.address).splitlines() == said[2:]
+    operator.run("replace", new.id, "n8", new.address, status=FAILED)
+    assert "remove it first, and add n8 then" in operator.errors
+    operator.run("replace", "n9", "n8", "n8:1", status=FAILED)
+    assert "n9 is not a voter" in operator.errors
+
+
+def test_people_see_how_far_a_new_server_is(
+    cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    new = cluster.add()
+    cluster.disconnect(new)
+    words: list[str] = []
+
+    def see(text: str, **_: object) -> None:
+        words.append(text)
+        cluster.heal(new)
+
+    monkeypatch.setattr("raft.cli.admin.sys.stderr.isatty", lambda: True)
+    monkeypatch.setattr("raft.cli.admin._PROGRESS_SECONDS", 0.05)
+    monkeypatch.setattr("raft.cli.admin.print", see, raising=False)
+
+    operator.run("add", new.id, new.address)
+
+    assert words[0].startswith("  lacks ")
+
+
+def test_the_last_majority_cannot_be_removed(cluster: Cluster, operator: Operator) -> None:
+    leader, (lost, healthy) = cluster.leader(), cluster.followers()
+    cluster.stop(lost)
+    cluster.wait_for(lambda: any(peer.failures for peer in leader.node.peers()))
+
+    for command in ("remove", "demote"):
+        operator.run(command, healthy.id, status=FAILED)
+        assert f"without {healthy.id} no command would work, because {lost.id}" in operator.errors
+
+    operator.run("remove", lost.id)
+    operator.run("remove", healthy.id)
+    for command in ("remove", "demote"):
+        operator.run(command, leader.id, status=FAILED)
+        assert f"{leader.id} is the only voter, and a cluster needs one" in operator.errors
+
+
+def test_a_mistyped_id_gets_the_same_answer_from_each_command(operator: Operator) -> None:
+    for command, *rest in (["remove"], ["demote"], ["transfer"], ["move", "n9:1"]):
+        operator.run(command, "n9", *rest, status=FAILED)
+        assert operator.errors.startswith("raft: there is no server 'n9': the members are ")
+
+
+def test_a_server_moves_and_must_answer_at_its_new_address(
+    cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    moved = cluster.followers()[0]
+    monkeypatch.setattr("raft.cli.admin._ANSWER_SECONDS", 0.5)
+
+    operator.run("move", moved.id, "elsewhere:1", "--yes", status=FAILED)
+    assert f"{moved.id} has the address elsewhere:1 now, and does not answer" in operator.errors
+
+    assert operator.run("move", moved.id, moved.address) == f"{moved.id} is at {moved.address}\n"
+    operator.run("move", "n9", "n9:1", status=FAILED)
+
+
+def test_a_server_that_answers_is_not_moved(
+    cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Somebody has confused two ids, or runs a copy of the folder of a server."""
+    monkeypatch.setattr("raft.cli.admin._START_SECONDS", 0.1)
+    before = cluster.leader().node.get_configuration().result()
+
+    for server in (cluster.followers()[0], cluster.leader()):
+        operator.run("move", server.id, "clone:1", status=FAILED)
+        assert f"{server.id} still answers at {server.address}" in operator.errors
+
+    assert cluster.leader().node.get_configuration().result() == before
+
+
+def test_settings_change_while_the_node_runs(cluster: Cluster, operator: Operator) -> None:
+    before = operator.run("config", "get").splitlines()
+    assert "trailing_logs=10240" in before
+
+    said = operator.run("config", "set", "trailing_logs=7", "snapshot_interval=1.5").splitlines()
+
+    assert set(said) - set(before) == {"trailing_logs=7", "snapshot_interval=1.5"}
+    assert cluster.leader().node.reloadable_config().trailing_logs == 7
+    assert json.loads(operator.run("config", "get", "--json"))["snapshot_interval"] == 1.5
+    operator.run("config", "set", "trailing_logs=-1", status=FAILED)
+    assert "trailing_logs cannot be negative" in operator.errors
+    operator.run("config", "get", "trailing_logs=8", status=FAILED)
+
+
+def test_settings_change_on_all_servers_and_who_refuses_is_named(
+    cluster: Cluster, operator: Operator
+) -> None:
+    down, other = cluster.followers()
+    operator.run("config", "set-all", "trailing_logs=7", "snapshot_interval=1.5")
+    for member in cluster.members.values():
+        found = member.node.reloadable_config()
+        assert (found.trailing_logs, found.snapshot_interval) == (7, 1.5)
+
+    cluster.disconnect(down)
+    said = operator.run("config", "set-all", "trailing_logs=8", status=FAILED)
+
+    assert f"\n{down.id} has not confirmed this: " in said
+    assert other.node.reloadable_config().trailing_logs == 8
+    operator.run("config", "set-all", "trailing_logs=-1", status=FAILED)
+    assert other.node.reloadable_config().trailing_logs == 8
+
+
+def test_a_watch_prints_lines_where_nobody_sees_a_table(
+    cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, rounds = cluster.leader(), iter([b"x", b"y"])
+
+    class Second:
+        """Takes the place of the wait between two pictures; the third ends by Ctrl-C."""
+
+        def wait(self, _: float) -> None:
+            command = next(rounds, None)
+            if command is None:
+                raise KeyboardInterrupt
+            leader.node.apply(command).result(ANSWER)
+
+    monkeypatch.setattr("raft.cli.watch._END", Second())
+
+    lines = operator.run("watch").splitlines()
+
+    assert len(lines) == 3
+    assert all(f" leader={leader.id} term=" in each for each in lines)
+    assert " rate=0/s " in lines[0]
+    assert " rate=0/s " not in lines[2]
+
+
+def test_a_watch_prints_an_object_a_line(
+    cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = cluster.leader()
+    monkeypatch.setattr("raft.cli.watch._END.wait", Mock(side_effect=[None, KeyboardInterrupt]))
+    with RaftClient(operator.address) as client:
+        sights = [Sight.of(client), EnqueueTimeoutError("no node serves")]
+    monkeypatch.setattr(Sight, "of", Mock(side_effect=sights))
+
+    first, second = map(json.loads, operator.run("watch", "--json").splitlines())
+
+    assert (first["leader"], len(first["lag"])) == (leader.id, 2)
+    assert second["error"] == "no node serves"
+
+
+def test_a_watch_shows_each_server_in_a_table(cluster: Cluster, operator: Operator) -> None:
+    leader, cut = cluster.leader(), cluster.followers()[0]
+    cluster.disconnect(cut)
+    cluster.wait_for(lambda: any(peer.failures for peer in leader.node.peers()))
+
+    with RaftClient(operator.address) as client:
+        title, numbers, queues, speed, _, head, *rows = table(Sight.of(client), None)
+
+    assert title.startswith(f"{leader.id} leads in term ")
+    assert " entries committed, 0 a second; a write to the disk of " in numbers
+    assert queues == "0 entries wait for a majority, 0 for the state machine"
+    assert speed.startswith("a command takes ")
+    assert head.split() == ["server", "address", "role", "lacks", "heard", "round", "trip"]
+    found = {row.split()[0]: row for row in rows[:3]}
+    assert found[leader.id].split() == [leader.id, leader.address, "leader"]
+    assert " s ago" in found[cut.id]
+    assert found[cut.id].endswith(" missing")
+    assert rows[4].startswith(f"{cut.id} ")  # says more about it
+
+
+def test_a_command_for_the_leader_names_the_host_to_run_it_on(
+    cluster: Cluster, operator: Operator
+) -> None:
+    leader = json.loads(operator.run("transfer", "--json"))["leader"]
+
+    operator.run("remove", cluster.followers()[0].id, status=FAILED)
+
+    assert operator.errors.endswith(f". Run this on the host of {leader}\n")
+
+
+def test_commands_for_the_leader_work_on_any_host(
+    cluster: Cluster, operator: Operator, tmp_path: Path
+) -> None:
+    leader, (follower, other) = cluster.leader(), cluster.followers()
+    operator.address = f"unix://{tmp_path}/follower.sock"
+    with Endpoint(follower.node, operator.address):
+        operator.run("demote", other.id)
+        operator.run("add", other.id, other.address)
+        cluster.disconnect(other)
+        cluster.wait_for(lambda: any(peer.failures for peer in leader.node.peers()))
+        operator.run("remove", follower.id, status=FAILED)  # only the leader knows why
+        assert f"without {follower.id} no command would work" in operator.errors
+        assert operator.run("ping").startswith("A write takes ")
+        assert operator.run("transfer", follower.id) == f"the leader is {follower.id}\n"
+    assert leader.node.state().name != "LEADER"
+
+
+def test_a_server_that_answers_is_not_replaced_by_another_of_its_id(
+    cluster: Cluster, operator: Operator
+) -> None:
+    """A host that was cloned with its settings asks for that."""
+    leader, (lost, healthy) = cluster.leader(), cluster.followers()
+    cluster.stop(lost)
+    cluster.wait_for(lambda: any(peer.failures for peer in leader.node.peers()))
+
+    for taken in (healthy, leader):
+        operator.run("add", taken.id, "clone:1", status=FAILED)
+        assert f"{taken.id} answers at {taken.address}" in operator.errors
+    assert leader.node.get_configuration().result().server(healthy.id) == healthy.server()
+    with RaftClient(operator.address) as client:
+        running.check_free(client, lost.id, "another:1")
+
+
+def test_a_transfer_without_effect_has_failed(
+    cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, other = cluster.leader(), cluster.followers()[0]
+    monkeypatch.setattr(RaftClient, "leadership_transfer", lambda *_: leader.id)
+
+    for target in ([other.id], []):
+        said = operator.run("transfer", *target, status=FAILED)
+        assert said.startswith(f"the leader is {leader.id}. The election of ")
+
+
+def test_the_state_of_another_cluster_comes_only_if_that_is_meant(
+    cluster: Cluster, operator: Operator, tmp_path: Path
+) -> None:
+    backup = str(tmp_path / "staging.raft")
+    with Cluster(1) as staging:
+        apply_count(staging.leader(), 1, b"test")
+        save_backup(staging.leader().node, backup)
+        its_id = staging.leader().node.cluster_id()
+    before = cluster.assert_same_state()
+    cluster.invariants = Invariants()  # here others have made these entries
+
+    operator.run("restore", backup, status=FAILED)
+
+    assert f"of cluster {its_id}, up to entry" in operator.errors
+    assert f"of cluster {cluster.leader().node.cluster_id()}, up to" in operator.errors
+    assert cluster.assert_same_state() == before
+    assert "It takes the place of" in operator.run("restore", backup, "--yes")
+    assert cluster.assert_same_state() == [b"test-0"]
+
+
+def test_a_wrong_restore_is_taken_back(
+    cluster: Cluster, operator: Operator, tmp_path: Path
+) -> None:
+    backup = tmp_path / "monday.raft"
+    operator.run("backup", str(backup))
+    apply_count(cluster.leader(), 2, b"tuesday")
+    before = cluster.assert_same_state()
+
+    said = operator.run("restore", str(backup))
+    assert cluster.assert_same_state() != before
+
+    (kept,) = tmp_path.glob("before-*.raft")
+    assert f"what was there is in {kept}" in said
+    operator.run("restore", str(kept))
+    assert cluster.assert_same_state() == before
+
+
+def test_what_cannot_be_kept_is_replaced_only_if_that_is_meant(
+    operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backup = str(tmp_path / "monday.raft")
+    operator.run("backup", backup)
+    full = SnapshotError("no space left")
+    monkeypatch.setattr(RaftClient, "save_backup", Mock(side_effect=full))
+
+    operator.run("restore", backup, status=FAILED)
+    assert "what is there cannot be kept: " in operator.errors
+
+    assert "what was there is not kept: " in operator.run("restore", backup, "--yes")
+
+
+def test_a_backup_is_looked_at_without_a_cluster(
+    cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = str(tmp_path / "monday.raft")
+    meta = save_backup(cluster.leader().node, path)
+
+    assert main(["inspect", path]) == DONE
+    assert main(["inspect", path, "--json"]) == DONE
+
+    text, _, data = capsys.readouterr().out.partition("\n")
+    assert text.startswith(f"a whole backup: {meta.size} bytes of cluster {meta.cluster_id}, up to")
+    assert json.loads(data)["index"] == meta.index
+
+
+def test_a_new_cluster_takes_any_backup(
+    cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    save_backup(cluster.leader().node, tmp_path / "monday.raft")
+    address = f"unix://{tmp_path}/new.sock"
+    with Cluster(1) as new, Endpoint(new.leader().node, address):
+        Operator(address, capsys).run("restore", str(tmp_path / "monday.raft"))
+
+
+def test_a_removed_server_says_that_its_backup_may_be_old(
+    cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Else a nightly job on its host would write the same state for months."""
+    removed = cluster.followers()[0]
+    wait_for(lambda: removed.node.last_index() == cluster.leader().node.last_index())
+    cluster.leader().node.remove_server(removed.id).result(ANSWER)
+    wait_for(lambda: not removed.node.leader_with_id()[1])
+    with Endpoint(removed.node, f"unix://{tmp_path}/removed.sock"):
+        operator = Operator(f"unix://{tmp_path}/removed.sock", capsys)
+
+        text = operator.run("backup", f"{tmp_path}/old.raft", status=NO_LEADER)
+        assert "No leader is known here, so the cluster may have more" in text
+        assert (tmp_path / "old.raft").exists()
+
+        operator.run("remove", cluster.leader().id, status=FAILED)
+        assert "No leader is known here: `raft doctor` says why" in operator.errors
+
+
+@pytest.mark.parametrize(
+    ("token", "listen", "told"),
+    [
+        ("", "127.0.0.1:0", "RAFT_WEB_TOKEN has 0 characters"),
+        ("short", "127.0.0.1:0", "RAFT_WEB_TOKEN has 5 characters"),
+        ("long enough for it", "127.0.0.1:port", "cannot listen at 127.0.0.1:port: "),
+    ],
+)
+def test_a_page_that_cannot_be_served_has_no_address(
+    operator: Operator, monkeypatch: pytest.MonkeyPatch, token: str, listen: str, told: str
+) -> None:
+    pytest.importorskip("waitress")
+    monkeypatch.setenv("RAFT_WEB_TOKEN", token)
+
+    assert operator.run("web", "--listen", listen, status=FAILED) == ""
+    assert operator.errors.startswith(f"raft: {told}")
+
+
+def test_a_setting_without_a_value_is_told_how_to_give_one(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["config", "set", "election_timeout"])
+    assert "election_timeout: give name=value, with one of " in capsys.readouterr().err
+
+
+def test_the_version_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as ended:
+        main(["--version"])
+    assert ended.value.code == 0
+    assert capsys.readouterr().out == f"raft-threads {raft.__version__}\n"
+
+
+@pytest.mark.parametrize(
+    ("reason", "advice"),
+    [
+        ("[Errno 111] Connection refused", "Start its service"),
+        ("[Errno 2] No such file or directory", "Start its service"),
+        ("[Errno 13] Permission denied", "Run this as the user of its service"),
+        ("no progress on the connection in time", "Its process may be busy, or hang"),
+    ],
+)
+def test_only_a_service_that_does_not_run_is_to_be_started(reason: str, advice: str) -> None:
+    said = running.advise_on_socket(EnqueueTimeoutError(f"no node serves x: {reason}"))
+
+    assert said.startswith(f"no node serves x: {reason}. {advice}")
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["status"],
+        ["status", "--socket", "n1:7000"],
+        ["fly"],
+        ["config", "set", "colour=red"],
+        ["config", "set", "trailing_logs=many"],
+    ],
+)
+def test_wrong_arguments_have_a_status_of_their_own(
+    arguments: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("RAFT_SOCKET", raising=False)
+    with pytest.raises(SystemExit) as ended:
+        main(arguments)
+    assert ended.value.code == 2
+
+
+def test_what_is_typed_and_would_not_be_used_is_an_error(
+    cluster: Cluster, operator: Operator, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = cluster.leader().node.reloadable_config()
+    other = "--socket", "unix:///other.sock"
+
+    for arguments, told in [
+        (["config", "set", "priority=1", "priority=2"], "priority is given as 1 and as 2"),
+        ([*other, "config", "set", "priority=1"], "give one --socket"),
+        (["shared", "--free", "lock/a", "lock/b"], "lock/b is too much"),
+        (["inspect", __file__, "--log"], "a backup has no log"),
+        (["inspect", ".", "--log", "--quiet"], "give one of them"),
+    ]:
+        with pytest.raises(SystemExit, match="2"):
+            main(["--socket", operator.address, *arguments])
+        assert told in capsys.readouterr().err
+
+    assert cluster.leader().node.reloadable_config() == before
+    assert main([*other, "status", "--socket", operator.address]) == DONE  # after an alias
+
+
+@pytest.mark.parametrize("command", ["status", "transfer", "snapshot", "ping"])
+def test_a_command_ends_soon_where_no_node_runs(
+    command: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raft.cli.admin._START_SECONDS", 0.1)
+    before = time.monotonic()
+
+    assert main([command, "--socket", f"unix://{tmp_path}/none.sock"]) == FAILED
+
+    assert time.monotonic() - before < HANDSHAKE  # for which a client waits
+
+    assert "no node serves" in capsys.readouterr().err
+
+
+HEAP = 64 << 20  # what glibc reserves for each further heap; the part in use comes first
+THREADS_THAT_ALLOCATE = """
+import sys, threading
+from itertools import pairwise
+from raft.cli.serve import _use_one_heap
+if sys.argv[1] == "one":
+    _use_one_heap()
+gate = threading.Barrier(9)
+def allocate():
+    data = bytes(100_000)
+    gate.wait()
+    gate.wait()
+for _ in range(8):
+    threading.Thread(target=allocate).start()
+gate.wait()
+areas = [line.split()[:2] for line in open("/proc/self/maps")]
+gate.wait()
+ends = [[int(end, 16) for end in area.split("-")] for area, _ in areas]
+reserved = [rights == "---p" for _, rights in areas]
+print(sum(r and b[1] - a[0] == %d for (a, b), r in zip(pairwise(ends), reserved[1:])))
+""".replace("%d", str(HEAP))
+
+
+@pytest.mark.skipif(
+    platform.libc_ver()[0] != "glibc", reason="only glibc gives threads heaps of their own"
+)
+def test_a_served_node_has_one_heap() -> None:
+    """With a heap for each thread, a process grew for hours."""
+
+    environment = {name: v for name, v in os.environ.items() if name != "MALLOC_ARENA_MAX"}
+
+    def heaps(how_many: str) -> int:
+        command = [sys.executable, "-c", THREADS_THAT_ALLOCATE, how_many]
+        done = subprocess.run(command, env=environment, capture_output=True, check=True, timeout=30)
+        return int(done.stdout)
+
+    assert heaps("one") == 0
+    assert heaps("many") > 0

@@ -1,0 +1,116 @@
+"""`raft help`."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from raft.cli.help import CONTENTS, SECTIONS, find_pages, show
+from raft.cli.main import _parser, _usages, main
+from raft.errors import RaftError
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def test_every_page_is_listed_with_its_title():
+    listed = show([], {})
+
+    assert "stores" in find_pages()
+    for topic, path in find_pages().items():
+        assert re.search(rf"^  {topic} +\w", listed, re.MULTILINE), path
+
+
+def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_library_first():
+    order = " ".join(CONTENTS.values()).split()
+    table = (ROOT / "README.md").read_text().partition("\n## Documentation\n")[2]
+    listed = show([], {})
+
+    assert sorted(order) == sorted(path.stem for path in ROOT.glob("docs/*.md"))
+    assert re.findall(r"\(docs/([\w-]+)\.md\)", table) == order
+    assert re.findall(r"^  (\S+) ", listed, re.MULTILINE) == order
+    assert listed.splitlines()[2:4] == ["The library:", "  tutorial        Tutorial"]
+
+
+@pytest.mark.parametrize(
+    "word", ["add_voter", "add_nonvoter", "recover_cluster", "peers.json", "freezegun", "choose"]
+)
+def test_a_user_of_the_go_library_finds_a_section_by_a_name(word):
+    assert word in show([word], {}).partition("\n")[0]
+
+
+def test_a_page_is_shown_by_its_name():
+    assert show(["stores"], {}) == (ROOT / "docs/stores.md").read_text()
+
+
+def test_a_section_is_found_by_words_of_its_heading():
+    assert show(["majority", "is", "lost"], {}).startswith("[backup] ## When a majority is lost\n")
+
+
+@pytest.mark.parametrize(
+    ("words", "answer"), [("fsync", "these pages do: "), ("elephants", "Its pages are ")]
+)
+def test_what_no_heading_names_leads_on(words, answer):
+    with pytest.raises(RaftError, match=answer):
+        show([words], {})
+
+
+def test_whole_words_of_headings_come_first():
+    assert "] ## Counters" in show(["count"], {})  # no heading has the whole word
+    assert show(["go"], {}).startswith("[interop] # Go and Python")
+    assert "] ## Snapshots\n" in show(["snapshots"], {})
+    assert "] ## FileSnapshotStore" not in show(["snapshots"], {})
+
+
+def test_a_comment_in_a_program_does_not_end_a_section():
+    assert "gunicorn --bind" in show(["with your own state machine"], {})
+
+
+def test_each_command_has_its_arguments_an_example_and_its_section():
+    usages = dict(_usages(_parser()))
+
+    for name in usages.keys() - {"help"}:
+        text, command = show(name.split(), usages), name.split()[0]
+        assert text.startswith(f"usage: raft {command} ")
+        assert f"\nexamples:\n  raft {command}" in text
+        if command in SECTIONS:
+            assert re.search(r"^\[{}\] #+ {}$".format(*SECTIONS[command]), text, re.MULTILINE), name
+    assert SECTIONS.keys() < usages.keys()
+    assert {"config set-all", "certificates issue"} < usages.keys()
+
+
+def test_a_command_that_is_a_page_too_shows_both(capsys):
+    assert main(["help", "shared"]) == 0
+
+    text = capsys.readouterr().out
+    assert text.startswith("usage: raft shared ")
+    assert (ROOT / "docs/shared.md").read_text() in text
+
+
+def test_a_command_has_help_without_the_manual(capsys, monkeypatch):
+    monkeypatch.setattr("raft.cli.help.find_pages", dict)
+
+    assert main(["help", "raft", "remove"]) == 0
+    assert capsys.readouterr().out.startswith("usage: raft remove ")
+
+
+def test_what_messages_refer_to_is_there():
+    sources = "\n".join(path.read_text() for path in (ROOT / "raft").rglob("*.py"))
+    named = set(re.findall(r"`raft help ([\w-]+)`", sources))
+
+    assert {"backup", "transports"} <= named <= set(find_pages())
+
+
+@pytest.mark.parametrize("topic", ["backup", "stores"])  # earlier releases say `raft help stores`
+def test_the_reader_of_an_error_finds_how_to_rebuild_a_server(topic, capsys):
+    assert main(["help", topic]) == 0
+
+    assert "#rebuilding-a-server)" in capsys.readouterr().out.partition("\n## ")[0]
+
+
+def test_the_docs_of_another_package_are_not_the_manual(tmp_path, monkeypatch):
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "docs/elephants.md").write_text("# Elephants")
+    (tmp_path / "setup.cfg").write_text("[metadata]\nname = zoo\n")
+    monkeypatch.setattr("raft.cli.help.__file__", str(tmp_path / "raft/cli/help.py"))
+
+    assert "elephants" not in find_pages()

@@ -1,0 +1,192 @@
+"""What clients of a follower want of the leader: the follower has it done there."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from raft.client import RaftClient
+from raft.endpoint import Endpoint
+from raft.errors import NoSuchServerError, NotLeaderError, OutcomeUnknownError, SnapshotError
+from raft.ipc.admin import _Errand, pack
+from raft.messages import ErrandRequest, ErrandResponse
+from raft.testing.cluster import Cluster, Member, wait_for
+from raft.transport import InmemTransport
+from tests.integration.cluster.helpers import ANSWER, apply_count, header_of
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with Cluster(3) as cluster:
+        apply_count(cluster.leader(), 3)
+        cluster.assert_same_state()
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster: Cluster, tmp_path: Path) -> Iterator[RaftClient]:
+    """A client of a follower; all three nodes are served."""
+    with ExitStack() as served:
+        for member in cluster.members.values():
+            served.enter_context(Endpoint(member.node, f"unix://{tmp_path}/{member.id}.sock"))
+        follower = cluster.followers()[0]
+        yield served.enter_context(RaftClient(f"unix://{tmp_path}/{follower.id}.sock"))
+
+
+def test_members_change_from_any_host(cluster: Cluster, client: RaftClient) -> None:
+    new = cluster.add()
+
+    assert client.add_voter(new.id, new.address, catch_up=True) > 0
+    assert cluster.leader().node.get_configuration().result().has_vote(new.id)
+    assert new.id in {peer.id for peer in client.peers(of_leader=True) if peer.match_index}
+    client.demote_voter(new.id)
+    client.remove_server(new.id)
+    with pytest.raises(NoSuchServerError, match="there is no server 'n9': the members are"):
+        client.remove_server("n9")
+
+
+def test_leadership_is_handed_over_from_any_host(cluster: Cluster, client: RaftClient) -> None:
+    own = client.stats()["server_id"]
+
+    assert client.leadership_transfer(own) == own  # which asks for its own election
+
+
+def test_a_host_that_does_not_lead_replaces_the_state_of_all(
+    cluster: Cluster, client: RaftClient, tmp_path: Path
+) -> None:
+    index = client.save_backup(f"{tmp_path}/monday")
+    apply_count(cluster.leader(), 2, b"later")
+
+    assert client.restore_backup(f"{tmp_path}/monday") == index
+
+    assert cluster.assert_same_state() == [b"command-%d" % n for n in range(3)]
+
+
+def test_a_backup_that_is_spoiled_on_its_way_changes_nothing(
+    cluster: Cluster, client: RaftClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.save_backup(f"{tmp_path}/monday")
+    change = client._change
+
+    def spoil(method: str, *arguments: object) -> object:
+        if method == "write_restore":
+            arguments = (*arguments[:2], b"?" * len(arguments[2]))  # type: ignore[arg-type]
+        return change(method, *arguments)
+
+    monkeypatch.setattr(client, "_change", spoil)
+    with pytest.raises(SnapshotError):
+        client.restore_backup(f"{tmp_path}/monday")
+
+    assert cluster.assert_same_state() == [b"command-%d" % n for n in range(3)]
+
+
+def test_a_leader_that_is_not_served_is_named(cluster: Cluster, tmp_path: Path) -> None:
+    """As is one of an earlier release."""
+    address = f"unix://{tmp_path}/raft.sock"
+    with (
+        Endpoint(cluster.followers()[0].node, address),
+        RaftClient(address) as client,
+        pytest.raises(NotLeaderError) as refused,
+    ):
+        client.leadership_transfer(client.stats()["server_id"])
+
+    assert refused.value.leader_id == cluster.leader().id
+
+
+def test_a_server_without_a_vote_changes_nothing(cluster: Cluster, client: RaftClient) -> None:
+    """It gets the log, but could not lead: its clients have no more rights than it has."""
+    client.demote_voter(client.stats()["server_id"])
+    wait_for(lambda: not client.get_configuration().has_vote(client.stats()["server_id"]))
+
+    with pytest.raises(NotLeaderError):
+        client.leadership_transfer()
+
+
+# ---- messages ----
+
+
+def errand(leader: Member, sender: Member, number: bytes, question: bytes = b"") -> ErrandResponse:
+    transport = InmemTransport("somebody", ANSWER)
+    transport.connect(leader.address, leader.transport)
+    request = ErrandRequest(header_of(sender), number, question)
+    return transport.run_errand(leader.id, leader.address, request, ANSWER)
+
+
+def test_a_question_that_comes_twice_is_one_errand(
+    cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    done: list[str] = []
+    monkeypatch.setitem(
+        leader.node._core.take_errand.__self__._methods,  # type: ignore[union-attr]
+        "snapshot",
+        lambda: done.append("snapshot"),
+    )
+    assert errand(leader, follower, b"").is_known  # this one may ask
+    assert not errand(leader, follower, b"1").is_known
+    for _ in range(2):
+        assert errand(leader, follower, b"1", pack(["snapshot"])).is_known
+    wait_for(lambda: errand(leader, follower, b"1").answer)
+
+    assert done == ["snapshot"]
+
+
+def test_an_errand_whose_leader_is_lost_is_in_doubt(
+    cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft.ipc.admin._PATIENCE", 0.2)
+    monkeypatch.setattr("raft.ipc.admin._LOOK", 0.01)  # so that it is asked again
+    new = cluster.add()
+    cluster.disconnect(new)  # so that it takes long
+
+    leader = cluster.leader()
+    add = leader.node.add_voter
+
+    def lose(*arguments: object, **rest: object) -> object:
+        cluster.disconnect(leader)
+        return add(*arguments, **rest)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(leader.node, "add_voter", lose)
+    with pytest.raises(OutcomeUnknownError, match="See `raft status`"):
+        client.add_voter(new.id, new.address, catch_up=True)
+
+
+def test_the_removal_of_a_leader_that_ends_without_an_answer_is_done(
+    cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft.ipc.admin._LOOK", 0.01)
+    leader, end = cluster.leader(), _Errand.end
+
+    def end_unheard(errand: _Errand, answer: object) -> None:
+        cluster.disconnect(leader)
+        end(errand, answer)
+
+    monkeypatch.setattr(_Errand, "end", end_unheard)
+    leader.is_running = False
+
+    assert client.remove_server(leader.id) == cluster.leader().node.get_configuration().index()
+
+
+def test_what_is_wanted_while_nobody_leads_is_done_by_the_next_leader(
+    cluster: Cluster, client: RaftClient
+) -> None:
+    """Operators ask for it just then: a host is down, and is to leave."""
+    leader = cluster.leader()
+    leader.node.shutdown()
+    leader.is_running = False
+
+    assert client.demote_voter(leader.id) > 0
+    assert client.remove_server(leader.id) > 0
+
+    assert cluster.leader().node.get_configuration().result().server(leader.id) is None
+
+
+def test_to_hand_leadership_to_the_leader_is_done_already(cluster: Cluster, tmp_path: Path) -> None:
+    leader = cluster.leader()
+    address = f"unix://{tmp_path}/leader.sock"
+
+    with Endpoint(leader.node, address), RaftClient(address) as client:
+        assert client.leadership_transfer(leader.id) == leader.id

@@ -1,0 +1,113 @@
+"""Backups and restores that a client begins and leaves cost the node nothing for long."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raft.client import RaftClient
+from raft.endpoint import Endpoint
+from raft.errors import NotAppliedError, SnapshotError
+from raft.ipc import backup_transfer as copies
+from raft.testing.cluster import Cluster, wait_for
+from tests.integration.cluster.helpers import ANSWER, apply_count
+
+
+@pytest.fixture
+def addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
+    """Where the leader and a follower are served; each keeps two copies at most."""
+    monkeypatch.setattr(copies, "_MOST_COPIES", 2, raising=False)
+    with Cluster(1) as cluster, ExitStack() as served:
+        leader, follower = cluster.leader(), cluster.add()
+        leader.node.add_voter(follower.id, follower.address).result(ANSWER)
+        apply_count(leader, 3)
+        cluster.assert_same_state()
+        members = {"leader": leader, "follower": follower}
+        for role, member in members.items():
+            served.enter_context(Endpoint(member.node, f"unix://{tmp_path}/{role}"))
+        yield {role: f"unix://{tmp_path}/{role}" for role in members}
+
+
+@pytest.fixture
+def client(addresses: dict[str, str]) -> Iterator[RaftClient]:
+    with RaftClient(addresses["leader"]) as client:
+        yield client
+
+
+def succeeds(client: RaftClient, *request: Any) -> bool:
+    try:
+        client._change(*request)
+    except NotAppliedError:
+        return False
+    return True
+
+
+def test_only_some_copies_are_open_at_a_time(client: RaftClient, tmp_path: Path) -> None:
+    number, _ = client._change("open_state")
+    for _ in range(2):  # those that have ended do not count
+        client.save_backup(f"{tmp_path}/backup")
+        client.restore_backup(f"{tmp_path}/backup")
+    client._change("open_state")
+
+    with pytest.raises(NotAppliedError, match="2 backups and restores are under way"):
+        client.save_backup(f"{tmp_path}/backup")
+    client._change("read_state", number, 0)
+    assert client.save_backup(f"{tmp_path}/backup") > 0
+
+
+@pytest.mark.parametrize(
+    ("role", "method"),
+    [("leader", "open_state"), ("leader", "begin_restore"), ("follower", "begin_restore")],
+)
+def test_copies_end_with_their_connection(
+    client: RaftClient, addresses: dict[str, str], role: str, method: str
+) -> None:
+    request = [method] if method == "open_state" else [method, client._change("describe_state")]
+    with RaftClient(addresses[role]) as leaving:
+        assert [succeeds(leaving, *request) for _ in range(3)] == [True, True, False]
+
+    for _ in range(2):
+        wait_for(lambda: succeeds(client, *request), ANSWER, "a free place")
+
+
+def test_a_copy_that_nobody_uses_gives_way(
+    client: RaftClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(copies, "_LONGEST_PAUSE", -1.0)
+
+    assert all(succeeds(client, "open_state") for _ in range(3))
+
+
+def test_a_restore_that_fails_at_the_client_leaves_no_copy(
+    client: RaftClient, tmp_path: Path
+) -> None:
+    client.save_backup(f"{tmp_path}/backup")
+
+    def ask(method: str, *arguments: Any) -> Any:
+        if method == "write_restore":
+            raise InterruptedError
+        return client._change(method, *arguments)
+
+    with pytest.raises(InterruptedError):
+        copies.send_state(ask, f"{tmp_path}/backup")
+
+    assert [succeeds(client, "open_state") for _ in range(3)] == [True, True, False]
+
+
+@pytest.mark.parametrize(("offset", "beyond"), [(0, 1), (1, -1), (-1, 0), (1 << 20, 0)])
+def test_a_copy_cannot_exceed_the_size_that_was_named(
+    client: RaftClient, offset: int, beyond: int
+) -> None:
+    _, packed = client._change("open_state")
+    size = copies._unpack(packed).size
+    number = client._change("begin_restore", packed)
+
+    with pytest.raises(SnapshotError, match=f"the backup has {size:,} bytes"):
+        client._change("write_restore", number, offset, bytes(size + beyond))
+
+    for _ in range(2):  # the same may come twice
+        client._change("write_restore", number, 0, bytes(size))

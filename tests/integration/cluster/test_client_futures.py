@@ -1,0 +1,195 @@
+"""`apply`, `barrier` and `read_barrier` behave alike on a node and on a client of that node."""
+
+import asyncio
+import gc
+import os
+import queue
+import threading
+from concurrent import futures
+
+import pytest
+
+from raft import (
+    CommandTooLargeError,
+    EnqueueTimeoutError,
+    ForkedProcessError,
+    NotAppliedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    TransportShutdownError,
+)
+from raft.client import RaftClient
+from raft.endpoint import Endpoint, _Connection
+from raft.testing import Cluster
+from raft.testing.fsm import RecordingFSM
+from tests.integration.cluster.helpers import ANSWER
+
+
+class Shop(RecordingFSM):
+    def __init__(self):
+        super().__init__()
+        self.entered, self.resume = threading.Event(), threading.Event()
+
+    def apply(self, log):
+        count = super().apply(log)
+        if log.data == b"bad":
+            raise ValueError("sold out")
+        if log.data == b"wait":
+            self.entered.set()
+            self.resume.wait(ANSWER)
+        return count
+
+
+def configure(config):
+    """Let the leader accept few bytes at a time, so that requests have to wait for room."""
+    config.max_pending_bytes = config.max_command_bytes = 8
+
+
+@pytest.fixture
+def cluster():
+    with Cluster(3, make_fsm=Shop, configure=configure) as cluster:
+        yield cluster
+        for member in cluster.members.values():
+            member.fsm.resume.set()
+
+
+@pytest.fixture
+def leader(cluster):
+    return cluster.leader()
+
+
+@pytest.fixture
+def address(tmp_path):
+    return f"unix://{tmp_path}/raft.sock"
+
+
+@pytest.fixture
+def client(leader, address):
+    with Endpoint(leader.node, address), RaftClient(address) as client:
+        yield client
+
+
+@pytest.fixture(params=["node", "client"])
+def either(request, leader, client):
+    return leader.node if request.param == "node" else client
+
+
+def test_apply_gives_the_result_and_the_index(either, leader):
+    future = either.apply(b"a")
+
+    assert (future.result(ANSWER), future.response(), future.error()) == (1, 1, None)
+    assert future.index() == leader.fsm.logs()[-1].index
+    assert leader.fsm.logs()[-1].extensions == b""
+
+
+def test_errors_arrive_in_the_future(either):
+    refused = either.apply(b"bad")
+
+    assert repr(refused.exception(ANSWER)) == "ValueError('sold out')"
+    assert refused.index() > 0
+    assert isinstance(either.apply(b"x" * 9).exception(ANSWER), CommandTooLargeError)
+    with pytest.raises(TypeError, match="encode it first"):
+        either.apply("text")
+
+
+def test_commands_keep_their_order_when_the_queue_is_full(either, leader):
+    commands = [b"%04d" % number for number in range(100)]
+
+    pending = [either.apply(command) for command in commands]
+    either.barrier().result(ANSWER)
+
+    assert leader.fsm.commands() == commands
+    assert [each.result(ANSWER) for each in pending] == list(range(1, 101))
+
+
+def test_a_command_that_finds_no_room_in_time_has_no_effect(either, leader):
+    first = either.apply(b"wait")
+    assert leader.fsm.entered.wait(ANSWER)
+
+    late = either.apply(b"too late", 0.01).exception(ANSWER)
+    leader.fsm.resume.set()
+    either.barrier().result(ANSWER)
+
+    assert isinstance(late, EnqueueTimeoutError)
+    assert (first.result(ANSWER), leader.fsm.commands()) == (1, [b"wait"])
+
+
+@pytest.mark.parametrize("lease", [False, True])
+def test_read_barrier_gives_an_index_that_covers_earlier_writes(either, lease):
+    written = either.apply(b"a")
+    written.result(ANSWER)
+
+    assert either.read_barrier(lease=lease).result(ANSWER) >= written.index()
+
+
+def test_a_callback_may_wait_for_another_command(either):
+    results = queue.Queue()
+
+    either.apply(b"a").add_done_callback(lambda _: results.put(either.apply(b"b").result(ANSWER)))
+
+    assert results.get(timeout=ANSWER) == 2
+
+
+def test_the_futures_work_with_the_standard_library(either):
+    async def write():
+        return await asyncio.wrap_future(either.apply(b"a"))
+
+    assert asyncio.run(write()) == 1
+    assert not futures.wait([either.apply(b"b"), either.barrier()], ANSWER).not_done
+
+
+def test_a_follower_rejects_writes_and_serves_read_barriers(cluster, leader, address):
+    follower = cluster.followers()[0]
+    leader.node.apply(b"a").result(ANSWER)
+
+    with Endpoint(follower.node, address), RaftClient(address) as client:
+        client.read_barrier().result(ANSWER)
+        assert follower.fsm.commands() == [b"a"]
+        with pytest.raises(NotLeaderError, match="use `call`") as raised:
+            client.apply(b"b").result(ANSWER)
+        assert raised.value.leader_id == leader.id
+        assert isinstance(client.barrier().exception(ANSWER), NotLeaderError)
+
+
+def test_a_future_keeps_its_client_connected(client, leader, address):
+    future = RaftClient(address).apply(b"wait")
+    gc.collect()
+    leader.fsm.resume.set()
+
+    assert future.result(ANSWER) == 1
+
+
+def test_the_outcome_is_unknown_if_the_connection_ends(leader, address):
+    with RaftClient(address) as client:
+        with Endpoint(leader.node, address):
+            sent, queued = client.apply(b"wait"), client.apply(b"no room")
+            assert leader.fsm.entered.wait(ANSWER)
+        assert isinstance(sent.exception(ANSWER), OutcomeUnknownError)
+        assert queued.exception(ANSWER) is not None
+
+        leader.fsm.resume.set()
+        with Endpoint(leader.node, address):
+            client.barrier().result(ANSWER)
+    assert leader.fsm.commands() == [b"wait"]
+
+
+def test_without_a_node_the_future_fails_and_nothing_is_applied(address):
+    with RaftClient(address) as client, pytest.raises(EnqueueTimeoutError, match="no node serves"):
+        client.apply(b"a", 0).result(0)
+    assert isinstance(client.apply(b"a").exception(0), TransportShutdownError)
+
+
+def test_a_node_of_an_earlier_release_gets_advice(client, monkeypatch):
+    monkeypatch.setattr(_Connection, "_begin", _Connection._begin_errand)
+
+    with pytest.raises(NotAppliedError, match="upgrade the node, or use `call`"):
+        client.apply(b"a").result(ANSWER)
+
+
+def test_a_forked_child_cannot_wait_for_its_parents_request(client, monkeypatch):
+    future = client.apply(b"wait")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(future._host, "pid", os.getpid() + 1)
+        with pytest.raises(ForkedProcessError):
+            future.result()

@@ -1,0 +1,63 @@
+"""Sessions of clients: forgotten ones, and more clients than there is room for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from raft.client import RaftClient
+from raft.endpoint import Endpoint
+from raft.sessions import ExactlyOnce
+from raft.testing.cluster import Cluster, Member
+from raft.testing.fsm import RecordingFSM
+from tests.integration.cluster.helpers import ANSWER
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[Member]:
+    with Cluster(1, make_fsm=lambda: ExactlyOnce(RecordingFSM())) as cluster:
+        leader = cluster.leader()
+        with Endpoint(leader.node, f"unix://{tmp_path}/s"):
+            yield leader
+
+
+def entries(host: Member, clients: list[RaftClient]) -> int:
+    """Return how many entries a command of each client takes."""
+    before = host.node.last_index()
+    for client in clients:
+        client.call(b"x", ANSWER)
+    return host.node.last_index() - before
+
+
+def test_a_client_whose_session_is_forgotten_opens_another(host: Member, tmp_path: Path) -> None:
+    """Else each of its later commands is refused once, and its locks are not free when it ends."""
+    with RaftClient(f"unix://{tmp_path}/s") as client:
+        assert client.call(b"x", ANSWER) == 1
+        host.fsm._sessions.clear()  # as after an hour without a command
+
+        assert entries(host, [client]) == 3  # refused, another session, and the command
+        assert entries(host, [client]) == 1
+    assert host.fsm.fsm.commands() == [b"x"] * 3
+
+
+def test_an_early_client_goes_on_in_the_session_of_the_node(
+    host: Member, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Clients of 8be7f14 say False in place of 0, and open no other session."""
+    monkeypatch.setattr("raft.client.int", bool, raising=False)
+    with RaftClient(f"unix://{tmp_path}/s") as client:
+        client.call(b"x", ANSWER)
+        host.fsm._sessions.clear()
+
+        assert client.call(b"x", ANSWER) == 2
+
+
+def test_more_clients_than_there_is_room_for_push_nobody_out(host: Member, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        clients = [stack.enter_context(RaftClient(f"unix://{tmp_path}/s")) for _ in range(80)]
+        entries(host, clients)  # opens sessions
+
+        assert entries(host, clients) == 80

@@ -1,0 +1,348 @@
+"""Troubles of a night, staged: `raft doctor` says what is wrong, and what to do next."""
+
+from __future__ import annotations
+
+import errno
+import re
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from examples.kv.tour import free_address
+from raft import Config, Log, Raft, RaftState
+from raft.cli.admin import DONE, FAILED, NO_LEADER, TROUBLE
+from raft.cli.doctor import View, compare
+from raft.cli.main import main
+from raft.endpoint import Endpoint
+from raft.errors import SnapshotError
+from raft.folder import open_node
+from raft.stores import InmemStore
+from raft.testing.cluster import SCALE, Cluster, wait_for
+from raft.testing.fsm import RecordingFSM
+from raft.types import Peer, ServerSuffrage
+from tests.integration.cluster.helpers import ANSWER, apply_count, setting
+
+Doctor = Callable[..., tuple[int, str]]
+
+
+@pytest.fixture
+def doctor(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> Doctor:
+    """Runs `raft doctor` for nodes; returns its status and what it says."""
+    monkeypatch.setattr("raft.cli.doctor._LOOK", 0.05 * SCALE)
+    monkeypatch.setattr("raft.cli.doctor._PATIENCE", 0.5 * SCALE)
+
+    def run(*nodes: Raft) -> tuple[int, str]:
+        arguments = []
+        with ExitStack() as served:
+            for number, node in enumerate(nodes):
+                arguments += ["--socket", f"unix://{tmp_path}/{number}.sock"]
+                served.enter_context(Endpoint(node, arguments[-1]))
+            status = main(["doctor", *arguments])
+        said = capsys.readouterr().out
+        print(said)  # for who reads them by `pytest -rP`
+        return status, said
+
+    return run
+
+
+def says(node: Raft, pattern: str) -> str:
+    """Wait until a node says something, and return that sentence."""
+    found = wait_for(lambda: [s for s in node.explain() if re.search(pattern, s)], what=pattern)
+    return str(found[0])
+
+
+def test_a_healthy_cluster(doctor: Doctor) -> None:
+    with Cluster(3) as cluster:
+        leader, follower = cluster.leader(), cluster.followers()[0]
+        apply_count(leader, 3)
+        wait_for(lambda: not leader.node.explain())
+
+        assert doctor(leader.node) == (
+            DONE,
+            f"{leader.id} leads in term {leader.node.current_term()}.\n"
+            "Nothing is wrong, as far as is known here.\n",
+        )
+        status, said = doctor(follower.node)
+        assert status == DONE
+        assert f"The leader knows more: run this on the host of {leader.id}, too." in said
+
+
+# ---- the way to other servers ----
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Callable[..., Raft]]:
+    """Starts nodes that talk by TCP: their errors are those of a real network."""
+    quick = Config("any", heartbeat_timeout=0.3 * SCALE, election_timeout=0.3 * SCALE)
+    quick.leader_lease_timeout = quick.heartbeat_timeout
+    with ExitStack() as nodes:
+
+        def start(name: str, members: dict[str, str], folder: str = "") -> Raft:
+            path = tmp_path / (folder or name)
+            node = open_node(path, RecordingFSM(), name, members, config=quick)
+            return nodes.enter_context(node)
+
+        yield start
+
+
+def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
+    start: Callable[..., Raft], doctor: Doctor
+) -> None:
+    members = {name: free_address() for name in ("n1", "n2", "n3")}
+    strangers = {name: {name: free_address()} for name in ("m1", "m2")}  # clusters of their own
+    nodes = {name: start(name, members) for name in members}
+    for name, stranger in strangers.items():
+        start(name, stranger).call(b"x", ANSWER)
+    nodes["n1"].call(b"x", ANSWER)
+    leader = nodes[nodes["n1"].leader_with_id()[1]]
+    for name, address in {
+        "stopped": free_address(),
+        "misspelt": "nowhere.invalid:7000",
+        "m1": strangers["m1"]["m1"],
+        "mistaken": strangers["m2"]["m2"],
+    }.items():
+        leader.add_nonvoter(name, address).result(ANSWER)
+    empty = next(name for name in members if nodes[name] is not leader)
+    nodes[empty].shutdown().result(ANSWER)
+    start(empty, members, "new volume")
+
+    assert says(leader, "stopped").endswith("Nothing listens there: start its service.")
+    assert says(leader, "misspelt.*(not known|resolution)").endswith("or correct the address.")
+    assert says(leader, "m1 .*belongs to cluster").endswith("start it over an empty folder.")
+    assert says(leader, "mistaken.*was expected").endswith("Correct the address.")
+    assert f"say `raft remove {empty}`" in says(leader, f"{empty} has lost")
+    assert says(leader, "If one more server fails, no command works.")
+    assert doctor(leader)[0] == TROUBLE
+
+
+def test_a_cluster_that_no_server_may_leave(doctor: Doctor) -> None:
+    with Cluster(2) as cluster:
+        leader = cluster.leader()
+        leader.node.barrier().result(ANSWER)
+
+        status, said = doctor(leader.node)
+
+        assert status == DONE
+        assert said.endswith("But if one server fails, no command works. Three servers are safe.\n")
+
+
+def test_no_quorum(start: Callable[..., Raft], doctor: Doctor) -> None:
+    members = {name: free_address() for name in ("n1", "n2", "n3")}
+    nodes = {name: start(name, members) for name in members}
+    nodes["n1"].call(b"x", ANSWER)
+    for name in ("n2", "n3"):
+        nodes[name].shutdown().result(ANSWER)
+
+    says(nodes["n1"], "n3 has not voted")
+    status, said = doctor(nodes["n1"])
+
+    assert status == NO_LEADER
+    assert said.startswith(
+        "No leader is known here, so no command works on this host.\nn1 got 1 of 3 votes"
+    )
+    assert said.count("Nothing listens there: start its service.") == 2
+
+
+def test_a_link_that_works_one_way(doctor: Doctor) -> None:
+    with Cluster(3) as cluster:
+        leader, deaf = cluster.leader(), cluster.followers()[0]
+        cluster.cut(leader, deaf)
+
+        says(leader.node, f"{deaf.id} has been missing")
+        _, said = doctor(leader.node, deaf.node)
+
+        assert f"{deaf.id} runs, but {leader.id} does not reach it at {deaf.address}." in said
+
+
+def test_another_protocol_version(doctor: Doctor) -> None:
+    with Cluster(2) as cluster:
+        leader, other = cluster.leader(), cluster.followers()[0]
+        cluster.disconnect(leader)
+        wait_for(lambda: not leader.is_leader())
+        for member in (leader, other):
+            core = member.node._core
+            core.header = replace(core.header, protocol_version=4)
+        cluster.heal()
+
+        said = says(other.node, "unsupported protocol version 4")
+
+        assert said.endswith("Install the newer version of raft-threads on both.")
+        assert doctor(other.node)[0] == NO_LEADER
+
+
+def test_a_transfer_to_a_server_that_is_cut_off(doctor: Doctor) -> None:
+    with Cluster(3, configure=setting(election_timeout=3.0 * SCALE)) as cluster:
+        leader, target = cluster.leader(), cluster.followers()[0]
+        cluster.disconnect(target)
+        leader.node.apply(b"x").result(ANSWER)
+        transfer = leader.node.leadership_transfer_to_server(target.id, target.address)
+
+        says(leader.node, f"Leadership is being handed to {target.id}")
+        doctor(leader.node)
+
+        assert transfer.error(ANSWER) is not None
+        assert not [s for s in leader.node.explain() if "handed" in s]
+
+
+# ---- disks ----
+
+
+class PoorStore(InmemStore):
+    """A disk that is slow, or full."""
+
+    seconds = 0.0
+    is_nearly_full = False
+
+    def _store(self, logs: Sequence[Log]) -> None:
+        threading.Event().wait(self.seconds)
+        super()._store(logs)
+
+    def is_full(self) -> bool:
+        return self.is_nearly_full
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_full", "pattern"),
+    [(0.3, False, "disk is slow: the last writes took"), (0.0, True, "disk is nearly full")],
+)
+def test_a_slow_disk_and_a_full_one(
+    seconds: float,
+    is_full: bool,
+    pattern: str,
+    doctor: Doctor,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE", 0.2)
+    store = PoorStore()
+    with Cluster(0) as cluster:
+        member = cluster.add(logs=store, stable=store)
+        cluster.bootstrap()
+        leader = cluster.leader().node
+        store.seconds, store.is_nearly_full = seconds, is_full
+        for _ in range(4):
+            leader.apply(b"x").error(ANSWER)
+
+        says(member.node, pattern)
+        status, said = doctor(member.node)
+        assert status == TROUBLE
+        assert ("A write takes " in said) is not is_full
+
+
+# ---- state machines ----
+
+
+class PoorFSM(RecordingFSM):
+    """Waits for ever, or lacks room."""
+
+    is_free = threading.Event()
+
+    def apply(self, log: Log) -> int:
+        if log.data == b"wait":
+            self.is_free.wait(ANSWER)
+        if log.data == b"large":
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return super().apply(log)
+
+
+def test_a_state_machine_that_waits(doctor: Doctor, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raft.engine.diagnostics.explain._LONG_APPLY", 0.1)
+    with Cluster(1, make_fsm=PoorFSM) as cluster:
+        node = cluster.leader().node
+        before = node.barrier()
+        before.result(ANSWER)  # so that the command is not applied together with others
+        PoorFSM.is_free.clear()
+        try:
+            node.apply(b"wait")
+
+            says(
+                node, f"has been busy for .* with entry {before.index() + 1} and what came with it"
+            )
+            doctor(node)
+        finally:
+            PoorFSM.is_free.set()
+
+
+class TextFSM(RecordingFSM):
+    """Returns its state as a string, until somebody corrects that."""
+
+    is_corrected = False
+
+    def snapshot(self) -> Any:
+        return b"" if self.is_corrected else ""
+
+
+def test_a_state_machine_whose_snapshots_fail(doctor: Doctor) -> None:
+    with Cluster(1, make_fsm=TextFSM) as cluster:
+        leader = cluster.leader()
+        leader.node.call(b"x", ANSWER)
+        with pytest.raises(SnapshotError, match="returned str: return bytes, or an object"):
+            leader.node.snapshot().result(ANSWER)
+
+        status, said = doctor(leader.node)
+
+        assert status == TROUBLE
+        assert "The last snapshot of this server failed: the FSM took no snapshot: " in said
+        leader.fsm.is_corrected = True
+        leader.node.snapshot().result(ANSWER)
+        assert leader.node.explain() == []
+
+
+def test_a_state_machine_that_halts_its_node() -> None:
+    with Cluster(1, make_fsm=PoorFSM) as cluster:
+        node = cluster.leader().node
+        node.apply(b"large").error(ANSWER)
+        wait_for(lambda: node.state() is RaftState.SHUTDOWN)
+
+        (said,) = node.explain()
+
+        assert said.startswith("This node has ended: FSM.apply raised OSError(28, ")
+
+
+# ---- what several nodes say ----
+
+
+def view(name: str, term: int = 1, **fields: object) -> View:
+    stats = {"term": str(term), "cluster_id": str(fields.pop("cluster", "c"))}
+    return View(name, [], stats, **fields)  # type: ignore[arg-type]  # tests name them
+
+
+def test_nodes_that_contradict_each_other() -> None:
+    silent = Peer("n2", "n2:1", ServerSuffrage.VOTER, failures=3)
+
+    assert list(compare([view("n1"), view("n2")])) == []
+    (split,) = compare([view("n1", 5, leader="n1"), view("n2", 4, leader="n2")])
+    (link,) = compare([view("n1", peers=[silent]), view("n2")])
+    (clock,) = compare([view("n1", clock=60.2), view("n2")])
+    (clusters,) = compare([view("n1"), view("n2", cluster="d")])
+    (timeouts,) = compare([view("n1", timeouts=(1.0, 1.0)), view("n2", timeouts=(0.2, 0.5))])
+
+    assert split.startswith("n2 and n1 both believe to lead. n1 has the later term.")
+    assert link.startswith("n2 runs, but n1 does not reach it at n2:1.")
+    assert clock.startswith("The clock of n1 is 60 s ahead of that of n2.")
+    assert clusters.startswith("n1 and n2 belong to different clusters.")
+    assert "differ (n1: 1 and 1 s; n2: 0.2 and 0.5 s)" in timeouts
+
+
+def test_the_sockets_may_stand_before_the_command(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft.cli.admin._START_SECONDS", 0.1)
+    sockets = [f"unix://{tmp_path}/{name}.sock" for name in ("n1", "n2")]
+
+    assert main(["--socket", sockets[0], "--socket", sockets[1], "doctor"]) == FAILED
+
+    said = capsys.readouterr().out
+    assert all(f"{each}: no node serves" in said for each in sockets)
+
+
+def test_a_node_that_does_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raft.cli.admin._START_SECONDS", 0.1)
+
+    assert main(["doctor", "--socket", f"unix://{tmp_path}/raft.sock"]) == FAILED

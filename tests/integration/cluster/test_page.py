@@ -1,0 +1,503 @@
+"""The operators' page: what it shows, whom it refuses, and that a browser runs it."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+from flask import Flask
+from flask.testing import FlaskClient
+from werkzeug.serving import make_server
+from werkzeug.wrappers import Response
+
+from examples.kv.tour import free_address
+from raft import Config, InvalidConfigError
+from raft.cli.serve import allow_many_files
+from raft.client import RaftClient
+from raft.contrib.web import MOST_BYTES, make_page
+from raft.contrib.web.actions import ACTIONS
+from raft.endpoint import Endpoint
+from raft.shared import Shared, SharedMachine
+from raft.testing.cluster import SCALE, Cluster
+from raft.testing.fsm import RecordingFSM
+from raft.transport.listening import split_address
+from tests.integration.cluster.browser import PROGRAM, Browser
+from tests.integration.cluster.helpers import ANSWER, apply_count
+from tests.integration.cluster.shop import sell, shop
+
+TOKEN = "a token of operators"
+HOST = "http://localhost"
+ADD = "taken = (window.taken || 0) + 1"
+NASTY = f'"><script>{ADD}</script><img src="x:" onerror="{ADD}">'
+
+
+def wait_longer(config: Config) -> None:
+    """Let no election come of a browser that takes all processors for a while."""
+    config.heartbeat_timeout = config.election_timeout = config.leader_lease_timeout = 1.0 * SCALE
+
+
+@pytest.fixture
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    has_browser = "browser" in request.fixturenames
+    with Cluster(
+        3,
+        configure=wait_longer if has_browser else lambda _: None,
+        make_fsm=(lambda: SharedMachine(RecordingFSM())) if has_browser else RecordingFSM,
+    ) as cluster:
+        apply_count(cluster.leader(), 3)
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster: Cluster, tmp_path: Path) -> Iterator[RaftClient]:
+    address = f"unix://{tmp_path}/raft.sock"
+    with Endpoint(cluster.leader().node, address), RaftClient(address) as client:
+        yield client
+
+
+@pytest.fixture
+def visitor(client: RaftClient) -> FlaskClient:
+    return make_page(client, token=TOKEN).test_client()
+
+
+def log_in(visitor: FlaskClient, token: str = TOKEN) -> str:
+    visitor.post("/login", data={"token": token}, headers={"Origin": HOST})
+    return visitor.get("/").text
+
+
+def press(visitor: FlaskClient, action: str, **data: str) -> str:
+    """Press a button of the page; return the page after it."""
+    headers = {"Origin": HOST}
+    return visitor.post(f"/do/{action}", data=data, headers=headers, follow_redirects=True).text
+
+
+def test_an_operator_sees_the_cluster_and_changes_it(
+    visitor: FlaskClient, cluster: Cluster
+) -> None:
+    leader, other = cluster.leader(), cluster.followers()[0]
+    page = log_in(visitor)
+    assert re.search(rf"<h1>The cluster is up.*{leader.id} has led for \d+ s", page, re.DOTALL)
+    assert "This node has no shared parts" in page
+    assert "This node has no shared parts" in visitor.get("/runs").text
+
+    page = press(visitor, "transfer", id=other.id)
+
+    assert f"{other.id} leads." in page
+    assert f"{leader.id} hands leadership to {other.id} (term " in page
+    assert cluster.leader() is other
+    assert "Nothing was changed: " in press(visitor, "remove", id="n9")
+
+
+def test_the_page_of_any_host_shows_and_changes_all(cluster: Cluster, tmp_path: Path) -> None:
+    leader, (follower, other) = cluster.leader(), cluster.followers()
+    address = f"unix://{tmp_path}/raft.sock"
+    with (
+        Endpoint(leader.node, f"unix://{tmp_path}/leader.sock"),  # every host has one
+        Endpoint(follower.node, address),
+        RaftClient(address) as client,
+    ):
+        visitor = make_page(client, token=TOKEN).test_client()
+        page = log_in(visitor)
+        assert f'aria-label="Take vote: {other.id}"' in page
+        assert page.count("keeps up") == 2
+
+        assert f"{other.id} has no vote." in press(visitor, "demote", id=other.id)
+
+        cluster.stop(other)  # only the leader notices
+        cluster.wait_for(lambda: f"{leader.id} reports: {other.id} " in visitor.get("/").text)
+        assert "Give vote" not in visitor.get("/").text
+
+
+def test_a_host_that_cannot_ask_the_leader_offers_no_change(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    address = f"unix://{tmp_path}/raft.sock"  # the leader has no endpoint, as in an early release
+    with Endpoint(cluster.followers()[0].node, address), RaftClient(address) as client:
+        page = log_in(make_page(client, token=TOKEN).test_client())
+
+    assert "<h1>The cluster is up" in page
+    assert "The leader cannot be asked from here" in page
+    assert re.findall('action="/do/(.*?)"', page) == ["snapshot"]
+
+
+def test_a_node_that_is_away_is_reported_soon(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("raft.contrib.web.cluster", "raft.contrib.web.actions"):
+        monkeypatch.setattr(f"{module}.PATIENCE", 0.05)
+    with RaftClient(f"unix://{tmp_path}/raft.sock") as client:
+        visitor = make_page(client, token=TOKEN).test_client()
+        assert str(tmp_path) not in visitor.get("/").text
+
+        assert "<h1>The node of this host does not answer." in log_in(visitor)
+        assert visitor.get("/runs").status_code == 503
+        assert "Nothing was changed: the node of this host" in press(visitor, "snapshot")
+
+
+def test_a_server_without_a_vote_gets_one(
+    visitor: FlaskClient, cluster: Cluster, client: RaftClient
+) -> None:
+    new = cluster.add()
+    client.add_nonvoter(new.id, new.address)
+    assert f'aria-label="Give vote: {new.id}"' in log_in(visitor)
+
+    page = press(visitor, "add", id=new.id, address=new.address)
+
+    assert f"{new.id} has a vote." in page
+    assert f'aria-label="Take vote: {new.id}"' in page
+
+
+def test_a_server_that_the_majority_needs_cannot_be_removed(
+    visitor: FlaskClient, cluster: Cluster
+) -> None:
+    log_in(visitor)
+    leader, (lost, healthy) = cluster.leader(), cluster.followers()
+    cluster.stop(lost)
+    cluster.wait_for(lambda: any(peer.failures for peer in leader.node.peers()))
+
+    page = press(visitor, "remove", id=healthy.id)
+
+    assert f"Nothing was changed: without {healthy.id} no command would work" in page
+    assert sorted(re.findall(r'<button([^>]*) aria-label="(\w+ ?\w*: .*?)"', page)) == [
+        ("", f"Make leader: {healthy.id}"),
+        (' class="destroys"', f"Remove: {lost.id}"),
+        (' class="destroys"', f"Take vote: {lost.id}"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("token", "origin", "who"),
+    [
+        ("", HOST, "a stranger"),
+        ("wrong", HOST, "a stranger"),
+        (TOKEN, "http://elsewhere", "a request"),
+        (TOKEN, "", "a request"),
+        (TOKEN, "http://[", "a request"),
+    ],
+)
+def test_nobody_else_changes_anything(
+    visitor: FlaskClient,
+    cluster: Cluster,
+    caplog: pytest.LogCaptureFixture,
+    token: str,
+    origin: str,
+    who: str,
+) -> None:
+    leader = cluster.leader()
+    log_in(visitor, token)
+
+    assert_refused(visitor, origin, who, caplog)
+
+    assert cluster.leader() is leader
+    assert len(leader.node.get_configuration().result(1).voters()) == 3
+
+
+def assert_refused(
+    visitor: FlaskClient, origin: str, who: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Try every action: the page must refuse each, and log that without being flooded."""
+    caplog.clear()
+    for action in ACTIONS:
+        data = {"id": "n1", "address": "n1:1"}
+        answer = visitor.post(f"/do/{action}", data=data, headers={"Origin": origin})
+        assert answer.status_code == 403
+    assert caplog.text.count(f"refused {who} path=/do/{next(iter(ACTIONS))} ") == 1
+
+
+def test_it_works_behind_a_proxy_that_names_itself_as_the_host(
+    visitor: FlaskClient, cluster: Cluster
+) -> None:
+    """As nginx and Apache do unless told otherwise. The page's forms prove where they are from."""
+    behind = {"Host": "127.0.0.1:8080", "Origin": "https://cluster.example.com"}
+    visitor.post("/login", data={"token": TOKEN}, headers=behind, base_url="https://localhost")
+    page = visitor.get("/", headers=behind, base_url="https://localhost").text
+    form = re.search(r'name="form" value="(.+?)"', page)
+    assert form
+
+    def snapshot(proof: str) -> int:
+        data, place = {"form": proof}, "https://localhost"
+        return visitor.post("/do/snapshot", data=data, headers=behind, base_url=place).status_code
+
+    assert (snapshot(form[1]), snapshot("another"), snapshot("")) == (303, 403, 403)
+
+
+def test_a_visit_ends_when_the_operator_wants(visitor: FlaskClient) -> None:
+    assert "leads" in log_in(visitor)
+
+    visitor.post("/logout", headers={"Origin": HOST})
+
+    assert visitor.get("/").status_code == 401
+
+
+@pytest.mark.parametrize("logins", [0, 1])
+def test_a_copy_of_the_cookie_ends_with_the_visit(visitor: FlaskClient, logins: int) -> None:
+    thief, colleague = visitor.application.test_client(), visitor.application.test_client()
+    log_in(visitor)
+    log_in(colleague)
+    cookie = visitor.get_cookie("raft_page")
+    assert cookie is not None
+    thief.set_cookie("raft_page", cookie.value)
+    for _ in range(logins):
+        log_in(visitor)
+
+    visitor.post("/logout", headers={"Origin": HOST})
+
+    assert thief.get("/").status_code == 401
+    assert colleague.get("/").status_code == 200
+    assert "leads" in log_in(visitor)
+
+
+@pytest.mark.parametrize("said", [b"", b"GET /readyz HT"], ids=["silent", "half a request"])
+def test_idle_connections_keep_nobody_from_the_page(
+    client: RaftClient, tmp_path: Path, said: bytes
+) -> None:
+    pytest.importorskip("waitress")
+    allow_many_files()
+    listen, address = free_address(), f"unix://{tmp_path}/raft.sock"
+    command = [sys.executable, "-m", "raft", "web", "--socket", address, "--listen", listen]
+    environment = os.environ | {"RAFT_WEB_TOKEN": TOKEN}
+    with ExitStack() as opened:
+        page = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE)
+        opened.enter_context(page)
+        opened.callback(page.kill)
+        assert page.stdout is not None
+        page.stdout.readline()
+        for _ in range(700):  # more than it takes at a time
+            idle = opened.enter_context(socket.create_connection(split_address(listen), ANSWER))
+            idle.sendall(said)
+
+        asking = opened.enter_context(closing(HTTPConnection(listen, timeout=30.0)))
+        asking.request("GET", "/livez")
+
+        assert asking.getresponse().read() == b"ok\n"
+
+
+def test_a_cookie_over_https_never_goes_over_plain_http(visitor: FlaskClient) -> None:
+    origin = {"Origin": "https://localhost"}  # the proxy itself speaks HTTP
+    answer = visitor.post("/login", data={"token": TOKEN}, headers=origin)
+
+    assert "Secure" in answer.headers["Set-Cookie"]
+
+
+def test_strangers_get_nothing_to_guess_by_and_send_nothing_large(visitor: FlaskClient) -> None:
+    wrong = visitor.post("/login", data={"token": "wrong"}, headers={"Origin": HOST})
+    assert "Set-Cookie" not in wrong.headers
+    assert "This is not the token." in visitor.get(wrong.headers["Location"]).text
+
+    large = visitor.post("/login", data={"token": "x" * MOST_BYTES}, headers={"Origin": HOST})
+    assert large.status_code == 413
+
+
+def test_a_new_token_ends_all_visits(
+    client: RaftClient, visitor: FlaskClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    log_in(visitor)
+    cookie = visitor.get_cookie("raft_page")
+    assert cookie is not None
+
+    later = make_page(client, token="another one of operators").test_client()
+    later.set_cookie("raft_page", cookie.value)
+
+    assert later.get("/").status_code == 401
+    assert_refused(later, HOST, "a stranger", caplog)
+
+
+def test_a_stranger_writes_no_lines_into_the_log(
+    visitor: FlaskClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    visitor.get("/x%0Aoperator asks for action=remove")
+
+    assert "path=/x\\noperator asks" in caplog.text
+
+
+def test_strangers_see_whether_the_node_can_serve_and_no_more(
+    visitor: FlaskClient, cluster: Cluster
+) -> None:
+    assert [visitor.get(path).text for path in ("/livez", "/readyz")] == ["ok\n", "ok\n"]
+    assert "leads" not in visitor.get("/").text
+
+    cluster.disconnect(cluster.leader())
+
+    cluster.wait_for(lambda: visitor.get("/readyz").status_code == 503)
+    assert visitor.get("/livez").status_code == 200
+
+
+def test_the_page_is_never_open_to_all(client: RaftClient) -> None:
+    for token in ("", "short"):
+        with pytest.raises(InvalidConfigError, match="give a token of at least 16 characters"):
+            make_page(client, token=token)
+
+
+# ---- in a browser ----
+
+
+@contextmanager
+def served(page: Flask) -> Iterator[str]:
+    server = make_server("127.0.0.1", 0, page)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    try:
+        yield f"http://127.0.0.1:{server.port}/"
+    finally:
+        server.shutdown()
+        server.server_close()
+
+
+@pytest.fixture
+def browser(tmp_path: Path) -> Iterator[Browser]:
+    if PROGRAM is None and "CI" not in os.environ:
+        pytest.skip("needs Chromium")
+    with Browser(tmp_path / "profile") as browser:
+        yield browser
+
+
+def show_real_addresses(response: Response) -> Response:
+    """Name no address that only a server of tests has."""
+    response.set_data(re.sub(r"\bn(\d):1\b", r"10.0.0.\1:7000", response.get_data(as_text=True)))
+    return response
+
+
+@pytest.fixture
+def open_page(client: RaftClient, browser: Browser) -> Iterator[Browser]:
+    """Return a browser that shows the page to an operator."""
+    page = make_page(client, is_operator=lambda _: True)
+    if "PICTURES" in os.environ:
+        page.after_request(show_real_addresses)
+    with served(page) as url:
+        browser.open(url)
+        yield browser
+
+
+@pytest.mark.timeout(90)
+def test_a_browser_runs_the_page_and_nothing_that_a_name_brings(
+    client: RaftClient, open_page: Browser
+) -> None:
+    client.add_nonvoter(NASTY, f"{NASTY}:1")
+
+    # The page's own script runs.
+    open_page.wait_for("Number.isFinite(parseInt(find('rate').textContent))")
+    for place in ("h3", "dd", ".trouble"):
+        text = f"[...document.querySelectorAll('{place}')].map(each => each.textContent).join()"
+        open_page.wait_for(f"{text}.includes({json.dumps(NASTY)})")
+
+    assert open_page.run("document.querySelector('img')") is None
+    assert open_page.run("window.taken") is None
+
+
+@pytest.mark.timeout(90)
+def test_a_script_that_gets_into_the_page_does_not_run(
+    client: RaftClient, browser: Browser
+) -> None:
+    page = make_page(client, is_operator=lambda _: True)
+
+    @page.after_request
+    def spoil(response: Response) -> Response:
+        response.set_data(response.get_data(as_text=True).replace("<main>", f"<main>{NASTY}"))
+        return response
+
+    with served(page) as url:
+        browser.open(url)
+        assert browser.run("document.querySelectorAll('main img').length") == 1
+        assert browser.run("window.taken") is None
+
+        browser.ask("Page.setBypassCSP", enabled=True)  # so it is the policy that has stopped it
+        browser.open(f"{url}?again")
+        browser.wait_for("window.taken == 2")
+
+
+@pytest.mark.timeout(90)
+def test_an_operator_needs_no_mouse(client: RaftClient, cluster: Cluster, browser: Browser) -> None:
+    leader, (other, lost) = cluster.leader(), cluster.followers()
+    focus = "document.activeElement"
+    with served(make_page(client, token=TOKEN)) as url:
+        browser.open(url)
+        browser.wait_for(f"{focus}.name == 'token'")
+        browser.write(TOKEN)
+        browser.press("Enter")
+        browser.wait_for("document.getElementById('live')")
+
+        while browser.run(f"{focus}.ariaLabel") != f"Make leader: {other.id}":
+            browser.press("Tab")
+            assert browser.run(f"getComputedStyle({focus}).outlineStyle") == "solid"
+        cluster.stop(lost)
+        browser.wait_for("update().then(() => document.querySelector('#live .trouble'))")
+        assert browser.run(f"{focus}.ariaLabel") == f"Make leader: {other.id}"
+
+        browser.is_sure = False
+        browser.press("Enter")
+        assert browser.questions == [f"Make {other.id} the leader?"]
+        assert cluster.leader() is leader
+
+        browser.is_sure = True
+        browser.press("Enter")
+        browser.wait_for(f"{focus}.textContent == '{other.id} leads.'")  # it is read aloud
+        assert cluster.leader() is other
+
+
+@pytest.mark.timeout(90)
+def test_a_screen_reader_hears_once_what_is_wrong(
+    client: RaftClient, cluster: Cluster, open_page: Browser
+) -> None:
+    lost = cluster.followers()[0]
+    missing = f"{lost.id} has been missing for"
+    trouble = "document.querySelector('#live .trouble')?.textContent"
+    cluster.stop(lost)
+
+    open_page.wait_for(f"update().then(() => find('news').textContent.includes('{missing}'))")
+    open_page.run("find('news').textContent = ''")
+    before = open_page.run(trouble)
+    open_page.wait_for(f"update().then(() => {trouble} != {json.dumps(before)})")
+
+    assert missing in open_page.run(trouble)
+    assert missing not in open_page.run("find('news').textContent")
+
+    client.close()
+    open_page.run("update()")
+    assert open_page.run("find('news').textContent").startswith("The node of this host does not")
+    assert open_page.run("document.querySelector('#live button')") is None
+
+    open_page.ask("Network.enable")
+    open_page.ask("Network.setBlockedURLs", urls=["*"])
+    open_page.run("update()")
+    assert open_page.run("find('old').checkVisibility() && find('live').inert")
+
+
+@pytest.mark.timeout(90)
+def test_the_page_fits_every_window(
+    client: RaftClient, open_page: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With PICTURES=docs this makes the pictures of docs/web.md."""
+    monkeypatch.setattr("socket.gethostname", lambda: "web1")
+    folder = os.environ.get("PICTURES")
+    with shop(Shared(client, timeout=ANSWER)) as runs:
+        open_page.run("update()")
+        for name, width, height, is_dark in (
+            ("page", 1000, 1052, False),
+            ("page-dark", 1000, 1052, True),
+            ("page-phone", 390, 760, False),
+            ("narrowest", 320, 760, False),
+        ):
+            open_page.look(width, height, is_dark=is_dark)
+            assert open_page.run("document.documentElement.scrollWidth") <= width
+            if folder and name != "narrowest":
+                Path(folder, f"{name}.png").write_bytes(open_page.picture())
+        home = open_page.run("location.href")
+        for view in (f"runs/{runs['fail'].number}", "runs?function=sell"):
+            open_page.open(home + view)
+            assert open_page.run("document.documentElement.scrollWidth") <= width
+
+        # A keyboard stays at its run when the list gets another row.
+        open_page.run("document.querySelector('td a').focus()")
+        focused = open_page.run("document.activeElement.href")
+        Shared(client).durable(sell).using(delay=600).start(22, 900)
+        open_page.wait_for("update().then(() => document.querySelectorAll('td a').length == 6)")
+        assert open_page.run("document.activeElement.href") == focused

@@ -1,0 +1,387 @@
+"""What the operators' page shows of an application: locks, runs, queues, and their buttons."""
+
+from __future__ import annotations
+
+import html
+import re
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from flask.testing import FlaskClient
+from werkzeug.middleware.dispatcher import DispatcherMiddleware
+from werkzeug.test import Client
+
+from raft.client import RaftClient
+from raft.contrib.web import make_page
+from raft.endpoint import Endpoint
+from raft.shared import Run, Shared, SharedMachine
+from raft.shared.fsm.key_queries import METHODS
+from raft.testing.cluster import Cluster, wait_for
+from tests.integration.cluster.helpers import ANSWER
+from tests.integration.cluster.shop import shop
+from tests.integration.cluster.test_page import HOST, NASTY, TOKEN, log_in
+from tests.integration.cluster.test_programs import cluster_of, with_first_parts, with_parts
+
+Runs = dict[str, Run[Any]]
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with Cluster(1, make_fsm=SharedMachine) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster: Cluster, tmp_path: Path) -> Iterator[RaftClient]:
+    address = f"unix://{tmp_path}/raft.sock"
+    with Endpoint(cluster.leader().node, address), RaftClient(address) as client:
+        yield client
+
+
+@pytest.fixture
+def shared(client: RaftClient) -> Shared:
+    return Shared(client, timeout=ANSWER)
+
+
+@pytest.fixture
+def runs(shared: Shared) -> Iterator[Runs]:
+    with shop(shared) as runs:
+        yield runs
+
+
+@pytest.fixture
+def visitor(client: RaftClient, monkeypatch: pytest.MonkeyPatch) -> FlaskClient:
+    monkeypatch.setattr("raft.contrib.web.primitives.PATIENCE", ANSWER)  # the machine may be busy
+    monkeypatch.setattr("raft.contrib.web.cluster.PATIENCE", ANSWER)
+    return operator(client)
+
+
+def operator(client: RaftClient) -> FlaskClient:
+    return make_page(client, is_operator=lambda _: True).test_client()
+
+
+def hold(shared: Shared, part: str) -> None:
+    """Take a lock as a process does that hangs: it is neither renewed nor given back."""
+    shared._parts.take(part, 600.0, 1)
+
+
+def words(page: str) -> str:
+    """Return what a person reads."""
+    main = page.partition("<main>")[2].partition("</main>")[0]
+    return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", main)).split())
+
+
+def read(visitor: FlaskClient, path: str | Run[Any], **query: Any) -> str:
+    address = path if isinstance(path, str) else f"/runs/{path.number}"
+    return words(visitor.get(address, query_string=query, follow_redirects=True).text)
+
+
+def buttons(page: str) -> list[str]:
+    """Return the buttons that change something; those that look dangerous with a `!`."""
+    found = re.findall(r'<button( class="destroys")? aria-label="(.*?):', page)
+    return [f"{label}!" if destroys else label for destroys, label in found]
+
+
+def form(page: str, label: str) -> tuple[str, dict[str, str]]:
+    """Return where the first form with a button goes, and its fields."""
+    text = next(each for each in page.split("<form")[1:] if f'aria-label="{label}:' in each)
+    fields = re.findall(r'name="(\w+)" value="(.*?)"', text.partition("</form>")[0])
+    return re.findall('action="(.*?)"', text)[0], {n: html.unescape(v) for n, v in fields}
+
+
+def press(visitor: FlaskClient, page: str, label: str, **more: str) -> str:
+    action, fields = form(page, label)
+    return words(visitor.post(action, data=fields | more, follow_redirects=True).text)
+
+
+def test_the_page_says_that_it_is_up_then_what_an_application_has_then_the_servers(
+    visitor: FlaskClient, runs: Runs
+) -> None:
+    text = read(visitor, "/")
+
+    assert re.search(
+        r"The cluster is up.* 1 run has failed\. .*Locks .* order report \S+ process \d+ .*"
+        r"Functions .* mail 0 0 1 0 0 1 sell 0 0 3 1 1 1 Queues .* exports 3 1 \d+ s "
+        r"Sizes .* dict/prices 3 .* Servers n1 has led",
+        text,
+    ), text
+
+
+def test_each_run_says_why_it_is_not_further_and_offers_what_can_work(
+    visitor: FlaskClient, runs: Runs
+) -> None:
+    listed = read(visitor, "/runs")
+    for name, why, offered in (
+        ("finish", "", []),
+        ("wait", "Waits for the answer “approved”. The wait times out in 7 days.", ["Cancel run!"]),
+        ("sleep", "Sleeps. It wakes in 3 h.", ["Cancel run!"]),
+        ("delay", "end of its delay. It starts in 10 min.", ["Start now", "Cancel run!"]),
+        ("retry", " min. Last error: ConnectionError: the", ["Try now", "Cancel run!"]),
+        ("fail", "refuses the address of order 20", ["Repeat", "Discard and repeat!"]),
+    ):
+        page = visitor.get(f"/runs/{runs[name].number}").text
+        assert (why in words(page), why in listed, buttons(page)) == (True, True, offered), name
+
+    failed = read(visitor, runs["fail"])
+    assert "Argument 1 'order 20' Argument 2 900 Argument then 'fail'" in failed
+    assert re.search(r"1 charge [\d-]+ [\d:]+ [\d.]+ m?s 'payment of 900 for order 20'", failed)
+    assert "Last error Traceback" in failed
+    assert "Result 'payment of 900 for order 17'" in read(visitor, runs["finish"])
+
+
+def test_a_ready_run_says_what_it_lacks(visitor: FlaskClient, shared: Shared) -> None:
+    go_on = threading.Event()
+    single = shared.durable(lambda: go_on.wait(ANSWER), name="single", most=1)
+    other = shared.durable(lambda: None, name="other")
+    first, second = single.start(), single.start()
+    assert "No worker knows this function" in read(visitor, first)
+    assert "The cluster is up, but needs attention." in read(visitor, "/")
+
+    with shared.work(1), ExitStack() as ending:
+        ending.callback(go_on.set)
+        wait_for(lambda: first.look().state == "running")
+
+        assert re.search(r"Executes step 1 on \S+ process \d+, in try 1\.", read(visitor, first))
+        assert "at most 1 run may execute at a time" in read(visitor, second)
+        assert "Waits for a free thread" in read(visitor, other.start())
+        assert re.search(r"Workers .* process \d+ 1$", read(visitor, "/runs", function="single"))
+
+
+def test_a_run_leads_to_its_child_and_names_the_code_that_it_waits_for(
+    visitor: FlaskClient, shared: Shared
+) -> None:
+    child = shared.durable(lambda order: 1, name="child")
+    parent = shared.durable(lambda: child.using(id="a").start(17).result(), name="parent").start()
+    shared.durable(lambda order, cents: 2, name="child")
+
+    with shared.work(1):
+        wait_for(lambda: "Waits for the result of run" in read(visitor, parent))
+        run = child.run("a")
+        wait_for(lambda: "Waits for a worker with other code: the arg" in read(visitor, run))
+
+    assert f'href="/runs/{run.number}"' in visitor.get(f"/runs/{parent.number}").text
+
+
+def test_runs_are_listed_by_function_and_state_and_found_by_id(
+    visitor: FlaskClient, runs: Runs
+) -> None:
+    def ids(**query: str) -> list[str]:
+        return re.findall(
+            r"order (\d+) (?:sell )?(?:waiting|done|failed)", read(visitor, "/runs", **query)
+        )
+
+    assert sorted(ids(function="sell", state="waiting")) == ["18", "19", "21"]
+    assert (ids(state="failed"), ids(function="mail")) == (["20"], [])
+    for query in ({"function": "sell", "find": "order 19"}, {"find": runs["sleep"].number}):
+        assert "Sleeps." in read(visitor, "/runs", **query).partition("sell : order 19")[2]
+    assert "sell : order 18" in read(visitor, "/runs", find=" order 18")
+    for wanted in ("order 99", "17", "9" * 30, "9" * 5000):
+        assert "No run has the id or number" in read(visitor, "/runs", find=wanted)
+    assert len(ids(state="none", most="many")) == 5
+    assert [visitor.get(f"/runs/{n}").status_code for n in (17, 1 << 70, "x")] == [404, 404, 403]
+
+
+def test_an_operator_cancels_and_repeats_a_run(visitor: FlaskClient, shared: Shared) -> None:
+    with shop(shared) as runs:
+        run = runs["wait"]
+    waiting = visitor.get(f"/runs/{run.number}").text
+
+    assert re.match(r"Cancelled run .* Failed \d+ s ago", press(visitor, waiting, "Cancel run"))
+    assert "Nothing was changed: run" in press(visitor, waiting, "Cancel run")
+
+    failed = visitor.get(f"/runs/{run.number}").text
+    assert "takes a number" in press(visitor, failed, "Repeat", after="-1")
+    assert "Nothing was changed: there is no run 17" in press(visitor, failed, "Repeat", id="17")
+    assert f"Run {run.number} goes on." in press(visitor, failed, "Repeat")
+    assert (run.look().state, len(run.look().steps)) == ("ready", 1)
+
+    run.cancel()
+    assert '<option value="0">1 charge<' in failed
+    press(visitor, failed, "Discard and repeat", after="0")
+    assert (run.look().state, run.look().steps) == ("ready", [])
+    done = str(runs["finish"].number)
+    assert "Nothing was changed: run" in press(visitor, failed, "Repeat", id=done)
+
+
+def test_a_lock_is_taken_from_the_owner_that_was_shown_and_from_no_other(
+    visitor: FlaskClient, shared: Shared
+) -> None:
+    hold(shared, "lock/report")
+    shared.dict("prices").set("0", 1)
+    page = visitor.get("/locks").text
+    assert buttons(page) == ["Free!"]
+
+    assert re.match("Freed lock/report.* Nobody has a lock", press(visitor, page, "Free"))
+
+    with shared.lock("report", wait=0):
+        assert "that owner no longer has lock/report" in press(visitor, page, "Free")
+        assert "lock/report" in shared.sizes()["keys"]
+    assert "'dict/prices' is no lock" in press(visitor, page, "Free", id="dict/prices")
+
+
+def test_jobs_are_shown(visitor: FlaskClient, shared: Shared) -> None:
+    shared.dict("raft jobs").set("cleanup", [480_000, "failed", 3600.0])
+
+    assert re.search(r"Jobs .* cleanup 2024-10-0\d [\d:]+ failed", read(visitor, "/"))
+
+
+def test_lists_have_an_end(
+    visitor: FlaskClient, shared: Shared, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("raft.contrib.web.primitives", "raft.contrib.web.runs"):
+        monkeypatch.setattr(f"{module}._FEW", 2)
+        monkeypatch.setattr(f"{module}._MOST", 3)
+    for name in "abcde":
+        hold(shared, f"lock/lock {name}")
+        shared.queue(name).put(1)
+        shared.counter(name).add()
+        run = shared.durable(lambda: 1, name=name).start()
+    hold(shared, "semaphore/a semaphore")
+    run.cancel()
+
+    text = read(visitor, "/")
+    for said in ("2 of 6", "3 of 5", "the longest of 5 queues", "the largest of 5 parts"):
+        assert f"These are {said}." in text
+    assert "a semaphore (semaphore)" in text
+    assert "These are the first 3." in read(visitor, "/locks")
+    assert re.findall(r"lock \w", read(visitor, "/locks", name="lock e")) == ["lock e"]
+    assert "Of 5 runs, these 2 changed" in read(visitor, "/runs")
+    assert "Of 5 runs, these 3 changed" in read(visitor, "/runs", most=10**9)
+
+
+def test_what_an_application_writes_stays_text(visitor: FlaskClient, shared: Shared) -> None:
+    shared.queue(NASTY).put(1)
+    shared.dict(NASTY).set("a", 1)
+    named = shared.durable(lambda **_: 1, name=NASTY).start(**{NASTY: "\x1b" + "x" * 60_000})
+    named.answer(NASTY, NASTY)
+    with shop(shared, NASTY) as runs:
+        pages = [visitor.get(f"/runs/{run.number}").text for run in (named, runs["fail"])]
+        query = {"function": NASTY, "find": NASTY, "name": NASTY}
+        pages += [visitor.get(path, query_string=query).text for path in ("/", "/runs", "/locks")]
+        pages.append(visitor.get("/runs").text)
+        assert f"Freed lock/{NASTY} report." in press(visitor, pages[2], "Free")
+
+    for page in pages:
+        assert NASTY in words(page)
+        assert (page.count("<script"), "<img" in page, "\x1b" in page) == (1, False, False)
+        assert len(page) < 50_000
+
+
+def test_a_stranger_sees_and_changes_nothing_of_an_application(
+    client: RaftClient, runs: Runs
+) -> None:
+    run = f"/runs/{runs['wait'].number}"
+    with_token = make_page(client, token=TOKEN).test_client()
+    mounted = make_page(client, is_operator=lambda _: False).test_client()
+
+    for path in ("/", "/locks", "/runs", "/runs?find=order+18", run, "/runs/17"):
+        login, refusal = with_token.get(path), mounted.get(path)
+        assert (login.status_code, words(login.text)) == (401, "Cluster Operator's token Log in")
+        assert (refusal.status_code, refusal.text) == (403, "Only operators may see this.\n")
+    data = {"id": str(runs["wait"].number)}
+    assert with_token.post("/do/cancel", data=data, headers={"Origin": HOST}).status_code == 403
+    assert runs["wait"].look().state == "waiting"
+
+
+def test_a_form_leads_back_to_its_view_and_nowhere_else(client: RaftClient) -> None:
+    page = make_page(client, token=TOKEN)
+    visitor = Client(DispatcherMiddleware(page, {"/cluster": page}))
+
+    def after_login(back: str, token: str = TOKEN) -> str:
+        answer = visitor.post("/cluster/login", data={"token": token, "back": back})
+        return answer.headers["Location"]
+
+    assert (
+        'name="back" value="/runs?state=failed"' in visitor.get("/cluster/runs?state=failed").text
+    )
+    assert after_login("/runs?state=failed", "wrong") == "/cluster/runs?state=failed&wrong=1"
+    assert after_login("/runs?state=failed&wrong=1") == "/cluster/runs?state=failed"
+    for back in ("//localhost", "/\\localhost", "http://localhost/", "/logout", "/?\n"):
+        assert after_login(back) == "/cluster/"
+
+
+# ---- in trouble ----
+
+
+def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(tmp_path: Path) -> None:
+    address = f"unix://{tmp_path}/raft.sock"
+    with Cluster(2, make_fsm=SharedMachine) as cluster:
+        leader, (follower,) = cluster.leader(), cluster.followers()
+        with Endpoint(leader.node, address), RaftClient(address) as client:
+            shared, visitor = Shared(client, timeout=ANSWER), operator(client)
+            hold(shared, "lock/report")
+            run = shared.durable(lambda: 1, name="sell").start()
+            before = visitor.get(f"/runs/{run.number}").text
+            cluster.stop(follower)
+            wait_for(lambda: not client.leader_with_id()[1])
+            began = time.monotonic()
+
+            pages = [visitor.get(path).text for path in ("/", "/locks", f"/runs/{run.number}")]
+            refusal = press(visitor, before, "Cancel run")
+
+            assert time.monotonic() - began < 8.0  # one call of a client waits for ten seconds
+    assert all("The cluster is down" in page and "may be old" in page for page in pages)
+    assert [buttons(page) for page in pages] == [["Take a snapshot here"], [], []]
+    assert "Id of a new server" not in pages[0]
+    assert "report" in words(pages[1])
+    assert "There is no leader, so no step begins." in pages[2]
+    assert refusal.startswith("Nothing was changed: no leader is known here")
+
+
+def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
+    cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("raft.contrib.web.primitives", "raft.contrib.web.cluster"):
+        monkeypatch.setattr(f"{module}.PATIENCE", 0.1)
+    has_begun, go_on = threading.Event(), threading.Event()
+    monkeypatch.setattr(
+        "raft.shared.fsm.machine._Nobody.apply", lambda *_: has_begun.set() or go_on.wait(ANSWER)
+    )
+    cluster.leader().node.apply(b"hang")
+    has_begun.wait(ANSWER)
+
+    text = read(operator(client), "/")
+
+    go_on.set()
+    assert "The cluster has a leader, but a write takes more than a second." in text
+    assert re.search("The shared parts cannot be read: .* Servers n1", text)
+
+
+def test_a_node_of_an_earlier_release_shows_what_it_can(
+    visitor: FlaskClient, shared: Shared, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = shared.durable(lambda: 1, name="sell").using(delay=600).start()
+    shared.queue("mails").put(1)
+    for question in ("owners", "queues", "dues", "workers"):
+        monkeypatch.delitem(METHODS, question)
+
+    assert re.search("too old to say who has a lock.* mails 1 \u2013 \u2013 ", read(visitor, "/"))
+    assert "end of its delay. Start now" in read(visitor, run)
+    assert "Workers" in read(visitor, "/runs", function="sell")
+
+
+def test_a_node_without_functions_says_so(
+    visitor: FlaskClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft.shared.fsm.machine.QUESTIONS", ())
+
+    for path in ("/", "/runs", "/runs/17"):
+        assert "too old for durable functions" in read(visitor, path)
+
+
+def test_the_page_names_the_server_that_holds_functions_back(tmp_path: Path) -> None:
+    address = f"unix://{tmp_path}/raft.sock"
+    with cluster_of(with_parts, 1) as cluster:
+        node, old = cluster.leader().node, cluster.add(make_fsm=with_first_parts)
+        node.add_voter(old.id, old.address).result(ANSWER)
+        with Endpoint(node, address), RaftClient(address) as client:
+            visitor = make_page(client, token=TOKEN).test_client()
+            with pytest.raises(TimeoutError):
+                Shared(node, timeout=0.2).durable(lambda: 1, name="sell").start()
+
+            wait_for(lambda: "No function can start until n2 has been upgraded" in log_in(visitor))

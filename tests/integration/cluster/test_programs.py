@@ -1,0 +1,458 @@
+"""Clusters whose servers have different programs: during a deployment, or by mistake."""
+
+from __future__ import annotations
+
+import io
+import json
+import threading
+
+import pytest
+
+from raft import (
+    CatchUpError,
+    Configuration,
+    EnqueueTimeoutError,
+    LeadershipTransferError,
+    NotAppliedError,
+    RaftError,
+    RestoreFailedError,
+    TooOldError,
+    VersionedFSM,
+    recover_cluster,
+)
+from raft.encoding.values import dump_value
+from raft.engine.fsm.versions import Program
+from raft.messages import ForwardRequest
+from raft.sessions import ExactlyOnce
+from raft.shared import Shared, SharedMachine
+from raft.shared.fsm.machine import MARK, Table
+from raft.testing.cluster import SCALE, Cluster, wait_for
+from tests.integration.cluster.helpers import (
+    ANSWER,
+    HEARTBEAT,
+    hand_over,
+    header_of,
+    stays_so,
+    stranger,
+)
+
+ABOVE = b"\0raft.shared 2\n" + dump_value(["above", 0])
+SHORT = 0.25 * SCALE  # seconds for a call that is to be refused
+
+
+class Plain:
+    """Keeps all that it gets, and by which rules."""
+
+    rules = 0
+
+    def __init__(self):
+        self.given = []
+
+    def apply(self, log):
+        self.given.append([log.data.decode("latin-1"), self.rules])
+        return self.rules
+
+    def snapshot(self):
+        return json.dumps(self.given).encode()
+
+    def restore(self, reader):
+        self.given = json.loads(reader.read())
+
+
+class Shop(Plain, VersionedFSM):
+    version = 1
+
+    def use_version(self, version):
+        self.rules = version
+
+
+def old():
+    return ExactlyOnce(Plain())
+
+
+def new():
+    return ExactlyOnce(Shop())
+
+
+def with_parts():
+    return SharedMachine(Plain())
+
+
+def with_first_parts():
+    """Return the state machine of a release that knows version 1 of the parts alone."""
+    machine = with_parts()
+    machine.fsm.newest = 1
+    return machine
+
+
+def patient(config):
+    """Keep a leader on a busy machine: tests here speak of the one that they have found."""
+    config.heartbeat_timeout = config.election_timeout = config.leader_lease_timeout = 0.5 * SCALE
+
+
+def cluster_of(make_fsm, count=3):
+    return Cluster(count, make_fsm=make_fsm, configure=patient)
+
+
+def deploy(cluster, member, make_fsm):
+    member.make_fsm = make_fsm
+    cluster.restart(member)
+    cluster.followers()
+
+    def is_heard():
+        core, own = cluster.leader().node._core, member.node._core.header
+        heard = [(i.id, i.versions, i.lacks_sessions) for i in (core.header, *core.peers_say())]
+        return (own.id, own.versions, own.lacks_sessions) in heard
+
+    wait_for(is_heard, what=f"the leader to know the program of {member.id}")
+
+
+def call(member, command=b"x"):
+    return member.node.call(command, ANSWER)
+
+
+def says(member, text):
+    return wait_for(lambda: text in " ".join(member.node.explain()), what=text)
+
+
+def refused(action, text):
+    """Wait for a try that is refused so. On a busy machine one may end before it is answered."""
+
+    def is_refused():
+        with pytest.raises(TimeoutError) as caught:
+            action()
+        return isinstance(caught.value, EnqueueTimeoutError) and text in str(caught.value)
+
+    wait_for(is_refused, what=text)
+
+
+def status(member, text):
+    return wait_for(lambda: member.node.stats()["fsm_versions"] == text, what=text)
+
+
+def backup(member):
+    future = member.node.snapshot()
+    future.result(ANSWER)
+    meta, reader = future.open()
+    with reader:
+        return meta, reader.read()
+
+
+def restore(cluster, taken):
+    cluster.leader().node.restore(taken[0], io.BytesIO(taken[1]), ANSWER)
+
+
+def add_replica(cluster, make_fsm):
+    replica = cluster.add(make_fsm=make_fsm)
+    cluster.leader().node.add_nonvoter(replica.id, replica.address).result(ANSWER)
+    return replica
+
+
+# ---- the user's own version ----
+
+
+def test_all_go_by_the_old_rules_until_the_last_voter_has_the_program():
+    with cluster_of(old) as cluster:
+        leader = cluster.leader()
+        first, last = cluster.followers()
+        for member, program in ((first, new), (leader, new), (first, old), (first, new)):
+            deploy(cluster, member, program)
+            assert [call(each) for each in cluster.running()] == [0, 0, 0]
+            backup(member)
+        status(cluster.leader(), f"state machine: version 0, and 1 waits for {last.id}")
+
+        deploy(cluster, last, new)
+
+        wait_for(lambda: call(last) == 1)
+        cluster.assert_same_state()
+        status(first, "state machine: version 1")
+
+
+def test_a_new_cluster_begins_with_the_newest_rules():
+    with cluster_of(Shop) as cluster:
+        assert cluster.leader().node.apply(b"x").result(ANSWER) == 1
+
+
+def test_a_silent_voter_holds_the_version_back_until_it_is_removed():
+    with cluster_of(old) as cluster:
+        call(cluster.leader())
+        for name in ("n3", "n1"):
+            deploy(cluster, cluster[name], new)
+        cluster.stop(cluster["n2"])
+        cluster["n2"].make_fsm = new
+        cluster.stop(cluster["n3"])  # it has said that it knows the version
+        wait_for(lambda: not cluster["n1"].is_leader())
+        cluster.restart(cluster["n2"])
+        assert call(cluster["n1"]) == 0
+        stays_so(cluster, "the old rules", 10 * HEARTBEAT, lambda: call(cluster["n1"]) == 0)
+
+        cluster.leader().node.remove_server("n3").result(ANSWER)
+
+        wait_for(lambda: call(cluster["n1"]) == 1)
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_a_host_that_goes_back_too_late_waits_votes_and_goes_on_later(has_snapshot):
+    with cluster_of(new) as cluster:
+        leader = cluster.leader()
+        late, other = cluster.followers()
+        call(late)
+        if has_snapshot:
+            backup(late)
+
+        deploy(cluster, late, old)
+
+        says(late, "needs version 1 of the state machine. It applies nothing from there on")
+        says(leader, f"{late.id} says: The program of this server is too old")
+        assert not late.node.is_ready()
+        with pytest.raises(NotAppliedError, match="too old"):
+            call(late)
+        with pytest.raises(RaftError, match="too old"):
+            late.node.query(b"?", ANSWER, is_consistent=False)
+        with pytest.raises(LeadershipTransferError):
+            hand_over(cluster, late)
+        cluster.stop(leader)
+        assert call(other) == 1  # by its vote, and its disk
+        deploy(cluster, late, new)
+        assert call(late) == 1
+        cluster.assert_same_state()
+
+
+def test_all_go_back_by_a_backup_of_before():
+    with cluster_of(old) as cluster:
+        call(cluster.leader(), b"before")
+        before = backup(cluster.leader())
+        for member in cluster.running():
+            deploy(cluster, member, new)
+        wait_for(lambda: call(cluster["n1"]) == 1)
+        first = cluster.followers()[0]
+        deploy(cluster, first, old)
+        says(first, "too old")
+
+        restore(cluster, before)
+
+        wait_for(first.node.is_ready)
+        for member in cluster.running():
+            deploy(cluster, member, old)
+        cluster.assert_same_state()
+        assert first.fsm.fsm.given == [["before", 0]]
+
+
+def test_the_version_is_raised_again_right_behind_an_old_backup():
+    with cluster_of(old, 1) as cluster:
+        call(cluster.leader())
+        before = backup(cluster.leader())
+        deploy(cluster, cluster["n1"], new)
+
+        restore(cluster, before)
+
+        assert call(cluster["n1"]) == 1
+
+
+def test_a_backup_that_a_voter_could_not_go_on_from_changes_nothing():
+    with cluster_of(new, 1) as other:
+        call(other.leader(), b"other")
+        later = backup(other.leader())
+    with cluster_of(old) as cluster:
+        call(cluster.leader(), b"own")
+        with pytest.raises(RestoreFailedError, match="too old: the snapshot needs version 1"):
+            restore(cluster, later)
+        one = cluster.followers()[0]
+        deploy(cluster, one, new)
+        hand_over(cluster, one)
+        cluster.followers()
+
+        with pytest.raises(RestoreFailedError, match="lacks version 1 of the state machine"):
+            restore(cluster, later)
+
+        assert call(one) == 0
+        cluster.assert_same_state()
+        assert one.fsm.fsm.given == [["own", 0], ["x", 0]]
+
+
+def test_a_lone_server_does_not_start_with_a_program_that_is_too_old():
+    with cluster_of(new, 1) as cluster:
+        call(cluster.leader())
+        backup(cluster["n1"])
+
+        with pytest.raises(TooOldError, match="Start the program that has written it"):
+            deploy(cluster, cluster["n1"], old)
+
+        deploy(cluster, cluster["n1"], new)
+        assert call(cluster["n1"]) == 1
+
+
+def test_a_cluster_is_recovered_with_its_versions_and_not_by_an_older_program():
+    def program():
+        return SharedMachine(Shop())
+
+    with cluster_of(program, 1) as cluster:
+        left = cluster.leader()
+        call(left, ABOVE)
+        cluster.stop(left)
+        rest = left.logs, left.stable, left.snapshots, Configuration([left.server()])
+        with pytest.raises(TooOldError, match="needs version 1 of the state machine"):
+            recover_cluster(left.config, with_parts(), *rest)
+
+        recover_cluster(left.config, program(), *rest)
+
+        cluster.restart(left)
+        status(left, "state machine: version 1; raft.shared: version 2")
+        assert left.fsm.fsm.fsm.given == []
+
+
+# ---- sessions and shared parts ----
+
+
+@pytest.mark.parametrize(
+    ("program", "lacking"), [(Plain, "raft.sessions.ExactlyOnce"), (old, "raft.shared")]
+)
+def test_a_replica_with_an_older_program_waits_and_stops_nobody(program, lacking):
+    with cluster_of(with_parts) as cluster:
+        replica = add_replica(cluster, program)
+        invoice = Shared(cluster["n1"].node, timeout=ANSWER).counter("invoice")
+
+        assert invoice.add() == 1
+
+        says(replica, f"needs {lacking}.")
+        assert (invoice.add(), replica.node.failure) == (2, None)
+        promotion = cluster.leader().node.add_voter(replica.id, replica.address, catch_up=True)
+        with pytest.raises(CatchUpError, match=f"its program lacks {lacking}"):
+            promotion.result(ANSWER)
+        deploy(cluster, replica, with_parts)
+        cluster.assert_same_state()
+
+
+@pytest.mark.parametrize("program", [Plain, old])
+def test_the_parts_come_server_by_server_and_count_when_the_last_voter_has_them(program):
+    with cluster_of(program) as cluster:
+        call(cluster.leader())
+        *first, last = cluster.running()
+        for member in first:
+            deploy(cluster, member, with_parts)
+            call(last)
+            invoice = Shared(member.node, timeout=SHORT).counter("invoice")
+            refused(invoice.add, "has not said that it knows raft.s")
+            backup(member)
+
+        deploy(cluster, last, with_parts)
+
+        counters = [Shared(m.node, timeout=ANSWER).counter("invoice") for m in cluster.running()]
+        assert [each.add() for each in counters] == [1, 2, 3]
+        cluster.assert_same_state()
+
+
+def test_parts_that_are_in_use_go_on_beside_a_voter_without_them():
+    with cluster_of(with_parts) as cluster:
+        leader = cluster.leader()
+        wrong, other = cluster.followers()
+        assert Shared(leader.node, timeout=ANSWER).counter("c").add() == 1
+        deploy(cluster, wrong, old)
+
+        hand_over(cluster, other)
+
+        assert Shared(leader.node, timeout=ANSWER).counter("c").add() == 2
+        says(wrong, "needs raft.shared.")
+
+
+def test_a_leader_of_an_early_release_gets_no_first_command_of_the_parts(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(Program, "said", lambda _: ())
+        cluster = cluster_of(old)
+    with cluster:
+        leader, member = cluster.leader(), cluster.followers()[0]
+        deploy(cluster, member, with_parts)
+        call(member)
+        last = leader.node.last_index()
+
+        refused(Shared(member.node, timeout=SHORT).counter("c").add, "the same program there")
+
+        assert leader.node.last_index() == last
+
+
+def test_the_next_version_of_the_parts_begins_at_its_first_use_with_all_voters_there():
+    with cluster_of(with_parts) as cluster:
+        leader = cluster.leader()
+        late, other = cluster.followers()
+        deploy(cluster, late, with_first_parts)
+        Shared(other.node, timeout=ANSWER).counter("c").add()
+        refused(lambda: other.node.call(ABOVE, SHORT), f"{late.id} has not said that it knows")
+        status(leader, f"raft.shared: version 1, and 2 waits for {late.id}")
+        cluster.stop(late)
+        refused(lambda: other.node.call(ABOVE, SHORT), f"{late.id} is silent")
+
+        deploy(cluster, late, with_parts)
+        call(other, ABOVE)
+
+        status(late, "raft.shared: version 2")
+        assert other.fsm.fsm.fsm.given == []
+
+
+def test_a_leader_that_has_not_applied_a_restore_does_not_count_on_a_version(monkeypatch):
+    """The backup is of version 1, so the command would go to the user's state machine."""
+    monkeypatch.setattr(Table, "behind_restore", lambda *_: b"")
+    may_go_on = threading.Event()
+    with cluster_of(with_parts) as cluster:
+        leader = cluster.leader()
+        late, other = cluster.followers()
+        call(leader, b"before")
+        before = backup(leader)
+        call(late, ABOVE)
+        late.fsm.fsm.fsm.apply = lambda _: may_go_on.wait(ANSWER)
+        call(leader, b"hangs there")
+        restore(cluster, before)
+        hand_over(cluster, late)
+
+        call(other, ABOVE)
+
+        may_go_on.set()
+        assert other.fsm.fsm.fsm.given == [["before", 0]]
+
+
+@pytest.mark.parametrize(("ahead", "version"), [(0, 1), (10**13, 2)])
+def test_tokens_rise_over_a_restore_and_close_the_way_back_only_if_they_must(ahead, version):
+    def token():
+        with Shared(cluster["n1"].node, timeout=ANSWER).lock("a") as lock:
+            return lock.token
+
+    with cluster_of(with_parts) as cluster:
+        token()
+        cluster.assert_same_state()
+        before = backup(cluster.leader())
+        for member in cluster.running():
+            member.fsm.fsm.items.version += ahead  # as by a leader whose clock was months ahead
+        last = token()
+
+        restore(cluster, before)
+
+        assert token() > last
+        cluster.assert_same_state()
+        status(cluster["n1"], f"raft.shared: version {version}")
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        (MARK + dump_value(["of a later release"]), "have no command"),
+        (MARK + dump_value(["version"]), "have no command"),
+        (MARK + dump_value(["above", 1]), "have no command"),
+        (MARK + b"bad", "have no command"),
+        (MARK, "have no command"),
+        (MARK + dump_value(["hit", "rate/limits", "k", 10**12, 1.0, 10**12]), "hits at once"),
+    ],
+)
+def test_a_command_that_would_halt_servers_does_not_get_into_the_log(command, reason):
+    """Servers of 8be7f14 forward whatever their clients send."""
+    with cluster_of(SharedMachine, 2) as cluster:
+        leader, (follower,) = cluster.leader(), cluster.followers()
+        name = follower.id.encode()
+        request = ForwardRequest(
+            header_of(follower),
+            ((b"call/%s/1" % name, b"harmless"), (b"call/%s/2" % name, command)),
+        )
+
+        answer = stranger(leader).forward(leader.id, leader.address, request, ANSWER)
+
+        assert (answer.first_index, answer.refused) == (0, (1,))
+        with pytest.raises(NotAppliedError, match=reason):
+            call(follower, command)

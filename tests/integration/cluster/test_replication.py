@@ -1,0 +1,174 @@
+"""Commands, followers that lag, snapshots sent to them (scenario area REP)."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+
+import pytest
+
+from raft import EnqueueTimeoutError, Log, NothingNewToSnapshotError, NotLeaderError
+from raft.stores import InmemStore, LogCache
+from raft.testing.cluster import Cluster, Member
+from raft.testing.fsm import RecordingFSM
+from tests.integration.cluster.helpers import ANSWER, HEARTBEAT, apply_count, setting
+
+
+def snapshot_all(cluster: Cluster) -> None:
+    """Take a snapshot on every node; one that has applied nothing new may say so."""
+    for member in cluster.running():
+        error = member.node.snapshot().error(ANSWER)
+        assert error is None or isinstance(error, NothingNewToSnapshotError)
+
+
+def test_a_hundred_threads_apply_at_once() -> None:
+    """REP-03"""
+    with Cluster(3) as cluster:
+        leader = cluster.leader()
+        errors: list[BaseException | None] = []
+
+        def apply(number: int) -> None:
+            errors.append(leader.node.apply(b"test-%d" % number).error(ANSWER))
+
+        threads = [threading.Thread(target=apply, args=(n,), daemon=True) for n in range(100)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+        assert errors == [None] * 100
+        assert len(cluster.assert_same_state()) == 100
+
+
+class StuckStore(InmemStore):
+    """Holds every write up while `free` is not set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.free = threading.Event()
+        self.free.set()
+
+    def store_logs(self, logs: Sequence[Log]) -> None:
+        self.free.wait(ANSWER)
+        super().store_logs(logs)
+
+
+@pytest.mark.parametrize("timeout", [0.001, 0])
+def test_a_full_queue_times_out(timeout: float) -> None:
+    """REP-04: more bytes are unanswered than `max_pending_bytes` allows."""
+
+    store = StuckStore()
+    with Cluster(0, configure=setting(max_command_bytes=1000, max_pending_bytes=1000)) as cluster:
+        member = cluster.add(logs=store, stable=store)
+        cluster.bootstrap()
+        leader = cluster.leader()
+        leader.node.barrier().result(ANSWER)
+        store.free.clear()
+
+        taken = leader.node.apply(b"x" * 600)
+        refused = leader.node.apply(b"x" * 600, timeout=timeout)
+        error = refused.error(ANSWER)
+        store.free.set()
+
+        assert isinstance(error, EnqueueTimeoutError)
+        assert taken.result(ANSWER) == 1
+        leader.node.barrier().result(ANSWER)
+        assert member.fsm.commands() == [b"x" * 600]
+
+
+def test_a_leader_that_was_refuses_at_once_although_its_fsm_still_holds_the_bytes() -> None:
+    """Another server can take the command; this one has no room until its FSM goes on."""
+    door = threading.Event()
+
+    class Slow(RecordingFSM):
+        def apply(self, log: Log) -> int:
+            door.wait(ANSWER)
+            return super().apply(log)
+
+    with Cluster(
+        3, configure=setting(max_command_bytes=100, max_pending_bytes=100), make_fsm=Slow
+    ) as cluster:
+        leader = cluster.leader()
+        cluster.wait_for(lambda: leader.node.commit_index() > 1)
+        slow = leader.node.apply(bytes(100))
+        cluster.wait_for(lambda: leader.node.commit_index() >= slow.index() > 0)
+        cluster.disconnect(leader)
+        cluster.wait_for(lambda: not leader.is_leader())
+
+        refused = leader.node.apply(b"x", timeout=HEARTBEAT)
+
+        assert isinstance(refused.error(ANSWER), NotLeaderError)
+        door.set()
+        assert slow.result(ANSWER) == 1
+
+
+class FailingOnceStore(InmemStore):
+    """Fails the next write when told to."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.fail_next = False
+        self.failed = threading.Event()
+
+    def _fail(self) -> None:
+        if self.fail_next:
+            self.fail_next = False
+            self.failed.set()
+            raise OSError("disk on fire")
+
+    def store_logs(self, logs: Sequence[Log]) -> None:
+        self._fail()
+        super().store_logs(logs)
+
+    def replace_suffix(self, first: int, logs: Sequence[Log]) -> None:
+        self._fail()
+        super().replace_suffix(first, logs)
+
+
+def test_a_cache_does_not_make_up_for_entries_that_were_not_stored() -> None:
+    """REP-07, LOG-02"""
+    with Cluster(1) as cluster:
+        store = FailingOnceStore()
+        follower = cluster.add(logs=LogCache(100, store), stable=store)
+        leader = cluster.leader()
+        leader.node.add_voter(follower.id, follower.address).result(ANSWER)
+        apply_count(leader, 5)
+
+        store.fail_next = True
+        apply_count(leader, 3, b"after")
+
+        assert store.failed.wait(ANSWER)
+        cluster.assert_same_state()
+        follower.logs = store
+        cluster.restart(follower)
+        assert len(cluster.assert_same_state()) == 8
+
+
+def test_a_follower_behind_the_log_gets_a_snapshot_and_then_entries() -> None:
+    """REP-08, REP-09"""
+    with Cluster(3, configure=setting(trailing_logs=10)) as cluster:
+        leader, behind = cluster.leader(), cluster.followers()[0]
+        cluster.disconnect(behind)
+        apply_count(leader, 100)
+        snapshot_all(cluster)
+        apply_count(leader, 100, b"more")
+
+        cluster.heal()
+
+        assert len(cluster.assert_same_state()) == 200
+        assert behind.fsm.restores == 1
+
+
+def test_writes_go_on_while_a_follower_comes_and_goes() -> None:
+    """REP-01: it misses a hundred commands, by twenties."""
+    with Cluster(3) as cluster:
+        leader: Member = cluster.leader()
+        unstable = cluster.followers()[0]
+        for round_number in range(5):
+            cluster.disconnect(unstable)
+            apply_count(leader, 20, b"down-%d" % round_number)
+            cluster.heal()
+            apply_count(leader, 20, b"up-%d" % round_number)
+
+        assert len(cluster.assert_same_state()) == 200
+        assert leader.is_leader()

@@ -1,0 +1,178 @@
+"""The contract of Django's `BaseTaskBackend`: `python -m tests.integration.contrib.suites django-tasks`.
+
+It needs Django 6, and a node at RAFT_SOCKET. `manage.py raft work` runs in a process of its own.
+"""
+
+# ruff: noqa: PT027 - the environment of Django 6 has no pytest
+import asyncio
+import os
+import subprocess
+import sys
+import time
+import unittest
+from datetime import timedelta
+
+import django
+from django.conf import settings
+from django.core.management import execute_from_command_line
+from django.tasks import TaskResultStatus, default_task_backend, task
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
+from django.tasks.signals import task_enqueued, task_finished, task_started
+from django.utils import timezone
+
+from raft.shared import Shared, sleep, step
+
+BACKEND = "raft.contrib.django.tasks.RaftBackend"
+settings.configure(
+    INSTALLED_APPS=["raft.contrib.django"],
+    RAFT_SOCKET=os.environ["RAFT_SOCKET"],
+    TASKS={
+        "default": {
+            "BACKEND": BACKEND,
+            "QUEUES": ["default", "mail"],
+            "OPTIONS": {"TRIES": 3, "PAUSE": 0.01, "MOST": 1},
+        }
+    },
+)
+django.setup()
+shared = Shared(settings.RAFT_SOCKET)
+
+
+@task
+def add(one, other=0):
+    return (one + other, time.time())
+
+
+@task(queue_name="mail")
+async def send(to):
+    await asyncio.sleep(0)
+    return to
+
+
+@task(takes_context=True)
+def flaky(context, attempts):
+    if context.attempt < attempts:
+        raise KeyError(context.task_result.id)
+    return context.attempt
+
+
+@task
+def slow():
+    first = step(time.time)
+    sleep(0.2)
+    return step(time.time) - first
+
+
+@task
+def hold():
+    with shared.lock("hold"):
+        pass
+
+
+def note(signal, task_result, **_):
+    """Keep the signals of both processes."""
+    if signal is not task_enqueued or task_result.status == TaskResultStatus.READY:
+        name = {task_enqueued: "enqueued", task_started: "started", task_finished: "finished"}[
+            signal
+        ]
+        shared.dict(f"signals {task_result.id}").count(f"{name} {task_result.status}")
+
+
+for each in (task_enqueued, task_started, task_finished):
+    each.connect(note)
+
+
+def ended(result):
+    until = time.monotonic() + 30
+    while not result.is_finished and time.monotonic() < until:
+        time.sleep(0.01)
+        result.refresh()
+    return result
+
+
+class Tests(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        worker = subprocess.Popen([sys.executable, "-m", __spec__.name, "raft", "work"])
+        cls.addClassCleanup(worker.wait)
+        cls.addClassCleanup(worker.terminate)
+
+    def test_all_four_abilities_are_said(self):
+        for name in ("defer", "async_task", "get_result", "priority"):
+            assert getattr(default_task_backend, f"supports_{name}")
+
+    def test_a_task_has_its_result_and_its_times(self):
+        result = add.enqueue(1, other=2)
+        assert (result.status, result.attempts, result.started_at) == ("READY", 0, None)
+        assert (result.args, result.kwargs, result.backend) == ([1], {"other": 2}, "default")
+
+        ended(result)
+
+        assert (result.status, result.return_value[0], result.attempts) == ("SUCCESSFUL", 3, 1)
+        assert (
+            result.enqueued_at < result.started_at == result.last_attempted_at < result.finished_at
+        )
+        assert add.get_result(result.id).return_value == result.return_value
+        assert shared.dict(f"signals {result.id}").items() == {
+            "enqueued READY": 1,
+            "started RUNNING": 1,
+            "finished SUCCESSFUL": 1,
+        }
+
+    def test_a_task_is_tried_again_and_knows_its_attempt(self):
+        assert ended(flaky.enqueue(3)).return_value == 3
+
+    def test_a_task_that_fails_has_its_error(self):
+        result = ended(flaky.enqueue(4))
+
+        assert (result.status, result.attempts) == ("FAILED", 3)
+        assert result.errors[-1].exception_class is KeyError
+        assert "raise KeyError" in result.errors[-1].traceback
+        signals = shared.dict(f"signals {result.id}").items()
+        assert (signals["started RUNNING"], signals["finished FAILED"]) == (3, 1)
+
+    def test_async_tasks_and_calls(self):
+        async def view():
+            result = await send.aenqueue("a@b.example")
+            await asyncio.to_thread(ended, await send.aget_result(result.id))
+            await result.arefresh()
+            return result
+
+        result = asyncio.run(view())
+        assert (result.return_value, result.task.queue_name) == ("a@b.example", "mail")
+
+    def test_run_after(self):
+        moment = timezone.now() + timedelta(seconds=0.5)
+
+        assert ended(add.using(run_after=moment).enqueue(1)).return_value[1] >= moment.timestamp()
+
+    def test_priority(self):
+        with shared.lock("hold"):
+            first = hold.using(priority=100).enqueue()
+            results = [add.using(priority=each).enqueue(each) for each in (-100, 0, 50)]
+        ended(first)
+
+        values = [ended(each).return_value for each in results]
+        assert [each[0] for each in sorted(values, key=lambda each: each[1])] == [50, 0, -100]
+
+    def test_steps_and_sleep(self):
+        assert ended(slow.enqueue()).return_value >= 0.2
+
+    def test_what_is_wrong_raises_as_in_django(self):
+        for unknown in ("1", "x", ""):
+            self.assertRaises(TaskResultDoesNotExist, add.get_result, unknown)
+        self.assertRaises(TaskResultMismatch, slow.get_result, add.enqueue(1).id)
+        self.assertRaises(InvalidTask, add.using, queue_name="other")
+        self.assertRaises(TypeError, add.enqueue, object())
+
+    def test_only_a_task_is_called_whatever_the_log_names(self):
+        run = default_task_backend._functions["default"].start(
+            "os.abort", [], {}, "default", "default"
+        )
+
+        with self.assertRaisesRegex(Exception, "os.abort is not a task"):
+            run.result(30)
+
+
+if __name__ == "__main__":
+    execute_from_command_line(sys.argv) if sys.argv[1:] else unittest.main()

@@ -1,0 +1,77 @@
+"""The storage for `limits`; `tests.integration.contrib.suites` runs what that package has for every storage."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+from limits import parse
+from limits.strategies import (
+    FixedWindowRateLimiter,
+    MovingWindowRateLimiter,
+    SlidingWindowCounterRateLimiter,
+)
+
+from raft.contrib.limits import RaftStorage
+from raft.errors import InvalidConfigError
+from raft.shared.client.connection import Parts, client_at
+
+TWO = parse("2 per hour")
+
+
+@pytest.fixture
+def storage(address: str) -> RaftStorage:
+    return RaftStorage(address.replace("unix", "raft"))
+
+
+def test_a_node_that_does_not_run_is_not_healthy(tmp_path: Path) -> None:
+    assert RaftStorage(f"raft://{tmp_path}/raft.sock").check() is False
+
+
+def test_a_call_waits_for_as_long_as_the_option_says(tmp_path: Path) -> None:
+    began = time.monotonic()
+    with pytest.raises(TimeoutError):
+        RaftStorage(f"raft://{tmp_path}/raft.sock", timeout="0.2").get("a")
+
+    assert time.monotonic() - began < 2.0
+
+
+def test_all_storages_of_a_process_have_one_client(address: str, storage: RaftStorage) -> None:
+    assert storage.check()
+    assert storage._parts.node is client_at(address)
+
+
+def test_strategies_count_apart(storage: RaftStorage) -> None:
+    kinds = (FixedWindowRateLimiter, MovingWindowRateLimiter, SlidingWindowCounterRateLimiter)
+    limiters = [kind(storage) for kind in kinds]
+
+    assert [[each.hit(TWO, "ann") for each in limiters] for _ in range(3)] == [
+        [True] * 3,
+        [True] * 3,
+        [False] * 3,
+    ]
+    for each in limiters:
+        each.clear(TWO, "ann")
+        assert each.hit(TWO, "ann")
+
+
+def test_a_fixed_window_begins_anew_where_an_early_release_kept_times(
+    address: str, storage: RaftStorage
+) -> None:
+    Parts(address).do("hit", "rate/limits", TWO.key_for("ann"), 2, 3600.0, 1)
+
+    limiter = FixedWindowRateLimiter(storage)
+
+    assert [limiter.hit(TWO, "ann") for _ in range(3)] == [True, True, False]
+
+
+def test_what_visitors_type_may_be_long(storage: RaftStorage) -> None:
+    limiter = MovingWindowRateLimiter(storage)
+
+    assert [limiter.hit(TWO, "x" * 20_000) for _ in range(3)] == [True, True, False]
+
+
+def test_a_moving_window_of_too_many_hits_is_refused(storage: RaftStorage) -> None:
+    with pytest.raises(InvalidConfigError, match="Use the strategy sliding-window-counter"):
+        MovingWindowRateLimiter(storage).hit(parse("100001 per hour"))

@@ -1,0 +1,76 @@
+"""The fixture `raft_node`, as users meet it: in a run of pytest of their own."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+
+MORE = """
+import subprocess
+import sys
+
+import pytest
+
+from raft.contrib.cachelib import RaftCache
+from raft.shared import Shared, SharedMachine
+
+here, there = Shared(), Shared("unix:///nowhere/production.sock")
+lock, cache = here.lock("report", wait=0), RaftCache("unix:///nowhere/production.sock")
+CHILD = "from raft.shared import Shared; print(Shared().counter('visits').add())"
+
+
+@here.durable
+def double(number):
+    return 2 * number
+
+
+@pytest.mark.parametrize("number", range(3))
+def test_all_objects_of_a_module_meet_an_empty_node_again(number):
+    assert [here.counter("visits").add(), there.counter("visits").add()] == [1, 2]
+    assert cache.add("key", number)
+    with lock, here.work():
+        assert double.using(id="same").start(number).result(20) == 2 * number
+    here.lock("left behind", wait=0).__enter__()
+
+
+def test_a_child_process_finds_the_node():
+    assert subprocess.check_output([sys.executable, "-c", CHILD]) == b"1\\n"
+    assert here.counter("visits").get() == 1
+
+
+class TestOwnMachine:
+    @pytest.fixture
+    def raft_machine(self):
+        from examples.counter import Counter
+
+        return SharedMachine(Counter())
+
+    def test_it_runs_beside_the_shared_parts(self, raft_node):
+        assert raft_node.call(b"1") == here.counter("visits").add() == 1
+"""
+
+
+@pytest.mark.timeout(120)
+def test_each_test_of_the_guide_and_of_others_has_a_fresh_node(tmp_path: Path) -> None:
+    guide = (ROOT / "docs/testing.md").read_text()
+    files = dict(re.findall(r"```python\n# (\S+\.py)\n(.*?)```", guide, re.DOTALL))
+    for name, content in (files | {"test_more.py": MORE}).items():
+        (tmp_path / name).write_text(content)
+
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-W", "error"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+    )
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "8 passed" in done.stdout

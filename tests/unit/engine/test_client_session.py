@@ -1,0 +1,213 @@
+"""Commands that are applied exactly once: they are sent again until there is an answer."""
+
+import pytest
+
+from raft.engine.fsm.forwarded_calls import Call
+from raft.errors import (
+    AnswerLostError,
+    ConnectionLostError,
+    EnqueueTimeoutError,
+    OperationIDError,
+    OutcomeUnknownError,
+    ResultTimeoutError,
+    ShutdownNotAppliedError,
+    ShutdownOutcomeUnknownError,
+)
+from raft.futures import ApplyFuture
+from raft.messages import ForwardResponse
+from raft.sessions import Refused
+from raft.testing.script import header
+from raft.types import Log, LogType
+from tests.unit.engine.test_forwarding import TERM, Way
+
+LOST = ConnectionLostError("reset")
+FORGOTTEN = Refused("the session is not known", is_forgotten=True)
+
+
+class Session(Way):
+    """Has the leader put each command at the next index, and applies them on demand."""
+
+    def __init__(self, *answers, name="n1/9-ab", **options):
+        super().__init__(*answers, lifetime=3600.0, **options)
+        self.name = name
+        self.index = 6
+
+    def sent(self):
+        """Return the ids of the last request."""
+        return [call_id.decode() for call_id in self.wire.ids[-1]]
+
+    def apply(self, call_id, answer, term=TERM):
+        self.index += 1
+        log = Log(self.index, term, LogType.COMMAND, b"x", call_id.encode())
+        self.forwarder.calls.applied([log], [answer])
+        self.runtime.run()
+
+    def open(self):
+        """Answer what opens the session, which was sent last."""
+        (opening,) = self.sent()
+        assert opening.startswith("once/n1/open/")
+        self.apply(opening, self.name)
+
+
+def opened(*answers):
+    way = Session()
+    way.calls = way.begin(b"1")
+    way.wire.answers += answers
+    way.open()
+    return way
+
+
+def test_a_session_is_opened_for_the_first_command():
+    way = Session()
+    assert way.wire.requests == []
+
+    way.begin(b"1", b"2")
+    assert way.wire.requests == [[b""]]
+    way.open()
+
+    assert way.wire.requests[1:] == [[b"1", b"2"]]
+    assert way.sent() == ["once/n1/9-ab/1/1/", "once/n1/9-ab/2/1/"]
+
+
+def test_an_opening_that_was_lost_is_sent_again():
+    way = Session(LOST)
+
+    way.begin(b"1")
+    way.runtime.advance(0.03)
+
+    assert way.wire.requests == [[b""], [b""]]
+    way.open()
+    assert way.wire.requests[2:] == [[b"1"]]
+
+
+def test_nothing_is_sent_once_all_callers_have_left():
+    refused = ForwardResponse(header("n2"), TERM, reason="no")
+    way = Session(*[refused] * 99)
+    (call,) = way.begin(b"1")
+    way.runtime.advance(0.1)
+
+    way.forwarder.give_up(call)
+    way.runtime.advance(0.05)
+    count = len(way.wire.requests)
+    way.runtime.advance(1.0)
+
+    assert len(way.wire.requests) == count
+    way.wire.answers.clear()
+    way.begin(b"2")
+    way.open()
+    assert way.wire.requests[-1] == [b"2"]
+
+
+def test_a_command_that_comes_back_while_another_is_dropped_is_not_lost(monkeypatch):
+    """The FSM thread puts it before the one that this thread looks at."""
+    way = Session()
+    forwarder = way.forwarder
+    gone, back = (Call(name, b"x", ApplyFuture()) for name in (b"gone", b"back"))
+    forwarder._queue.append(gone)
+
+    def has(call):
+        if call is gone:
+            forwarder._queue.appendleft(back)
+        return call is back
+
+    monkeypatch.setattr(forwarder.calls, "has", has)
+
+    assert forwarder._is_wanted()
+    assert list(forwarder._queue) == [back]
+
+
+def test_a_command_says_which_answers_are_needed():
+    way = opened()
+    way.begin(b"2")
+    way.apply("once/n1/9-ab/1/1/", "answer")
+
+    way.begin(b"3")
+
+    assert way.sent() == ["once/n1/9-ab/3/2/"]
+
+
+def test_an_operation_id_goes_along():
+    way = opened()
+
+    way.forwarder.begin(b"2", ApplyFuture(), "order/17")
+    way.runtime.run()
+
+    assert way.sent() == ["once/n1/9-ab/2/1/order/17"]
+
+
+def test_what_may_have_been_taken_is_sent_again_as_the_same_operation():
+    way = opened(LOST)
+
+    way.runtime.advance(0.03)
+
+    assert way.wire.requests[1:] == [[b"1"], [b"1"]]
+    assert way.wire.ids[1] == way.wire.ids[2]
+
+
+def test_a_command_that_a_snapshot_covers_is_sent_again_for_its_answer():
+    way = opened()
+
+    way.wire.next_index = 51
+    way.forwarder.calls.restored(50)
+    way.runtime.advance(0.03)
+
+    assert way.wire.requests[1:] == [[b"1"], [b"1"]]
+
+
+def test_a_forgotten_session_is_replaced():
+    way = opened()
+
+    way.apply("once/n1/9-ab/1/1/", FORGOTTEN)
+    way.runtime.advance(0.03)
+    way.name = "n1/60-cd"
+    way.open()
+
+    assert way.sent() == ["once/n1/60-cd/1/1/"]
+
+
+def test_a_command_that_may_have_been_applied_before_its_session_was_forgotten_is_unknown():
+    way = opened(LOST)
+    (call,) = way.calls
+    way.runtime.advance(0.03)
+
+    way.apply("once/n1/9-ab/1/1/", FORGOTTEN)
+
+    assert type(call.future.exception(0)) is OutcomeUnknownError
+
+
+@pytest.mark.parametrize(
+    ("refused", "error"),
+    [
+        (Refused("order-17 is that of another command", is_another=True), OperationIDError),
+        (Refused("its answer was not kept", is_applied=True), AnswerLostError),
+    ],
+)
+def test_why_an_operation_is_refused_is_told(refused, error):
+    way = opened()
+    (call,) = way.calls
+
+    way.apply("once/n1/9-ab/1/1/", refused)
+
+    assert isinstance(call.future.exception(0), error)
+
+
+@pytest.mark.parametrize(
+    ("is_lost", "given_up", "shut_down"),
+    [
+        (False, EnqueueTimeoutError, ShutdownNotAppliedError),
+        (True, ResultTimeoutError, ShutdownOutcomeUnknownError),
+    ],
+)
+def test_who_gives_up_is_told_whether_the_command_may_have_an_effect(is_lost, given_up, shut_down):
+    refused = ForwardResponse(header("n2"), TERM, reason="no")
+    way = opened(LOST if is_lost else refused, *[refused] * 9)
+    (first,) = way.calls
+    way.runtime.advance(0.03)
+
+    way.forwarder.give_up(first)
+    assert type(first.future.exception(0)) is given_up
+
+    (second,) = way.begin(b"2")
+    second.is_in_doubt = is_lost
+    way.forwarder.calls.abandon()
+    assert type(second.future.exception(0)) is shut_down

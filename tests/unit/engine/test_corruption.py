@@ -1,0 +1,493 @@
+"""Entries that the disk has changed, and a node that has some (departure 16, checksums)."""
+
+import io
+
+import pytest
+
+from raft.engine.inbox_messages import LogCorrupted, SnapshotTaken
+from raft.engine.log.corruption import DAMAGE_KEY
+from raft.engine.roles.candidate import Candidate
+from raft.engine.roles.follower import Follower
+from raft.engine.state import HardState, note_committed_configuration
+from raft.engine.store_recovery import recover_disk
+from raft.errors import LogCorruptError, RaftInternalError, StorageFailedError
+from raft.futures import Future
+from raft.messages import (
+    AppendEntriesRequest,
+    InstallSnapshotRequest,
+    TimeoutNowRequest,
+)
+from raft.testing.fsm import RecordedSnapshot
+from raft.testing.manual import ManualRuntime
+from raft.testing.script import (
+    DEADLINE,
+    Asked,
+    ScriptedNode,
+    ScriptedStore,
+    configuration_entry,
+    entries,
+    header,
+    servers,
+)
+from raft.types import EntryID, RaftState
+from tests.unit.roles.fixtures import NOOP, TERM, Bench, failing
+from tests.votes import pre_vote, vote
+
+MEMBERS = servers("n1", "n2", "n3")
+
+
+def spoil(store, index):
+    store.store_logs([store.get_log(index)._replace(data=b"rotten")])
+
+
+def damaged(*indexes, configuration=MEMBERS, last=6):
+    """A node that starts over entries 1 to `last`, some of them changed by the disk."""
+    runtime = ManualRuntime()
+    store = ScriptedStore(runtime)
+    store.store_logs([configuration_entry(1, 1, configuration)])
+    store.store_logs(entries(2, terms=(1,) * (last - 1)))
+    HardState(1).save(store)
+    for index in indexes:
+        spoil(store, index)
+    return ScriptedNode(runtime=runtime, store=store)
+
+
+def append(node, prev, logs, commit=0):
+    return node.ask(AppendEntriesRequest(header("n2"), 1, prev, 1, tuple(logs), commit))
+
+
+def has_vote_of(node, last, members=0):
+    """Tell whether a candidate whose log ends with `last` gets this node's vote."""
+    node.core.set_leader("", "")
+    return node.ask(vote(2, last=last, members=members)).response.granted
+
+
+ALL = [(i, 1) for i in range(1, 7)]  # what `damaged` has on disk
+
+
+# ---- at start ----
+
+
+@pytest.mark.parametrize("spoiled", [(2,), (4,), (6,), (5, 3)])
+def test_the_log_ends_before_what_is_spoiled_and_nothing_is_deleted(spoiled):
+    node = damaged(*spoiled)
+
+    assert node.core.raft_log.last() == EntryID(1, min(spoiled) - 1)
+    assert node.stored() == ALL
+    assert node.core.damage.end == EntryID(1, 6)
+    assert node.store.get(DAMAGE_KEY) == b"6 1"
+
+
+def test_what_is_behind_gives_way_to_a_leaders_entries_once_the_old_end_is_noted():
+    node = damaged(4)
+    order = []
+    node.store.before_write = order.append
+
+    assert node.store.get(DAMAGE_KEY) == b"6 1"
+    assert node.restarted().core.damage.end == EntryID(1, 6)
+
+    node.ask(AppendEntriesRequest(header("n2"), 2, 3, 1, tuple(entries(4, terms=(2,))), 0))
+
+    assert "replace 4 by 4-4" in order
+    assert node.stored() == [*ALL[:3], (4, 2)]
+
+
+@pytest.mark.parametrize(
+    ("terms", "left"),
+    [((1, 1), ALL), ((1,), ALL), ((1, 2), [*ALL[:4], (5, 2)])],
+    ids=["same", "they end with the spoiled one", "another"],
+)
+def test_what_goes_on_behind_a_leaders_entries_stays(terms, left):
+    """No other disk may have it; and none needs it if the log went on otherwise (§5.3)."""
+    node = damaged(4)
+
+    node.ask(AppendEntriesRequest(header("n2"), 2, 3, 1, tuple(entries(4, terms=terms)), 0))
+
+    assert node.stored() == left
+
+
+@pytest.mark.parametrize(
+    "logs",
+    [
+        [configuration_entry(1, 1, servers("n1")), *entries(2, terms=(1, 1))],
+        [
+            configuration_entry(1, 1, servers("n1", "n2")),
+            *entries(2, terms=(1, 1)),
+            configuration_entry(4, 1, servers("n1")),
+        ],
+    ],
+    ids=["it was always alone", "the other one was removed later, by an entry that is whole"],
+)
+def test_without_another_voter_the_node_does_not_start_and_keeps_everything(runtime, logs):
+    """Nobody could send it again: somebody may want to save what is left."""
+    store = ScriptedStore(runtime)
+    store.store_logs(logs)
+    spoil(store, 2)
+
+    with pytest.raises(LogCorruptError, match="entry 2"):
+        ScriptedNode(runtime=runtime, store=store)
+
+    assert store.last_index() == len(logs)
+
+
+def test_a_first_entry_that_is_spoiled_names_nobody_who_could_help():
+    with pytest.raises(LogCorruptError, match="entry 1"):
+        damaged(1)
+
+
+def test_a_store_that_does_not_say_which_entry_is_spoiled_stops_the_start():
+    """It is told no index, so giving up is not tried for ever."""
+
+    class Vague(ScriptedStore):
+        def get_log(self, index):
+            raise LogCorruptError("something is damaged")
+
+    runtime = ManualRuntime()
+    store = Vague(runtime)
+    store.store_logs([configuration_entry(1, 1, MEMBERS)])
+
+    with pytest.raises(LogCorruptError, match="something"):
+        ScriptedNode(runtime=runtime, store=store)
+
+
+# ---- it votes by where its log once ended, and does not lead ----
+
+
+@pytest.mark.parametrize(
+    ("last", "is_granted"),
+    [(EntryID(1, 6), True), (EntryID(2, 4), True), (EntryID(1, 5), False), (EntryID(1, 3), False)],
+)
+def test_a_damaged_node_votes_by_where_its_log_once_ended(last, is_granted):
+    node = damaged(4)
+
+    asked = node.ask(pre_vote(2, last=last))
+
+    assert asked.response.granted is is_granted
+    assert has_vote_of(node.restarted(), last) is is_granted
+
+
+def test_an_end_that_is_spoiled_itself_counts_as_of_the_latest_term():
+    """Its own term cannot be read, and was not later than that."""
+    node = damaged(6)
+    HardState(3).save(node.store)
+    node.store.set(DAMAGE_KEY, b"0")
+
+    again = node.restarted()
+
+    assert again.core.damage.end == EntryID(3, 6)
+
+
+def test_a_log_that_can_be_read_again_up_to_its_end_is_whole():
+    node = damaged(6)
+    HardState(3).save(node.store)
+    again = node.restarted()
+    assert not again.core.damage.is_whole()
+
+    again.store.replace_suffix(6, entries(6, terms=(1,)))
+
+    assert again.restarted().core.damage.is_whole()
+
+
+def test_members_stay_known_when_their_entry_is_spoiled():
+    """Else the server would take itself for a blank one, and follow anybody."""
+    node = damaged()
+    spoil(node.store, 1)
+    node.store.before_write = failing
+    with pytest.raises(StorageFailedError):
+        node.core.save_hard_state(HardState(5))
+    node.store.before_write = lambda _: None
+
+    assert recover_disk(node.core)
+
+    assert node.core.raft_log.last_index() == 0
+    assert node.core.membership.latest == MEMBERS
+
+
+def test_the_mark_of_an_early_version_counts_as_of_the_latest_term():
+    runtime = ManualRuntime()
+    store = ScriptedStore(runtime)
+    store.set(DAMAGE_KEY, b"9")
+    HardState(4).save(store)
+
+    assert ScriptedNode(runtime=runtime, store=store).core.damage.end == EntryID(4, 9)
+
+
+def test_a_damaged_node_does_not_say_who_the_voters_are():
+    """It may have lost a later configuration. Who asked would wait for a removed server's word."""
+    assert damaged(4).ask(pre_vote(2)).response.voters is None
+
+
+def test_a_damaged_node_does_not_campaign():
+    node = damaged(4)
+
+    node.play(Follower, DEADLINE, DEADLINE, DEADLINE)
+    assert node.core.state.role is RaftState.FOLLOWER
+    assert node.ask(TimeoutNowRequest(header("n2"))).error is not None
+    node.play(Candidate)
+    assert node.core.state.role is RaftState.FOLLOWER
+
+
+def test_entries_up_to_the_old_end_make_it_whole():
+    node = damaged(4, 6)
+
+    assert append(node, 3, entries(4, terms=(1, 1))).response.success
+    assert not node.core.damage.is_whole()
+    assert append(node, 5, entries(6, terms=(1,))).response.success
+
+    assert node.core.damage.is_whole()
+    assert int(node.store.get(DAMAGE_KEY)) == 0
+    assert node.restarted().core.damage.is_whole()
+
+
+@pytest.mark.parametrize(
+    ("term", "index", "left"),
+    [(1, 6, []), (1, 4, [5, 6]), (1, 5, [6]), (2, 5, [])],
+    ids=["at the old end", "at the damage", "between", "of another past"],
+)
+def test_a_snapshot_over_the_damage_makes_it_whole_and_keeps_what_goes_on(term, index, left):
+    node = damaged(4)
+    node.start(Follower)
+    pieces = []
+
+    class Sink:
+        write = pieces.append
+
+    RecordedSnapshot([]).persist(Sink())
+    data = b"".join(pieces)
+    request = InstallSnapshotRequest(header("n2"), term, index, term, MEMBERS, 1, len(data))
+    asked = Asked(request, io.BytesIO(data))
+
+    node.core.inbox.deliver(asked.rpc)
+    node.runtime.run()
+
+    assert asked.response.success
+    assert node.core.damage.is_whole()
+    assert [each for each, _ in node.stored() if each > index] == left
+    assert node.core.raft_log.last_index() == max([index, *left])
+
+
+# ---- while it runs ----
+
+
+def running(*terms, **more):
+    """A follower whose entries are on disk only."""
+    node = ScriptedNode(log=entries(2, terms=terms), config={"recent_log_bytes": 0}, **more)
+    node.start(Follower)
+    return node
+
+
+def test_an_entry_that_is_spoiled_when_it_shall_be_applied_comes_again():
+    node = running(1, 1, 1)
+    spoil(node.store, 3)
+
+    node.deliver(AppendEntriesRequest(header("n2"), 1, 4, 1, (), 4))
+    node.runtime.advance(0.25)
+    assert node.core.raft_log.last_index() == 2
+    assert not node.core.damage.is_whole()
+    node.deliver(AppendEntriesRequest(header("n2"), 1, 2, 1, tuple(entries(3, terms=(1, 1))), 4))
+    node.runtime.advance(0.25)
+
+    assert node.fsm.commands() == [b"2/1", b"3/1", b"4/1"]
+    assert node.core.damage.is_whole()
+    assert node.crashes == []
+
+
+def test_a_second_damage_does_not_forget_how_far_the_log_once_went():
+    node = damaged(4)
+    assert append(node, 3, entries(4, terms=(1,))).response.success
+    spoil(node.store, 4)
+
+    again = node.restarted()
+
+    assert (again.core.raft_log.last_index(), again.core.damage.end) == (3, EntryID(1, 6))
+
+
+@pytest.mark.parametrize(("term", "is_whole"), [(1, False), (2, True)])
+def test_an_entry_of_a_later_term_makes_a_shorter_log_whole(term, is_whole):
+    """All that was committed lies before it. Found by the simulation: nothing more was written."""
+    node = damaged(4)
+    spoil(node.store, 5)
+    request = AppendEntriesRequest(header("n2"), term, 3, 1, tuple(entries(4, terms=(term,))), 4)
+
+    assert node.ask(request).response.success
+
+    assert node.core.damage.is_whole() is is_whole
+    node.runtime.run()
+    assert node.restarted().core.damage.is_whole() is is_whole
+
+
+def test_a_late_report_does_not_harm_what_has_come_again():
+    node = running(1, 1, 1)
+    error = LogCorruptError("entry 3", 3)
+
+    node.core.inbox.post(LogCorrupted(error))
+    node.runtime.advance(0.3)
+
+    assert node.stored() == [(1, 1), (2, 1), (3, 1), (4, 1)]
+    assert (node.core.damage.is_whole(), node.core.fault) == (True, None)
+
+
+def test_below_the_snapshot_it_is_merely_dropped():
+    node = running(1, 1, 1)
+    node.core.raft_log.set_boundary(EntryID(1, 3))
+    spoil(node.store, 2)
+
+    node.core.inbox.post(LogCorrupted(LogCorruptError("entry 2", 2)))
+    node.runtime.run()
+
+    assert node.stored() == [(3, 1), (4, 1)]
+    assert (node.core.damage.is_whole(), node.core.fault) == (True, None)
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_what_the_state_machine_has_is_covered_by_a_snapshot(is_alone):
+    """Nobody is asked, nothing is lost, and a leader leads on."""
+    bench = Bench(servers("n1")) if is_alone else Bench(storing=["n2", "n3"])
+    taken = []
+    bench.core.snapshotter.take_now = taken.append
+    spoil(bench.node.store, NOOP)
+
+    bench.core.inbox.post(LogCorrupted(LogCorruptError("entry", NOOP)))
+    bench.runtime.run()
+
+    assert bench.is_leading()
+    assert len(taken) == 1
+    assert bench.node.store.last_index() == NOOP
+
+
+def test_a_leader_that_lacks_what_it_has_to_apply_leaves():
+    bench = Bench(storing=["n2", "n3"])
+    bench.storing.clear()
+    in_flight = bench.node.apply(b"y")
+    spoil(bench.node.store, NOOP + 1)
+
+    bench.core.inbox.post(LogCorrupted(LogCorruptError("entry", NOOP + 1)))
+    bench.runtime.run()
+
+    assert not bench.is_leading()
+    assert isinstance(in_flight.error(0), StorageFailedError)
+
+
+def test_a_leader_whose_snapshot_covers_it_leads_on():
+    bench = Bench(storing=["n2", "n3"])
+    bench.core.raft_log.set_boundary(EntryID(TERM, NOOP))
+    spoil(bench.node.store, 2)
+
+    bench.core.inbox.post(LogCorrupted(LogCorruptError("entry 2", 2)))
+    bench.runtime.run()
+
+    assert bench.is_leading()
+    assert bench.node.store.first_index() == 3
+
+
+def test_a_lone_voter_that_lacks_what_it_has_to_apply_halts_and_keeps_everything():
+    bench = Bench(servers("n1"))
+
+    bench.core.inbox.post(LogCorrupted(LogCorruptError("entry", NOOP + 1)))
+    bench.runtime.run()
+
+    (crash,) = bench.node.crashes
+    assert isinstance(crash, RaftInternalError)
+    assert "restore a backup" in str(crash)
+    assert bench.node.store.last_index() == NOOP
+
+
+def test_a_snapshot_of_our_own_behind_the_old_end_makes_it_whole():
+    """The FSM has what the log lacks; without this, two of three could elect nobody."""
+    node = damaged()
+    node.start(Follower)
+    node.core.apply_committed(6)
+    node.runtime.run()
+    node.core.snapshotter.failure = "the disk was full"  # else it would take one by itself
+    spoil(node.store, 4)
+    node.core.inbox.post(LogCorrupted(LogCorruptError("entry 4", 4)))
+    node.runtime.advance(0.25)
+    assert not node.core.damage.is_whole()
+
+    future = Future(node.host)
+    node.core.fsm.capture(future)
+    node.runtime.run()
+    view = future.result(0)
+    sink = node.snapshots.create(1, view.last.index, view.last.term, MEMBERS, 1)
+    view.snapshot.persist(sink)
+    sink.close()
+    node.core.inbox.post(SnapshotTaken(node.snapshots.list()[0]))
+    node.runtime.advance(0.02)
+
+    assert node.core.damage.is_whole()
+
+
+def test_a_damaged_last_entry_is_not_taken_for_one_of_a_term_that_began_after_it():
+    """So it is after an orderly stop, at which the leader hands over first."""
+    node = damaged()
+    node.ask(vote(2))
+    spoil(node.store, 6)
+
+    again = node.restarted()
+    again.ask(vote(3))
+
+    assert again.restarted().core.damage.end == EntryID(1, 6)
+
+
+@pytest.mark.parametrize("index", [6, 7])
+def test_a_damaged_entry_that_came_after_the_vote_may_be_of_its_term(index):
+    node = damaged()
+    node.ask(vote(2))
+    node.ask(AppendEntriesRequest(header("n2"), 2, index - 1, 1, tuple(entries(index, terms=[2]))))
+    spoil(node.store, index)
+
+    assert node.restarted().core.damage.end == EntryID(2, index)
+
+
+def test_a_server_that_has_lost_the_members_knows_by_its_notes_that_there_are_others():
+    node = damaged()
+    spoil(node.store, 1)
+    with pytest.raises(LogCorruptError):
+        node.restarted()
+    node.core.incarnations.plan("n2", "0b0b")()
+
+    again = node.restarted()
+
+    assert again.core.damage.end == EntryID(1, 6)
+    first = (configuration_entry(1, 1, MEMBERS), *entries(2, terms=[1]))
+    again.ask(AppendEntriesRequest(header("n2"), 1, entries=first))
+    assert again.core.damage.is_whole()
+    assert again.core.membership.latest == MEMBERS
+
+
+# ---- two voters ----
+
+
+def two(*spoiled):
+    return damaged(*spoiled, configuration=servers("n1", "n2"))
+
+
+def left_alone():
+    """The damaged last entry has removed the other one."""
+    node = two(6)
+    note_committed_configuration(node.store, 6)
+    return node
+
+
+@pytest.mark.parametrize(
+    ("spoiled", "last"), [([3], EntryID(1, 5)), ([3, 6], EntryID(1, 5)), ([6], EntryID(0, 5))]
+)
+def test_of_two_voters_the_whole_one_can_lead_though_its_log_is_shorter(spoiled, last):
+    """What only the damaged one had was never committed: the two make a majority only together."""
+    node = two(*spoiled)
+    assert not has_vote_of(node, last)  # of 2236290, which does not say by which members
+
+    assert has_vote_of(node, last, members=1)
+
+
+@pytest.mark.parametrize(
+    ("node", "last", "members"),
+    [
+        (lambda: damaged(3), EntryID(1, 5), 1),  # a third may have made a majority with this one
+        (lambda: two(3), EntryID(1, 5), 4),  # the candidate knows of a later configuration
+        (left_alone, EntryID(1, 5), 1),
+        (two, EntryID(1, 5), 1),  # this one is whole, and can lead itself
+    ],
+)
+def test_no_vote_where_the_shorter_log_may_lack_what_was_committed(node, last, members):
+    assert not has_vote_of(node(), last, members=members)

@@ -1,0 +1,98 @@
+"""Commands that other members forward to the leader."""
+
+import pytest
+
+from raft.messages import ForwardRequest, ReadIndexRequest
+from raft.testing.script import header
+from tests.unit.roles.fixtures import NOOP, Bench
+
+
+@pytest.fixture
+def bench():
+    return Bench()
+
+
+def forward(bench, sender, *commands):
+    return bench.node.deliver(ForwardRequest(header(sender), commands)).response
+
+
+def test_a_member_s_commands_are_put_into_the_log(bench):
+    answer = forward(bench, "n2", (b"call/n2/1", b"x"), (b"call/n2/2", b"y"))
+
+    assert (answer.first_index, answer.reason) == (NOOP + 1, "")
+    assert bench.core.raft_log.last_index() == NOOP + 2
+
+
+@pytest.mark.parametrize(
+    ("sender", "call_id", "reason"),
+    [
+        ("x", b"call/x/1", "x is not a member"),
+        ("n2", b"call/n3/1", "does not name n2 as its sender"),
+        ("n2", b"once/n3/9-ab/1/1/", "does not name n2 as its sender"),
+        ("n2", b"n2", "does not name n2 as its sender"),
+        ("n2", b"", "does not name n2 as its sender"),
+    ],
+)
+def test_other_commands_are_refused_all_together(bench, sender, call_id, reason):
+    """A non-voter sees the ids of all calls in the log, and could answer them otherwise."""
+    answer = forward(bench, sender, (b"call/%s/0" % sender.encode(), b"x"), (call_id, b"y"))
+
+    assert answer.first_index == 0
+    assert reason in answer.reason
+    assert answer.refused == (() if sender == "x" else (1,))
+    assert bench.core.raft_log.last_index() == NOOP
+
+
+def test_a_command_that_only_its_sender_allows_is_refused():
+    """The limits may differ. What a sender adds to a command does not count."""
+    bench = Bench(max_command_bytes=100)
+
+    taken = forward(bench, "n2", (b"call/n2/1", bytes(100)))
+    refused = forward(bench, "n2", (b"call/n2/2", bytes(10_000)))
+
+    assert taken.first_index == NOOP + 1
+    assert refused.first_index == 0
+    assert "larger than max_command_bytes (100)" in refused.reason
+
+
+@pytest.fixture
+def hanging():
+    """A leader whose state machine never comes back from a command."""
+    bench = Bench(storing=["n2", "n3"], max_command_bytes=1000, max_pending_bytes=1000)
+    bench.node.fsm.watch(lambda _: bench.runtime.event().wait(), lambda _: None)
+    bench.node.apply(b"hangs")
+    return bench
+
+
+def test_others_are_read_although_the_leader_s_state_machine_hangs(hanging):
+    """Their own state machines answer: they need to know only how far to apply."""
+    asked = hanging.node.deliver(ReadIndexRequest(header("n2")))
+    hanging.runtime.advance(0.1)
+
+    assert asked.response.index == hanging.core.raft_log.last_index()
+    assert not hanging.read().done()
+
+
+def test_others_write_although_the_leader_s_state_machine_hangs(hanging):
+    """Once a command is committed, its bytes count no more at the leader."""
+    for number in range(20):
+        answer = forward(hanging, "n2", (b"call/n2/%d" % number, bytes(200)))
+        hanging.runtime.advance(0.01)
+        assert answer.reason == ""
+
+
+def test_what_waits_for_the_leader_s_own_disk_counts_until_it_is_stored():
+    """The others commit it, so nobody waits for an answer. It would fill the leader's memory."""
+    limits = {"max_command_bytes": 1000, "max_pending_bytes": 1000, "recent_log_bytes": 1000}
+    bench = Bench(storing=["n2", "n3"], **limits)
+    door = bench.shut_disk()
+
+    def is_taken(number):
+        answer = forward(bench, "n2", (b"call/n2/%d" % number, bytes(200)))
+        bench.runtime.advance(0.01)
+        return answer.first_index > 0
+
+    assert 4 < sum(map(is_taken, range(50))) < 10
+    door.set()
+    bench.runtime.advance(0.01)
+    assert is_taken(50)

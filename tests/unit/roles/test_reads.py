@@ -1,0 +1,197 @@
+"""Reads without a log entry (thesis 6.4), and confirmations after a time of not running."""
+
+from raft.engine.inbox_messages import (
+    BeatAnswered,
+    CommitAdvanced,
+    NewerTermSeen,
+    PeerMet,
+    ReadBarrier,
+)
+from raft.engine.roles.follower import Follower
+from raft.errors import NotLeaderError
+from raft.futures import IndexFuture
+from raft.messages import AppendEntriesRequest, AppendEntriesResponse
+from raft.runtime import Deadline
+from raft.testing.script import header, servers
+from tests.unit.roles.fixtures import NOOP, TERM, Bench
+
+
+def test_a_read_waits_for_a_quorum_and_for_the_fsm():
+    """ETC-57: the closest to a read index."""
+    bench = Bench(storing=["n2"])
+    bench.node.apply(b"x")
+
+    assert bench.read().result(0) == NOOP + 1
+    assert bench.core.raft_log.last_index() == NOOP + 1
+
+
+def test_a_read_waits_for_an_entry_of_the_own_term():
+    """Section 6.4: before it, the leader does not know all that is committed."""
+    bench = Bench()
+
+    future = bench.read()
+    bench.runtime.advance(0.05)
+    assert not future.done()
+    bench.store("n2")
+
+    assert future.result(0) == NOOP
+
+
+def test_a_question_without_a_quorum_ends_with_the_lease():
+    bench = Bench(storing=["n2", "n3"])
+    bench.beating.clear()
+    bench.storing.clear()
+
+    futures = bench.read(), bench.verify()
+    assert [future.done() for future in futures] == [False, False]
+    bench.runtime.advance(0.5)
+
+    assert [type(future.error(0)) for future in futures] == [NotLeaderError] * 2
+
+
+def test_rounds_that_began_before_the_read_do_not_count():
+    """Departure 5, `verify_leader`"""
+    bench = Bench(storing=["n2", "n3"])
+    bench.beating.clear()
+    bench.storing.clear()
+    bench.runtime.advance(0.02)
+
+    future = bench.read()
+    sequence = bench.leader.reads.verifications.sequence
+    bench.core.inbox.post(BeatAnswered(TERM, "n2", sequence - 1))
+    bench.runtime.run()
+    assert not future.done()
+    bench.core.inbox.post(BeatAnswered(TERM, "n2", sequence))
+    bench.runtime.run()
+
+    assert future.result(0) == NOOP
+
+
+def test_the_contact_that_keeps_the_lease_confirms_no_read():
+    """An answer may be old when it comes: it keeps a leader in office, and shows nothing."""
+    bench = Bench(storing=["n2", "n3"])
+    bench.beating.clear()
+    bench.runtime.advance(0.03)  # heartbeats are on their way
+
+    read, verify = bench.read(), bench.verify()
+    for call in bench.transport.open_calls(AppendEntriesRequest):
+        call.answer(AppendEntriesResponse(header(call.server_id), TERM, NOOP, success=True))
+    bench.runtime.run()
+
+    now = bench.runtime.now
+    assert set(bench.leader.peers.last_contacts().values()) == {now}
+    assert not read.done()
+    assert not verify.done()
+
+
+def test_an_answer_counts_once_the_note_on_its_voter_is_durable():
+    """Departure 21, emptied voters: one answers once a round, so an early answer has to be kept."""
+    bench = Bench(storing=["n2", "n3"])
+    bench.beating.clear()
+    door = bench.shut_disk()
+    bench.core.inbox.post(PeerMet(TERM, "n2", "a"))
+    verify = bench.verify()
+
+    sequence = bench.leader.reads.verifications.sequence
+    bench.core.inbox.post(BeatAnswered(TERM, "n2", sequence, "a"))
+    bench.runtime.run()
+    assert not verify.done()
+    door.set()
+    bench.runtime.run()
+
+    assert verify.error(0) is None
+
+
+def test_nonvoters_do_not_confirm_reads():
+    """ETC-57"""
+    bench = Bench(servers("n1", "n2", "n3", nonvoters=["n4"]), storing=["n2"])
+    bench.beating = {"n4"}
+    bench.storing.clear()
+
+    future = bench.read()
+    bench.runtime.advance(0.03)
+
+    assert not future.done()
+
+
+def test_many_callers_share_rounds():
+    bench = Bench(storing=["n2", "n3"])
+    calls = len(bench.transport.calls)
+    messages = [ReadBarrier(IndexFuture(bench.node.host)) for _ in range(50)]
+
+    for message in messages:
+        bench.core.inbox.submit(message, Deadline(bench.runtime, None))
+    bench.runtime.run()
+
+    assert {message.future.result(0) for message in messages} == {NOOP}
+    assert len(bench.transport.calls) - calls <= 6
+
+
+def test_a_read_waits_until_the_fsm_has_applied():
+    bench = Bench(storing=["n2"])
+    door = bench.runtime.event()
+    apply = bench.node.fsm.apply
+
+    def slow(log):
+        door.wait()
+        return apply(log)
+
+    bench.node.fsm.apply = slow
+    bench.node.apply(b"x")
+
+    future = bench.read()
+    assert not future.done()
+    door.set()
+    bench.runtime.run()
+
+    assert future.result(0) == NOOP + 1
+
+
+def test_a_read_shows_what_followers_may_know_to_be_committed():
+    """They are told without the main thread, and may have answered a client by it."""
+    bench = Bench(storing=["n2"])
+    tell, held = bench.core.inbox.tell, []
+    bench.core.inbox.tell = lambda m: held.append(m) if isinstance(m, CommitAdvanced) else tell(m)
+    command = bench.node.apply(b"x")
+
+    future = bench.read()
+    assert (len(held), command.done(), future.done()) == (1, False, False)
+    tell(held[0])
+    bench.runtime.run()
+
+    assert future.result(0) == NOOP + 1
+
+
+def test_confirmations_of_before_a_stall_count_no_more():
+    """A process that did not run cannot know what happened meanwhile."""
+    bench = Bench(storing=["n2", "n3"])
+    bench.beating.clear()
+    bench.storing.clear()
+    verify, read = bench.verify(), bench.read()
+    sequence = bench.leader.reads.verifications.sequence
+
+    bench.runtime.now += 0.6
+    bench.core.inbox.post(BeatAnswered(TERM, "n2", sequence))
+    bench.runtime.run()
+    assert not verify.done()
+    assert not read.done()
+    for call in bench.transport.open_calls():
+        call.answer(OSError("late"))
+    bench.beating, bench.storing = {"n2", "n3"}, {"n2", "n3"}
+    bench.runtime.advance(0.05)
+
+    assert verify.error(0) is None
+    assert read.result(0) == NOOP
+
+
+def test_reads_are_answered_when_leadership_ends():
+    bench = Bench()
+    unconfirmed = bench.read()
+
+    bench.core.inbox.post(NewerTermSeen(TERM, TERM + 1, "n2"))
+    bench.runtime.run()
+    bench.node.start(Follower)
+
+    assert isinstance(unconfirmed.error(0), NotLeaderError)
+    for asked in (bench.read(), bench.transfer()):
+        assert isinstance(asked.error(0), NotLeaderError)
