@@ -25,8 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raft.cli import admin as running
-from raft.cli import pipes, runs
+from raft.cli import admin, pipes, runs
 from raft.cli.admin import DONE, FAILED, NO_SOCKET, Answer, UsageError, check_served, for_json
 from raft.cli.backups import backup, inspect_backup, restore
 from raft.cli.certificate_arguments import add_actions
@@ -102,7 +101,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
             try:
                 check_served(client)
             except EnqueueTimeoutError as error:
-                raise RaftError(running.advise_on_socket(error)) from None
+                raise RaftError(admin.advise_on_socket(error)) from None
         return run(client, options)
 
 
@@ -150,7 +149,7 @@ def _add(
     text = text[:1].lower() + text[1:]
     one: argparse.ArgumentParser = commands.add_parser(name, help=text, description=text)
     one.set_defaults(run=run)
-    shows = (serve, watch, web, shared, running.history, runs.work, runs.runs, _recover, _help)
+    shows = (serve, watch, web, shared, admin.history, runs.work, runs.runs, _recover, _help)
     _add_output(one, has_quiet=run not in shows)
     if where:
         _add_socket(one, where)
@@ -206,9 +205,9 @@ def _add_service(add: _Add) -> None:
         " parts, and without MEMBERS it runs alone in ./data, for development"
     )
     service.add_argument("node", nargs="?", help=text)
-    add("status", running.status)
-    add("ping", running.ping)
-    add("history", running.history)
+    add("status", admin.status)
+    add("ping", admin.ping)
+    add("history", admin.history)
     add("watch", watch)
     several = f"{_WHERE}; if given more than once, the answers are compared"
     add("doctor", examine, where=several)
@@ -217,32 +216,32 @@ def _add_service(add: _Add) -> None:
 
 
 def _add_members(add: _Add) -> None:
-    new = add("add", running.add)
+    new = add("add", admin.add)
     new.add_argument("id")
     new.add_argument("address", help="HOST:PORT")
     new.add_argument("--nonvoter", action="store_true", help="let it in without a vote, for good")
-    other = add("replace", running.replace)
+    other = add("replace", admin.replace)
     other.add_argument("old", help="id of the server that goes, which may be lost")
     other.add_argument("new", help="id of the server that comes")
     other.add_argument("address", help="HOST:PORT of the new one")
-    moved = add("move", running.move)
+    moved = add("move", admin.move)
     moved.add_argument("id")
     moved.add_argument("address", help="HOST:PORT, the new one")
     text = "also if it still answers at the old one: both lead to the same server"
     moved.add_argument("--yes", action="store_true", help=text)
-    add("demote", running.demote).add_argument("id")
-    add("remove", running.remove).add_argument("id")
-    transfer = add("transfer", running.transfer)
+    add("demote", admin.demote).add_argument("id")
+    add("remove", admin.remove).add_argument("id")
+    transfer = add("transfer", admin.transfer)
     transfer.add_argument("id", nargs="?", default="", help="of the next leader; any by default")
 
 
 def _add_state(add: _Add) -> None:
-    config = add("config", running.config)
+    config = add("config", admin.config)
     text = "set-all changes the settings of all servers"
     config.add_argument("action", choices=("get", "set", "set-all"), help=text)
-    config.add_argument("settings", nargs="*", type=running.read_setting, metavar="NAME=VALUE")
-    add("compare", running.compare)
-    add("snapshot", running.snapshot)
+    config.add_argument("settings", nargs="*", type=admin.read_setting, metavar="NAME=VALUE")
+    add("compare", admin.compare)
+    add("snapshot", admin.snapshot)
     add("backup", backup).add_argument("file", help="or - for standard output")
     back = add("restore", restore)
     back.add_argument("file", help="or - for standard input")

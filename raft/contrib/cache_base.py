@@ -26,7 +26,7 @@ from raft.node import Raft
 from raft.runtime import THREADS
 from raft.shared.client.connection import Parts
 from raft.shared.client.validation import check_seconds
-from raft.shared.fsm import machine as table
+from raft.shared.fsm import machine as shared_machine
 from raft.types import plain
 
 _log = get_logger(__name__)
@@ -231,8 +231,10 @@ class Cache:
             self._leave_room(size)
             try:
                 return self._parts.do(name, self._part, *arguments)
-            except (table.SharedFullError, FSMError) as error:
-                if table.SharedFullError.__name__ not in repr(error):  # early nodes only name it
+            except (shared_machine.SharedFullError, FSMError) as error:
+                if shared_machine.SharedFullError.__name__ not in repr(
+                    error
+                ):  # early nodes only name it
                     raise
                 self._make_room(2 * size)
                 return self._parts.do(name, self._part, *arguments)
@@ -243,10 +245,10 @@ class Cache:
         """Leave the last tenth to locks and counters: there, drop twice as much as was written."""
         known = self._known
         known.written += size
-        if known.written > table._MOST_BYTES >> 10:  # not each time
+        if known.written > shared_machine._MOST_BYTES >> 10:  # not each time
             written, known.written = known.written, 0
             sizes = self._parts.ask("sizes", is_consistent=False)
-            if sizes["bytes"] > table._MOST_BYTES * 0.9:
+            if sizes["bytes"] > shared_machine._MOST_BYTES * 0.9:
                 self._make_room(2 * (size if written == inf else written))
 
     def _make_room(self, size: float) -> None:

@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from raft.shared.client import async_bridge as tasks
+from raft.shared.client import async_bridge
 from raft.shared.dicts import Counter, SharedDict
 from raft.shared.fsm.watches import DictChange
 from raft.shared.queues import Queue, RateLimit, Work
@@ -33,7 +33,7 @@ def _awaited(
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     @wraps(method)
     async def call(self: _Awaited, /, *arguments: P.args, **named: P.kwargs) -> T:
-        return await tasks.in_thread(partial(method, self._of, *arguments, **named))
+        return await async_bridge.in_thread(partial(method, self._of, *arguments, **named))
 
     return call
 
@@ -59,9 +59,9 @@ class AsyncDict(_Awaited):
         self, prefix: str = "", *, since: int | None = None
     ) -> AsyncIterator[DictChange]:
         """Yield changes, as `SharedDict.watch` does."""
-        changes = await tasks.in_thread(partial(self._of.watch, prefix, since=since))
+        changes = await async_bridge.in_thread(partial(self._of.watch, prefix, since=since))
         while True:
-            yield await tasks.in_thread(partial(next, changes))
+            yield await async_bridge.in_thread(partial(next, changes))
 
 
 class AsyncCounter(_Awaited):
@@ -89,13 +89,13 @@ class AsyncQueue(_Awaited):
 
     @asynccontextmanager
     async def _take(self, wait: float | None) -> AsyncIterator[Work]:
-        work = await tasks.take(partial(self._of.take, wait), Work.put_back)
+        work = await async_bridge.take(partial(self._of.take, wait), Work.put_back)
         try:
             yield work
         except BaseException as error:
-            await tasks.in_thread(partial(work.__exit__, type(error), error, None))
+            await async_bridge.in_thread(partial(work.__exit__, type(error), error, None))
             raise
-        await tasks.in_thread(work.done)
+        await async_bridge.in_thread(work.done)
 
 
 class AsyncShared:

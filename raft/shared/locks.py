@@ -17,7 +17,7 @@ from typing import Self
 
 from raft.errors import InvalidConfigError, NotAppliedError, RaftError
 from raft.runtime import THREADS
-from raft.shared.client import async_bridge as tasks
+from raft.shared.client import async_bridge
 from raft.shared.client.connection import Parts
 from raft.shared.client.lease import Hold
 from raft.shared.client.validation import check_seconds, part_of
@@ -112,20 +112,20 @@ class Lock:
     async def __aenter__(self) -> Self:
         """Wait for the lock, while other tasks go on."""
         self._refuse_own()
-        return self._begin(await tasks.take(self.take, Hold.give_back))
+        return self._begin(await async_bridge.take(self.take, Hold.give_back))
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         """Give the lock to others, as `__exit__` does."""
         if hold := self._end(error):
-            await tasks.in_thread(hold.give_back)
+            await async_bridge.in_thread(hold.give_back)
 
     def _refuse_own(self) -> None:
         """Raise `LockTakenError` if the caller would wait forever for a lock that it holds."""
-        who = tasks.who_runs()
+        who = async_bridge.who_runs()
         own = self._parts.blocks.get((who, self.part))
         if own is None or self._wait is not None or self._most > 1:
             return
-        may_wait = (who, own) not in self._uses and not tasks.runs_loop()
+        may_wait = (who, own) not in self._uses and not async_bridge.runs_loop()
         if not own.wait_until_released(own.handover_timeout if may_wait else 0.0):
             raise LockTakenError(
                 f"the caller has {self.part} already: it would wait for itself. If another thread"
@@ -134,7 +134,7 @@ class Lock:
 
     def _begin(self, hold: Hold) -> Self:
         """Note that the caller is in a block; return what tells of that block alone."""
-        who = tasks.who_runs()
+        who = async_bridge.who_runs()
         self._uses.append((who, hold))
         self._parts.blocks[who, self.part] = self._latest = hold
         use = copy(self)
@@ -161,7 +161,7 @@ class Lock:
         return hold
 
     def _mine(self) -> tuple[object, Hold] | None:
-        me, uses = tasks.who_runs(), tuple(self._uses)
+        me, uses = async_bridge.who_runs(), tuple(self._uses)
         own = tuple(use for use in uses if use[0] == me)
         found = own or uses
         return found[-1] if found else None

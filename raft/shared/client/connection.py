@@ -30,7 +30,7 @@ from raft.futures import Future
 from raft.logs import get_logger
 from raft.node import Raft
 from raft.runtime import THREADS, start_thread
-from raft.shared.client import async_bridge as tasks
+from raft.shared.client import async_bridge
 from raft.shared.client.discovery import (
     await_address,
     check_address,
@@ -273,7 +273,7 @@ class Parts:
                     left = until - THREADS.elapsed()
                     if left <= 0.0 or is_over():
                         return []
-                    if tasks.runs_loop():
+                    if async_bridge.runs_loop():
                         raise LoopError(part)
                     is_first = is_first or line.first.acquire(timeout=min(left, _LOOK))
                     if is_first:

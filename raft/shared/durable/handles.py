@@ -11,7 +11,7 @@ from raft.encoding.results import Raised, unpack_answer
 from raft.encoding.values import load_value
 from raft.errors import InvalidConfigError, RaftError, ResultTimeoutError
 from raft.runtime import THREADS
-from raft.shared.client import async_bridge as tasks
+from raft.shared.client import async_bridge
 from raft.shared.client.connection import Parts
 from raft.shared.client.validation import Value, check_count, check_delay, nanoseconds
 from raft.shared.durable.execution import FAILED_STAYS, Attempt
@@ -194,7 +194,7 @@ class Run(Generic[T]):
             )
             if packed is not None or is_over:
                 return cast(bytes | None, packed)
-            if tasks.runs_loop():
+            if async_bridge.runs_loop():
                 raise RuntimeError(
                     "the run has not ended, and this thread runs an event loop, which would pause"
                     " until then. Write `await asyncio.to_thread(run.result)`"

@@ -10,7 +10,7 @@ from unittest.mock import patch
 from raft.config import Config
 from raft.engine import core
 from raft.engine.fsm import runner
-from raft.engine.log import size_index as marks
+from raft.engine.log import size_index
 from raft.engine.snapshotting import snapshotter
 
 MIB = 256
@@ -32,9 +32,9 @@ class Volume(NamedTuple):
 @contextmanager
 def small_mebibytes() -> Iterator[None]:
     """Scale down the engine's bounds that are not settings, in the whole process."""
-    scale = marks.MIB // MIB
+    scale = size_index.MIB // MIB
     with (
-        patch.multiple(marks, MIB=MIB),
+        patch.multiple(size_index, MIB=MIB),
         patch.multiple(core, MIB=MIB),
         patch.multiple(snapshotter, MIB=MIB, _LEAST_GROWTH=snapshotter._LEAST_GROWTH // scale),
         patch.multiple(runner, _GROWTH=runner._GROWTH // scale),

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from raft.engine.log import size_index as marks
+from raft.engine.log import size_index
 from raft.errors import DiskFullError, SnapshotError
 from raft.testing.simulation.isolation import Callers, delay
 from raft.testing.simulation.operations import Operations
@@ -27,7 +27,7 @@ def test_seeds_pass_and_give_the_same_traces_under_two_hash_seeds():
 def test_a_run_leaves_the_bounds_of_the_engine_as_they_were():
     run_seed(0, seconds=0.1, about="service")
 
-    assert marks.MIB == 1 << 20
+    assert size_index.MIB == 1 << 20
 
 
 def test_the_command_that_repeats_a_run_names_its_kind():

@@ -4,7 +4,7 @@ import pytest
 
 from raft.engine.lease_promise import Promise
 from raft.engine.membership.incarnations import Incarnations, Verdict
-from raft.engine.receivers import sender_check as strangers
+from raft.engine.receivers import sender_check
 from raft.engine.roles.leadership.read_lease import ReadLease
 from raft.testing.simulation.faults import DiskFaults, ServerFaults
 from raft.testing.simulation.leader_faults import Successions
@@ -140,12 +140,12 @@ def test_no_disk_is_emptied_while_strangers_may_take_its_server_for_theirs():
 def test_a_voter_follows_a_newcomer_that_it_missed_only_if_its_patience_ends(is_right, monkeypatch):
     def story(cluster, leader):
         assert Newcomers(cluster, Operations(cluster), lambda: True).hand_over_to_newcomer()
-        cluster.scheduler.sleep(2 * strangers.PATIENCE * TIMEOUT)
+        cluster.scheduler.sleep(2 * sender_check.PATIENCE * TIMEOUT)
         leaders = {server.node.leader_with_id()[1] for server in cluster.servers.values()}
         return leaders == {"n4"}
 
     if not is_right:
-        monkeypatch.setattr(strangers, "is_believed", strangers.is_known)
+        monkeypatch.setattr(sender_check, "is_believed", sender_check.is_known)
 
     assert all(in_quick_cluster(story, seed=seed) for seed in range(8)) is is_right
 

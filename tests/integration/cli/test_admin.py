@@ -17,7 +17,7 @@ import pytest
 
 import raft
 from raft.backup import save_backup
-from raft.cli import admin as running
+from raft.cli import admin
 from raft.cli.admin import DONE, FAILED, NO_LEADER
 from raft.cli.main import _parser, main
 from raft.cli.watch import Sight, table
@@ -122,7 +122,7 @@ def test_what_cron_runs_is_silent_until_something_is_wrong(
         assert (operator.run(*command, "--quiet"), operator.errors) == ("", "")
 
     troubles.append("The disk is slow.")
-    assert "The disk is slow." in operator.run("doctor", "-q", status=running.TROUBLE)
+    assert "The disk is slow." in operator.run("doctor", "-q", status=admin.TROUBLE)
     assert "The disk is slow." in operator.run("status", "-q")
     operator.run("backup", "-q", __file__, status=FAILED)
     assert "is not a backup" in operator.errors
@@ -437,7 +437,7 @@ def test_a_server_that_answers_is_not_replaced_by_another_of_its_id(
         assert f"{taken.id} answers at {taken.address}" in operator.errors
     assert leader.node.get_configuration().result().server(healthy.id) == healthy.server()
     with RaftClient(operator.address) as client:
-        running.check_free(client, lost.id, "another:1")
+        admin.check_free(client, lost.id, "another:1")
 
 
 def test_a_transfer_without_effect_has_failed(
@@ -587,7 +587,7 @@ def test_the_version_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     ],
 )
 def test_only_a_service_that_does_not_run_is_to_be_started(reason: str, advice: str) -> None:
-    said = running.advise_on_socket(EnqueueTimeoutError(f"no node serves x: {reason}"))
+    said = admin.advise_on_socket(EnqueueTimeoutError(f"no node serves x: {reason}"))
 
     assert said.startswith(f"no node serves x: {reason}. {advice}")
 

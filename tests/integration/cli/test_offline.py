@@ -392,14 +392,14 @@ def test_recover_needs_a_server_with_data(
 
 LOGGING = """
 import logging, sys
-from raft.cli import serve as services
+from raft.cli import serve as serve_command
 from raft.cli import main
 
 def say(*_):
     logging.getLogger("raft").warning("cause=%s", "x\\x1b[2J")
     sys.exit()
 
-main.look_into = services._load = say
+main.look_into = serve_command._load = say
 main.main(sys.argv[1:])
 """
 

@@ -12,7 +12,7 @@ import pytest
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import NotAppliedError, SnapshotError
-from raft.ipc import backup_transfer as copies
+from raft.ipc import backup_transfer
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import ANSWER, apply_count
 
@@ -20,7 +20,7 @@ from tests.integration.cluster.helpers import ANSWER, apply_count
 @pytest.fixture
 def addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
     """Where the leader and a follower are served; each keeps two copies at most."""
-    monkeypatch.setattr(copies, "_MOST_COPIES", 2, raising=False)
+    monkeypatch.setattr(backup_transfer, "_MOST_COPIES", 2, raising=False)
     with Cluster(1) as cluster, ExitStack() as served:
         leader, follower = cluster.leader(), cluster.add()
         leader.node.add_voter(follower.id, follower.address).result(ANSWER)
@@ -77,7 +77,7 @@ def test_copies_end_with_their_connection(
 def test_a_copy_that_nobody_uses_gives_way(
     client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copies, "_LONGEST_PAUSE", -1.0)
+    monkeypatch.setattr(backup_transfer, "_LONGEST_PAUSE", -1.0)
 
     assert all(succeeds(client, "open_state") for _ in range(3))
 
@@ -93,7 +93,7 @@ def test_a_restore_that_fails_at_the_client_leaves_no_copy(
         return client._change(method, *arguments)
 
     with pytest.raises(InterruptedError):
-        copies.send_state(ask, f"{tmp_path}/backup")
+        backup_transfer.send_state(ask, f"{tmp_path}/backup")
 
     assert [succeeds(client, "open_state") for _ in range(3)] == [True, True, False]
 
@@ -103,7 +103,7 @@ def test_a_copy_cannot_exceed_the_size_that_was_named(
     client: RaftClient, offset: int, beyond: int
 ) -> None:
     _, packed = client._change("open_state")
-    size = copies._unpack(packed).size
+    size = backup_transfer._unpack(packed).size
     number = client._change("begin_restore", packed)
 
     with pytest.raises(SnapshotError, match=f"the backup has {size:,} bytes"):

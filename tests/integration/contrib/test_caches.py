@@ -16,10 +16,10 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from raft import Raft
-from raft.contrib import cache_base as caches
+from raft.contrib import cache_base
 from raft.contrib.cachelib import RaftCache
 from raft.shared import Shared
-from raft.shared.fsm import machine as table
+from raft.shared.fsm import machine as shared_machine
 
 
 class Size(IntEnum):
@@ -81,7 +81,7 @@ def test_what_could_not_come_back_is_refused(value: object) -> None:
 
 
 def test_bytes_that_somebody_typed_are_never_unpickled(node: Raft) -> None:
-    evil = caches._PICKLED + pickle.dumps("run")
+    evil = cache_base._PICKLED + pickle.dumps("run")
     Shared(node).dict("cache").update({"early": evil, "pickle": pickle.dumps("run")})
 
     assert RaftCache(node).get_many("early", "pickle") == [evil, pickle.dumps("run")]
@@ -176,7 +176,7 @@ def test_a_silent_cache_may_count_as_empty(
 def test_a_node_is_asked_again_after_a_while(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = RaftCache(address)
     cache.set("a", 1)
-    known = caches._known[address, caches.WAIT]
+    known = cache_base._known[address, cache_base.WAIT]
     known.silent_until = time.monotonic() + 60.0
     with pytest.raises(TimeoutError, match="a moment ago"):
         cache.get("a")
@@ -192,7 +192,7 @@ def test_a_node_is_asked_again_after_a_while(address: str, monkeypatch: pytest.M
 def test_caches_leave_room_for_locks_and_counters(
     node: Raft, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "_MOST_BYTES", 100_000)
+    monkeypatch.setattr(shared_machine, "_MOST_BYTES", 100_000)
     shared, cache, other = Shared(node), RaftCache(node), RaftCache(node, name="other")
     other.set("kept", 1)
     for number in range(200):
@@ -208,7 +208,7 @@ def test_caches_leave_room_for_locks_and_counters(
 def test_a_cache_that_is_refused_for_want_of_room_drops_some_of_its_own(
     node: Raft, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "_MOST_BYTES", 100_000)
+    monkeypatch.setattr(shared_machine, "_MOST_BYTES", 100_000)
     cache, other = RaftCache(node), RaftCache(node, name="other")
     other.set("kept", 1)
     cache._cache._known.written = -inf  # so it does not look before

@@ -39,8 +39,7 @@ from raft.messages import (
 from raft.runtime import ThreadRuntime
 from raft.testing.cluster import wait_for
 from raft.testing.transport_contract import Answering, InBackground, Zeros, answer_with, raised_by
-from raft.transport import NetworkTransport, TCPTransport, listener
-from raft.transport import log_throttle as complaint_book
+from raft.transport import NetworkTransport, TCPTransport, listener, log_throttle
 from raft.transport.connection import WORKING_FRAME, Connection
 from raft.transport.log_throttle import MOST_OF_ONE
 from tests.unit.transport.tools import (
@@ -697,7 +696,7 @@ def test_a_reason_that_came_when_the_log_was_full_is_told_later(make, caplog, mo
         b._listener.complain(f"h:{port}", RaftError("what matters"))
     assert len(complaints(caplog)) == MOST_OF_ONE
 
-    monkeypatch.setattr(complaint_book, "_PERIOD", -1.0)  # it is over
+    monkeypatch.setattr(log_throttle, "_PERIOD", -1.0)  # it is over
     for port in (4, 5):
         b._listener.complain(f"h:{port}", RaftError("what matters"))
 
