@@ -1,10 +1,10 @@
-"""The durable log and stable store: SQLite, for one node and one process at a time."""
+"""A durable log store and stable store in SQLite, used by one node in one process at a time."""
 
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-import raft.errors  # noqa: F401 - the whole package is there then
+import raft.errors  # noqa: F401 - loads the `raft` package for the check below
 
 if not hasattr(sys.modules["raft"], "Raft"):
     raise ImportError(
@@ -21,7 +21,7 @@ __all__ = ["SQLiteStore", "tables"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import `tables` once it is asked for."""
+    """Import `tables` lazily, because importing sqlite-utils is slow."""
     if name == "tables":
         return import_module("raftsqlite.browse").tables
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

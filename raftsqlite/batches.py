@@ -1,7 +1,8 @@
-"""The table `batches`: entries that were written together are one row.
+"""The `batches` table, which stores log entries that were written together in one row.
 
-That takes half the time of a row for each entry. `raft.encoding.entries` packs them. No two rows have the
-same entry. The view `log` shows each entry with its fields, for people and their tools.
+This takes half the time of writing one row per entry. `raft.encoding.entries` encodes the rows, and
+their index ranges never overlap. The `log` view presents one row per entry, for inspection with SQL
+tools.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from raft.encoding.entries import MOST_ENTRIES, pack_entries, unpack_entries
 from raft.errors import ProtocolError
 from raft.types import NO_INDEX, NO_TERM, Log, LogType
 
-_MOST_TOGETHER = 256  # entries in one row: to read one of them is to read the row
-_MOST_BYTES = 1 << 20  # of data in one row that has several entries
+# Maximum number of entries in a row. Reading one entry requires decoding its whole row.
+_MOST_TOGETHER = 256
+_MOST_BYTES = 1 << 20  # bytes of entry data per row; a single entry may exceed it
 
 
 class _Row(NamedTuple):
@@ -24,7 +26,10 @@ class _Row(NamedTuple):
     entries: bytes
 
     def logs(self) -> list[Log]:
-        """Return its entries; if they cannot be read, others in their place that are not intact."""
+        """Decode the row's log entries.
+
+        If the row is corrupt, return placeholder entries that fail `Log.is_intact`.
+        """
         try:
             logs = unpack_entries(self.entries)
             if logs and (logs[0].index, logs[-1].index) == (self.first, self.last):
@@ -36,7 +41,10 @@ class _Row(NamedTuple):
 
 
 def insert(connection: sqlite3.Connection, batch: Sequence[Log]) -> int:
-    """Insert one row of entries that are not there yet; return how many bytes it has."""
+    """Insert `batch` as one row, and return its encoded size in bytes.
+
+    None of its indexes may be in the table yet.
+    """
     packed = pack_entries(batch)
     row = (batch[0].index, batch[-1].index, packed)
     connection.execute("INSERT INTO batches (first, last, entries) VALUES (?, ?, ?)", row)
@@ -44,7 +52,7 @@ def insert(connection: sqlite3.Connection, batch: Sequence[Log]) -> int:
 
 
 def cut(logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
-    """Yield the entries of each row. Mostly there is one, and this is quick about it."""
+    """Split `logs` into batches of consecutive entries that each fit in one row."""
     size = sum([len(log.data) for log in logs])
     is_one = 0 < len(logs) <= _MOST_TOGETHER and size <= _MOST_BYTES
     if is_one and logs[-1].index - logs[0].index == len(logs) - 1:
@@ -64,7 +72,7 @@ def cut(logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
 
 
 def remove(connection: sqlite3.Connection, first: int, last: int) -> None:
-    """Remove the entries from `first` to `last`, inside a transaction."""
+    """Delete the entries from `first` to `last`, inclusive. Call this inside a transaction."""
     begin, kept = first, []
     before, after = _row_with(connection, first), _row_with(connection, last)
     if before is not None:
@@ -86,7 +94,10 @@ def _row_with(connection: sqlite3.Connection, index: int) -> _Row | None:
 
 
 def read(connection: sqlite3.Connection, first: int, last: int) -> Generator[Log]:
-    """Yield the entries from `first` to `last` in order; close it before the lock is released."""
+    """Yield the entries from `first` to `last` in index order.
+
+    The generator holds a cursor, so close it before releasing the database lock.
+    """
     rows = connection.execute(
         "SELECT first, last, entries FROM batches WHERE first <= ? AND first >="
         " coalesce((SELECT max(first) FROM batches WHERE first <= ?), 0) ORDER BY first",
@@ -109,15 +120,15 @@ def first_and_last(connection: sqlite3.Connection) -> tuple[int, int]:
     return first or NO_INDEX, last or NO_INDEX
 
 
-# ---- how it came to be: steps of `raftsqlite.schema.MIGRATIONS` ----
+# ---- schema migration (see `raftsqlite.schema.MIGRATIONS`) ----
 
 
 def room_to_pack(connection: sqlite3.Connection) -> int:
-    """Return how many bytes `pack_log` takes for a while, at most.
+    """Return an upper bound on the extra disk space that `pack_log` needs, in bytes.
 
-    The packed entries stand in the write-ahead log and then in the file, too, while the file keeps
-    the size that the old rows had. Measured for entries of 0 bytes to 1 MB: each of the two takes
-    up to 1.005 times what the old rows do, and 14 bytes more for a small entry.
+    The packed entries are written to the write-ahead log and then to the database file, which still
+    has the size of the old rows. Measured with entries of 0 bytes to 1 MB, each of these two copies
+    takes up to 1.005 times the space of the old rows, plus 14 bytes per small entry.
     """
     (count,) = connection.execute("SELECT count(*) FROM log").fetchone()
     pages, spare, size = (
@@ -127,11 +138,11 @@ def room_to_pack(connection: sqlite3.Connection) -> int:
     return 2 * int(1.01 * (pages - spare) * size + 16 * count) + _SMALL_CHANGE
 
 
-_SMALL_CHANGE = 1 << 20  # bytes, for what a small store needs besides
+_SMALL_CHANGE = 1 << 20  # bytes added to the migration's space estimate, for fixed overhead
 
 
 def pack_log(connection: sqlite3.Connection) -> None:
-    """Version 3: pack the table `log`, which had a row for each entry."""
+    """Migrate to schema version 3: convert the `log` table (one row per entry) to `batches`."""
     connection.execute(
         "CREATE TABLE batches (first INTEGER PRIMARY KEY, last INTEGER NOT NULL,"
         " entries BLOB NOT NULL, CHECK (last BETWEEN first AND first + 1023))"
@@ -152,15 +163,19 @@ _LOG_TYPES = {kind.value: kind for kind in LogType}
 def _log_from_row(row: tuple[Any, ...]) -> Log:
     index, term, kind, data, extensions, appended_at, checksum = row
     log_type = _LOG_TYPES.get(kind)
-    # SQLite keeps any type in any column: a damaged file must not surprise the reader.
+    # SQLite allows any type in any column, so a corrupt file can yield values of the wrong type.
     is_typed = log_type is not None and tuple(map(type, row)) == _ROW_TYPES
     if log_type is None or not is_typed or term < 0 or not 0 <= checksum < 2**32:
-        return Log(index, NO_TERM)  # without a checksum it is not intact
+        return Log(index, NO_TERM)  # the placeholder has no checksum, so it fails `is_intact`
     return Log(index, term, log_type, data, extensions, appended_at, checksum)
 
 
 def _number(width: int, start: str) -> str:
-    """Return SQL for a number in `entries`, which SQL can only read as hexadecimal digits."""
+    """Return an SQL expression that decodes a big-endian integer from the `entries` blob.
+
+    The integer has `width` bytes and begins at position `start`. SQL cannot convert bytes to an
+    integer, so the expression adds up hexadecimal digits.
+    """
     digits = f"hex(substr(entries, {start}, {width}))"
     return (
         f"(SELECT sum(instr('123456789ABCDEF', substr({digits}, n, 1)) << 4 * ({2 * width} - n))"
@@ -168,8 +183,8 @@ def _number(width: int, start: str) -> str:
     )
 
 
-# `at` counts the entries of a row from 0. The places of the columns are those of `raft.encoding.entries`.
-# LIMIT -1 limits nothing, but without it SQLite leaves the order away.
+# `at` is the zero-based position of an entry in its row. The byte offsets follow the layout in
+# `raft.encoding.entries`. LIMIT -1 sets no limit, but SQLite drops the ORDER BY without it.
 _VIEW = f"""
 CREATE VIEW log AS
 WITH RECURSIVE

@@ -1,6 +1,6 @@
-"""What a stopped node has on its disk, as tables: to query, and to export.
+"""Read-only SQL access to the store of a stopped node, for queries and exports.
 
-Nothing of the node imports this: sqlite-utils takes a third of a second.
+The node never imports this module, because importing sqlite-utils takes a third of a second.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from raftsqlite.store import SQLiteStore
 
 
 class Tables(sqlite_utils.Database):
-    """A store that is open for reading; others are kept out until it is closed."""
+    """A read-only sqlite-utils view of a store. The store stays locked until `close`."""
 
     def __init__(self, store: SQLiteStore) -> None:
         self._store = store
-        store.last_index()  # raises if the log has moved
+        store.last_index()  # raises LogMovedError if the log is in a SegmentLog
         with store._database.lock, store._database.reading() as connection:
             super().__init__(connection)
 
@@ -28,17 +28,20 @@ class Tables(sqlite_utils.Database):
 
 
 def tables(folder: str | os.PathLike[str]) -> sqlite_utils.Database:
-    """Open the store in the folder of a stopped node as a read-only `sqlite_utils.Database`.
+    """Open the store of a stopped node as a read-only `sqlite_utils.Database`.
 
-    Its view `log` has a row for each entry: idx, term, type, data, extensions, appended_at and
-    checksum. No node can start over the folder until the database is closed.
+    `folder` is the node's data directory. The `log` view has one row per entry, with the columns
+    idx, term, type, data, extensions, appended_at and checksum. No node can start in the directory
+    until the database is closed.
 
         database = raftsqlite.tables("data/n1")
         for row in database.query("SELECT idx, data FROM log WHERE type = 0"):
             print(row["idx"], row["data"])
 
-    Raises `StoreLockedError` if a node runs there, `LogMovedError` if the log is in a `SegmentLog`,
-    which `raft inspect --csv` reads, and `StoreError` if there is no store.
+    Raises:
+        StoreLockedError: a node is running in the directory.
+        LogMovedError: the log is in a `SegmentLog`. Use `raft inspect --csv` to read it.
+        StoreError: the directory contains no store.
     """
     path = Path(folder)
     store = SQLiteStore(path / "raft.db" if path.is_dir() else path, read_only=True)

@@ -1,8 +1,8 @@
-"""The open file: its one connection, behind one lock.
+"""The database file of a `SQLiteStore`: one connection, guarded by one lock.
 
-Law: the connection is used under that lock alone, fetches included. SQLite has a lock of its own,
-but a thread that waits for that one holds the interpreter's: a second thread that entered the
-connection during a slow commit would stop every thread of the process for as long.
+Invariant: every use of the connection, including fetching rows, holds that lock. SQLite has its own
+mutex, but a thread that waits for it keeps the GIL. A second thread that used the connection during
+a slow commit would therefore block every thread in the process until the commit finished.
 """
 
 from __future__ import annotations
@@ -34,16 +34,18 @@ from raftsqlite.wal import check_write_ahead_log
 
 _log = get_logger(__name__)
 
-_INTERRUPTED = RuntimeError("it was interrupted")  # until a write has ended
-_BACKUP_PAGES = 256  # copied in one step
-_BACKUP_PAUSE = 0.001  # seconds; without it the next step has the lock before any waiter wakes up
+# Stored in `_failure` while a write runs, so that an interrupted write counts as failed.
+_INTERRUPTED = RuntimeError("it was interrupted")
+_BACKUP_PAGES = 256  # pages that a backup copies per step
+# Seconds that a backup releases the lock between steps. Without this delay, the next step would
+# take the lock again before any waiting thread had woken up.
+_BACKUP_PAUSE = 0.001
 
 
 class Database:
-    """The file of a store, locked against others; every method may be called from any thread.
+    """The open database file of a store, locked against other openers. Thread-safe.
 
-    After a write that failed for the disk's sake, or was interrupted, all writes are refused until
-    `reopen`.
+    After a write fails with a disk error or is interrupted, all writes are rejected until `reopen`.
     """
 
     def __init__(
@@ -60,11 +62,12 @@ class Database:
         self._unsafe_no_sync = unsafe_no_sync
         self.is_read_only = read_only
         self._fork_guard = ForkGuard(f"the SQLiteStore of {self.path}")
-        self._lock = threading.Lock()  # guards the connection, the mark and all fields below
-        self._backups_changed = threading.Condition(self._lock)  # one ended, or all are to end
+        self._lock = threading.Lock()  # guards the connection, `mark` and all fields below
+        # Notified when a backup finishes, and when running backups must abort.
+        self._backups_changed = threading.Condition(self._lock)
         self._is_closed = False
-        self._failure: BaseException | None = None  # of the write that made the file unusable
-        self._backups = 0  # under way; nobody closes the connection under them
+        self._failure: BaseException | None = None  # the write error that blocks further writes
+        self._backups = 0  # backups in progress; closing the connection waits for them
         self._interrupts_backups = False
 
         if not read_only:
@@ -76,9 +79,10 @@ class Database:
             self.path + ".lock", self.path, read_only=read_only, timeout=lock_timeout
         )
         self.mark = Mark(self.path, is_kept=not (unsafe_no_sync or read_only))
-        after_fork_in_child(self._on_fork)  # from now on: opening a large file takes seconds
+        # Register before opening: a large file takes seconds to open, and a fork may come first.
+        after_fork_in_child(self._on_fork)
         try:
-            on_locked(self.path)  # nobody else has it now, and nothing was written yet
+            on_locked(self.path)  # the lock file is held, and the database is still untouched
             self._connection: sqlite3.Connection | None = self._open(check_content)
             self._files = FilesInPlace(self.path)
             warn_of_others(os.path.dirname(self.path), self.path, self.path + "-wal")
@@ -89,7 +93,7 @@ class Database:
             raise
 
     def __str__(self) -> str:
-        """Show the path, and what keeps the file from being used."""
+        """Return the path, followed by any of "closed", "read-only" and "failed" that apply."""
         states = {
             "closed": self._is_closed,
             "read-only": self.is_read_only,
@@ -98,7 +102,7 @@ class Database:
         return " ".join([self.path, *(name for name, is_so in states.items() if is_so)])
 
     def look_soon(self) -> None:
-        """Have the next write see whether the names still lead to the files."""
+        """Make the next write verify that the database files were not removed or replaced."""
         self._files.look_soon()
 
     def check_process(self) -> None:
@@ -107,23 +111,31 @@ class Database:
 
     @property
     def lock(self) -> threading.Lock:
-        """What to hold by `with` while the connection is used.
+        """The lock that callers must hold, in a `with` statement, while they use the connection.
 
-        Python lets no signal handler come between that lock and its `with`. Into a context manager
-        that is written in Python one could, and would leave the lock taken.
+        The raw lock is exposed because Python runs no signal handler between acquiring it and
+        entering the `with` block. A handler could interrupt a context manager written in Python at
+        that point, and leave the lock held.
         """
         self._fork_guard.check()
         return self._lock
 
     @contextmanager
     def reading(self) -> Iterator[sqlite3.Connection]:
-        """Hand out the connection to who has the lock, and leaves no cursor open behind."""
+        """Yield the connection for reading, and translate SQLite errors.
+
+        The caller must hold `lock`, and must close its cursors before releasing it.
+        """
         with translated("cannot read the store", self.path):
             yield self._usable_connection()
 
     @contextmanager
     def writing(self, what: str) -> Iterator[sqlite3.Connection]:
-        """Hand out the connection to who has the lock; roll back and take note when it fails."""
+        """Yield the connection for writing. The caller must hold `lock`.
+
+        If the block raises, the transaction is rolled back. If the state of the disk is then
+        unknown, later writes are rejected until `reopen`.
+        """
         with translated(what, self.path):
             connection = self._usable_connection()
             if self.is_read_only:
@@ -134,11 +146,11 @@ class Database:
                     " on disk is in doubt until reopen()"
                 )
             self._files.check_when_due()
-            self._failure = _INTERRUPTED  # unless the end is reached
+            self._failure = _INTERRUPTED  # cleared below if the write completes
             try:
                 yield connection
             except GeneratorExit:
-                raise  # it was interrupted, and somebody else may have the lock by now
+                raise  # the caller was interrupted, and another thread may hold the lock by now
             except BaseException as exc:
                 if connection.in_transaction:
                     connection.execute("ROLLBACK")
@@ -147,22 +159,24 @@ class Database:
             self._failure = None
 
     def read_row(self, statement: str, values: Sequence[object] = ()) -> Any:
-        """Return the first row, None when there is none."""
+        """Run a query under the lock and return its first row, or None if it has no rows."""
         with self.lock, self.reading() as connection:
             rows = connection.execute(statement, values)
             try:
                 return rows.fetchone()
             finally:
-                rows.close()  # before the lock is released
+                rows.close()  # the cursor must be closed while the lock is held
 
     def backup(self, path: str | os.PathLike[str]) -> None:
-        """Copy the live file to a new one; see `SQLiteStore.backup`."""
+        """Copy the open database to a new file at `path`. See `SQLiteStore.backup`."""
         self._fork_guard.check()
         folder, name = os.path.split(os.fspath(path))
         target_path = os.path.join(os.path.realpath(folder), name)
-        if os.path.lexists(target_path):  # a link, too: somebody else may have made it
+        # Also reject symlinks, which another user may have created.
+        if os.path.lexists(target_path):
             raise FileExistsError(f"{target_path} exists; a backup never replaces a file")
-        # A name of its own: of two backups to one path none may publish the other's half.
+        # Use a unique temporary name, so that concurrent backups to the same path cannot publish
+        # each other's partial files.
         unfinished = f"{target_path}.{os.getpid()}-{threading.get_native_id()}.new"
         remove_all(unfinished)
         try:
@@ -170,7 +184,8 @@ class Database:
                 self._copy_to(unfinished)
             publish(unfinished, target_path)
             if self.mark.position == Position():
-                begin_mark(target_path)  # or it would be taken for a copy that lacks everything
+                # An empty store without a mark file would be rejected as an incomplete copy.
+                begin_mark(target_path)
         except BaseException:
             remove_all(unfinished)
             raise
@@ -181,7 +196,9 @@ class Database:
         try:
             target.execute("PRAGMA journal_mode = OFF")
             target.execute("PRAGMA synchronous = OFF")  # the whole file is synced at the end
-            with self._lock:  # not `reading`: as a rule it is the copy that cannot be written
+            # Do not use `reading`, which would blame the source file: an error here is usually a
+            # failure to write the backup.
+            with self._lock:
                 connection = self._usable_connection()
                 self._backups += 1
                 try:
@@ -193,26 +210,27 @@ class Database:
             target.close()
 
     def _let_others_in(self, _status: int, _remaining: int, _total: int) -> None:
-        """Give up the lock for a moment between two steps of a backup."""
+        """Release the lock briefly between backup steps, to let other threads use the store."""
         self._backups_changed.wait_for(lambda: self._interrupts_backups, _BACKUP_PAUSE)
         if self._interrupts_backups:
             raise StoreClosedError(f"{self.path} was closed during the backup")
 
     def reopen(self) -> None:
-        """Start over with a fresh connection, everything in the file made durable."""
+        """Reopen the connection, make the file's contents durable, and allow writes again."""
         self._fork_guard.check()
         with self._lock:
             if not self._is_closed:
-                self._files.check()  # or else a blank store would take its place
+                self._files.check()  # a missing file would otherwise be replaced by an empty store
                 self._close_connection()
-            if self._is_closed:  # or meanwhile, and unlocked: it waits for a backup to end
+            # Check again: `close` may have run while `_close_connection` waited for a backup.
+            if self._is_closed:
                 raise StoreClosedError(f"{self.path} was closed")
             self._connection = self._open()
             self._files = FilesInPlace(self.path)
             self._failure = None
 
     def close(self) -> None:
-        """Close the file and unlock it; may be called twice."""
+        """Close the database and release its lock file. Idempotent."""
         self._fork_guard.check()
         with self._lock:
             if self._is_closed:
@@ -227,7 +245,10 @@ class Database:
     def _open(
         self, check: Callable[[sqlite3.Connection, str], None] = lambda connection, path: None
     ) -> sqlite3.Connection:
-        """Open the file and see that nothing of it is lost; `check` looks further."""
+        """Open the database, and verify that it has lost no durable data.
+
+        `check` runs additional checks on the new connection, except in read-only mode.
+        """
         with translated("cannot open the store", self.path):
             if self.is_read_only:
                 connection = open_read_only(self.path)
@@ -244,7 +265,11 @@ class Database:
             return connection
 
     def _warn_of_losses(self, connection: sqlite3.Connection) -> None:
-        """Say so if there was more in the file: people may compare what is left of a cluster."""
+        """Log a warning if the store has lost data that was once durable.
+
+        This is not an error in read-only mode, because an operator may need to compare the
+        surviving stores of a cluster.
+        """
         try:
             check_write_ahead_log(self.path + "-wal")
             self.mark.look(position_of(connection))
@@ -252,10 +277,14 @@ class Database:
             _log.warning("the store may lack entries path=%s cause=%s", self.path, exc)
 
     def _close_connection(self) -> None:
-        """Close the connection, which checkpoints; holding the lock. Never two at once."""
+        """Abort running backups and close the connection, which checkpoints the write-ahead log.
+
+        The caller holds the lock. A new connection must not be opened until this one is closed.
+        """
         self._interrupts_backups = True
         self._backups_changed.notify_all()
-        while self._backups:  # each ends at its next step, which no thread but its own can hold up
+        # The wait is short: each backup aborts at its next step, and no other thread can block it.
+        while self._backups:
             self._backups_changed.wait()
         self._interrupts_backups = False
         connection, self._connection = self._connection, None
@@ -270,14 +299,18 @@ class Database:
             try:
                 self._files.check()
             except StoreError as exc:
-                # SQLite would remove the log of what is there by that name now.
+                # Closing would make SQLite delete the write-ahead log of whichever database is now
+                # at this path.
                 _log.error("not closed, its files are gone path=%s cause=%s", self.path, exc)
                 return
             self._files.log_is_removed()
         close_for_good(connection)
 
     def _on_fork(self) -> None:
-        """Let go of the lock in a child; the connection, never finalized, is left alone."""
+        """Close the inherited lock file and mark file in a forked child.
+
+        The connection is left open on purpose; see `never_finalize`.
+        """
         if not self._is_closed:
             self.mark.close()
             self._lock_file.abandon()

@@ -1,11 +1,12 @@
-"""The mark: how far a store has come, kept apart from it, so that it cannot fall back unnoticed.
+"""A high-water mark, kept in a separate file, that detects when a store has lost data.
 
-A damaged write-ahead log ends early for SQLite, a damaged page may hide its last rows, and an older
-copy of the file looks as good as the newest. So after each commit the store notes in a file beside
-it how far it has come; opened again, it must have come at least as far.
+SQLite silently truncates a corrupt write-ahead log, a corrupt page may hide its last rows, and an
+old copy of the database looks as valid as the current one. The store therefore records its position
+in the mark file after each commit. When it is opened, it must have reached that position.
 
-The file is never synced, so it costs no time, and the loss of power may leave an older mark, or
-none: a weaker guard. It can never be ahead, because it is written when the commit is durable.
+Updates to the mark are never synced, so they are cheap. A power failure may leave an older mark or
+none, which only weakens the check. The mark is never ahead of the store, because it is written
+after the commit is durable.
 """
 
 from __future__ import annotations
@@ -23,13 +24,14 @@ from raftsqlite.locking import REBUILD
 
 _log = get_logger(__name__)
 
-_RECORD = struct.Struct(">QQI")  # sequence, last index, CRC32 of both
+_RECORD = struct.Struct(">QQI")  # sequence, last index, and a CRC32 of both
 
 
 class Position(NamedTuple):
-    """How far a store has come; ordered.
+    """A point in the write history of a store. Later positions compare greater.
 
-    `sequence` counts the changes other than appends. Within one sequence the log only grows.
+    `sequence` counts key writes and truncations of the log's tail. While it stays the same, the
+    last index only grows.
     """
 
     sequence: int = 0
@@ -37,20 +39,24 @@ class Position(NamedTuple):
 
 
 class Mark:
-    """The mark of one store, in `<store_path>.mark`; used under the store's lock.
+    """The high-water mark of one store, kept in `<store_path>.mark`. Use under the store's lock.
 
-    It is not kept for a store whose commits are not durable: it would be ahead of them.
+    The mark is disabled for a store that does not sync its commits, because it could get ahead of
+    them.
     """
 
     def __init__(self, store_path: str, *, is_kept: bool) -> None:
-        self.position = Position()  # of the store
+        self.position = Position()  # the store's current position
         self._store_path = store_path
         self._path = store_path + ".mark"
         self._is_kept = is_kept
-        self._descriptor: int | None = None  # from the first check on
+        self._descriptor: int | None = None  # opened by the first call to `check`
 
     def check(self, position: Position) -> None:
-        """Take the position of a store just opened, or raise `StoreError` if it fell back."""
+        """Verify the position of a store that was just opened, and record it as the new mark.
+
+        Raises `StoreError` if the store is behind the mark, which means that it has lost data.
+        """
         if self._is_kept:
             self.check_blank(position)
         try:
@@ -64,7 +70,10 @@ class Mark:
         self.advance(position)
 
     def check_blank(self, position: Position) -> None:
-        """Raise `StoreError` for an empty store without a mark: a copy that lacks what counts."""
+        """Raise `StoreError` if the store is empty and has no mark file.
+
+        Such a store is a copy that was taken without its write-ahead log.
+        """
         if position == Position() and not os.path.exists(self._path):
             raise StoreError(
                 f"{self._store_path} is empty, and {self._path} is not beside it, which every store"
@@ -75,7 +84,10 @@ class Mark:
             )
 
     def look(self, position: Position) -> None:
-        """Raise `StoreError` if a store fell back, or it cannot be known; writes nothing."""
+        """Raise `StoreError` if the store is behind the mark or the mark cannot be read.
+
+        Unlike `check`, this writes nothing.
+        """
         self.check_blank(position)
         try:
             with open(open_file(self._path), "rb") as file:
@@ -87,25 +99,26 @@ class Mark:
         _compare(self._store_path, position, marked)
 
     def advance(self, position: Position) -> None:
-        """Note how far the store has come, all of it durable."""
+        """Record `position` as the new mark. Everything up to it must already be durable."""
         self.position = position
         if self._descriptor is None:
             return
         record = _RECORD.pack(*position, _crc(position))
         try:
             os.pwrite(self._descriptor, record, 0)
-        except OSError as exc:  # the commit stands all the same, and an older mark is true, too
+        # Not fatal: the commit has succeeded, and the older mark is still a valid lower bound.
+        except OSError as exc:
             _log.warning("cannot keep the mark path=%s cause=%s", self._path, exc)
             self.close()
 
     def close(self) -> None:
-        """Close the file; also in a forked child, which has a descriptor of its own."""
+        """Close the mark file. Safe in a forked child, which has its own descriptor."""
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
             os.close(descriptor)
 
     def _read(self) -> Position:
-        """Return what the file says; nothing, if it does not say it for certain."""
+        """Return the recorded position, or the zero position if there is no valid record."""
         if not self._is_kept:
             return Position()
         if self._descriptor is None:
@@ -114,9 +127,9 @@ class Mark:
 
 
 def begin_mark(store_path: str) -> None:
-    """Make the mark of a store that is being made, durably, so that no store of ours is without.
+    """Durably create the mark file of a new store, so that every store has one from the start.
 
-    One that is there stays: it may know of a store that was lost.
+    An existing mark file is kept, because it may be the evidence that an earlier store was lost.
     """
     try:
         descriptor = open_file(store_path + ".mark", os.O_WRONLY | os.O_CREAT | os.O_EXCL)

@@ -1,9 +1,9 @@
-"""What keeps anybody else away from a live store: the lock file, and the rules after a fork.
+"""Exclusive access to an open store: the lock file, fork safety and error translation.
 
-SQLite's own lock is not enough. It is a POSIX lock, which a process loses as soon as any code in
-it opens and closes the file, be it to copy it; a second process then writes to the same file. And
-a forked child that closes the connection it inherited, if only by exiting, deletes the parent's
-write-ahead log with the rows acknowledged since.
+SQLite's own lock is not enough. It is a POSIX lock, which a process loses as soon as any of its
+code opens and closes the file, for example to copy it. A second process could then write to the
+same file. In addition, a forked child that closes its inherited connection, even just by exiting,
+deletes the parent's write-ahead log and the acknowledged rows in it.
 """
 
 from __future__ import annotations
@@ -33,14 +33,15 @@ REBUILD = (
     " directory, start it and add it again: until it is removed, an empty one could vote away what"
     " it had acknowledged"
 )
-"""What to do about a store that has forgotten something; ends a message."""
+"""Recovery advice that ends the error messages about a store that has lost data."""
 
 
 class LockFile:
-    """An exclusive `flock` on a file beside the store, held until `release`.
+    """An exclusive `flock` on a file next to the store, held until `release`.
 
-    The file stays: removing it would let two processes lock two files of the same name.
-    Who only reads, and may not write here, does without it if there is none: no node has run here.
+    The file is never removed, because two processes could then lock different files with the same
+    name. A read-only opener that cannot create the file proceeds without a lock: if the file is
+    missing, no node has run in this directory.
     """
 
     def __init__(
@@ -72,8 +73,10 @@ class LockFile:
             ) from exc
         if is_for_reading:
             return
-        try:  # for people: no reason to stay locked, and closed, on a full disk
-            os.fchmod(self._descriptor, 0o600)  # who may read it may lock it
+        # The process id is only a diagnostic, so failing to write it (on a full disk, for example)
+        # must not prevent the store from opening.
+        try:
+            os.fchmod(self._descriptor, 0o600)  # anyone who can read the file can also lock it
             os.ftruncate(self._descriptor, 0)
             os.write(self._descriptor, b"process %d\n" % os.getpid())
         except OSError as exc:
@@ -100,49 +103,56 @@ class LockFile:
                     self._owner(),
                     timeout,
                 )
-            time.sleep(_LOCK_PAUSE)  # `flock` has no wait with an end, and nothing tells of one
+            time.sleep(_LOCK_PAUSE)  # poll, because `flock` has no timeout
 
     def release(self) -> None:
-        """Unlock, also for a child that holds a copy of the descriptor and is about to exec."""
+        """Unlock and close the lock file.
+
+        The explicit unlock is needed because a child that is about to exec may still hold a copy of
+        the descriptor.
+        """
         if self._descriptor >= 0:
             fcntl.flock(self._descriptor, fcntl.LOCK_UN)
         self.abandon()
 
     def abandon(self) -> None:
-        """Close the descriptor and no more: in a forked child unlocking would unlock the parent."""
+        """Close the descriptor without unlocking.
+
+        A forked child uses this, because unlocking there would also release the parent's lock.
+        """
         if self._descriptor >= 0:
             os.close(self._descriptor)
 
 
 class FilesInPlace:
-    """Sees whether the files of an open store are still those that their names lead to.
+    """Detects that the files of an open store have been removed or replaced.
 
-    A file that was removed can be written to as before, and is gone when the process ends. To look
-    takes some microseconds and lets the interpreter go, so not every write does.
+    Writes to a removed file still succeed, but are lost when the process exits. A check takes a few
+    microseconds and releases the GIL, so it does not run on every write.
     """
 
-    period = 0.02  # seconds from one look to the next, at least
+    period = 0.02  # minimum seconds between checks
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._due = 0.0  # when a write has to look
+        self._due = 0.0  # monotonic time from which the next write runs a check
         self._found = {name: _identity(name) for name in (path, path + "-wal")}
 
     def log_is_removed(self) -> None:
-        """Note that closing the store has taken the write-ahead log away."""
+        """Stop tracking the write-ahead log, which SQLite deletes when the connection closes."""
         del self._found[self._path + "-wal"]
 
     def look_soon(self) -> None:
-        """Have the next write look."""
+        """Make the next call to `check_when_due` run the check, regardless of the interval."""
         self._due = 0.0
 
     def check_when_due(self) -> None:
-        """Raise what `check` does, unless somebody has just looked."""
+        """Run `check`, unless the last check was less than `period` seconds ago."""
         if THREADS.monotonic() >= self._due:
             self.check()
 
     def check(self) -> None:
-        """Raise `StoreError` if one was removed or replaced."""
+        """Raise `StoreError` if the database or its write-ahead log was removed or replaced."""
         self._due = THREADS.monotonic() + self.period
         for name, identity in self._found.items():
             if identity is not None and _identity(name) != identity:
@@ -156,7 +166,7 @@ class FilesInPlace:
 
 
 def _identity(path: str) -> tuple[int, int] | None:
-    """Return what tells a file from others, None where none is."""
+    """Return the device and inode numbers of `path`, or None if `stat` fails."""
     try:
         found = os.stat(path)
     except OSError:
@@ -164,14 +174,15 @@ def _identity(path: str) -> tuple[int, int] | None:
     return found.st_dev, found.st_ino
 
 
-_LOCK_PAUSE = 0.02  # seconds between two tries to lock
-_LONG_WAIT = 0.5  # seconds, after which the log says what is waited for
-_RELOADERS = ("WERKZEUG_RUN_MAIN", "RUN_MAIN")  # set in the child of Flask's, and of Django's
+_LOCK_PAUSE = 0.02  # seconds between attempts to acquire the lock file
+_LONG_WAIT = 0.5  # seconds of waiting for the lock file before a warning is logged
+# Environment variables that the Flask and Django reloaders set in their child process.
+_RELOADERS = ("WERKZEUG_RUN_MAIN", "RUN_MAIN")
 _MAY_NOT_WRITE = (errno.EROFS, errno.EACCES, errno.EPERM)
 
 
 def locked_error(store_path: str, owner: str, waited: float = 0.0) -> StoreLockedError:
-    """Return the error for a second opener; `waited` is how long it has tried, in seconds."""
+    """Build the error for a store that is already open. `waited` is the time waited, in seconds."""
     by = f" by {owner}" if owner else ""
     after = f", and stayed so for {waited:g} s" if waited else ""
     hint = ""
@@ -194,17 +205,17 @@ def locked_error(store_path: str, owner: str, waited: float = 0.0) -> StoreLocke
 
 
 def never_finalize(connection: sqlite3.Connection) -> None:
-    """Add a reference that is never given back, so that only `close()` closes the connection.
+    """Leak a reference to `connection`, so that only an explicit `close()` can close it.
 
-    Neither a child nor the parent closes it by exiting; the next opener recovers what is in the
-    write-ahead log. It happens when the connection is made and not after a fork, so that there is
-    no moment in which a fork could find it without.
+    Neither the parent nor a forked child then closes the connection on exit, and the next opener
+    recovers the write-ahead log. Call this when the connection is created, rather than after a
+    fork, so that no fork can find the connection unprotected.
     """
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(connection))
 
 
 def close_for_good(connection: sqlite3.Connection) -> None:
-    """Close a connection of `never_finalize` and give the reference back."""
+    """Close `connection`, and drop the reference that `never_finalize` leaked."""
     connection.close()
     ctypes.pythonapi.Py_DecRef(ctypes.py_object(connection))
 
@@ -218,9 +229,10 @@ _FAULTS_OF_THE_CALLER = (
 
 
 def leaves_doubt(error: BaseException) -> bool:
-    """Tell whether it is uncertain, after a failed write, what reached the disk, or was noted.
+    """Return True if a write that raised `error` has an unknown outcome.
 
-    It is when the disk is at fault, or when what was raised may come from anywhere.
+    That is the case after a disk error, and after an exception that can be raised at any point,
+    such as `MemoryError` or `KeyboardInterrupt`.
     """
     if isinstance(error, sqlite3.Error):
         return not isinstance(error, _FAULTS_OF_THE_CALLER)
@@ -229,12 +241,15 @@ def leaves_doubt(error: BaseException) -> bool:
 
 @contextmanager
 def translated(what: str, path: str) -> Iterator[None]:
-    """Turn whatever `sqlite3` raises into an error of ours."""
+    """Translate `sqlite3` exceptions in the block into `StoreError` or one of its subclasses.
+
+    An integer that is too large for SQLite raises `ValueError`.
+    """
     try:
         yield
     except sqlite3.Error as exc:
         raise _translate(exc, what, path) from exc
-    except UnicodeDecodeError as exc:  # what SQLite says of a damaged schema quotes from it
+    except UnicodeDecodeError as exc:  # SQLite's error message quotes bytes of the corrupt schema
         raise StoreError(f"{what}: the schema in {path}{_CURE}") from exc
     except OverflowError as exc:
         raise ValueError(f"{what}: a number does not fit into 63 bits") from exc
@@ -244,7 +259,8 @@ _CURE = f" is damaged or no database: {REBUILD}"
 
 
 def _translate(error: sqlite3.Error, what: str, path: str) -> Exception:
-    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF  # without the detail
+    # The low byte of an extended result code is the primary result code.
+    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
     if code == sqlite3.SQLITE_FULL:
         return DiskFullError(f"{what}: no space left for {path}")
     if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):

@@ -1,8 +1,8 @@
-"""Space kept back for what must go on when a disk is full: votes, no-ops, memberships, compaction.
+"""Disk space reserved for votes, no-ops, membership changes and compaction on a full disk.
 
-A file beside the store holds the space. When the file system has less than the low-water mark
-free, the file is given up and the store says that it is full; client entries are refused from then
-on. When there is room for both again, the file is made anew.
+A file next to the store holds the space. When free space drops below the low-water mark, the file
+is deleted and the store reports that it is full, so client entries are rejected. The file is
+recreated once free space covers both the low-water mark and the reserve.
 """
 
 from __future__ import annotations
@@ -16,23 +16,24 @@ from raft.util.files import open_file
 
 _log = get_logger(__name__)
 
-_STEP = 1 << 20  # bytes written at once
+_STEP = 1 << 20  # bytes per write when the reserve file is filled with zeros
 
 
 def free_bytes(path: str) -> int:
-    """Return how many bytes the file system of a path has left for us."""
+    """Return the bytes available to unprivileged users on the file system that holds `path`."""
     found = os.statvfs(os.path.dirname(path))
     return found.f_bavail * found.f_frsize
 
 
 def _allocate(descriptor: int, size: int) -> None:
-    """Take room on the disk for a file: by writing, where there is no call for that."""
-    allocate = getattr(os, "posix_fallocate", None)  # macOS has none
+    """Allocate `size` bytes of disk space for a file, by writing zeros if fallocate is missing."""
+    allocate = getattr(os, "posix_fallocate", None)  # not available on macOS
     if allocate is not None:
         try:
             allocate(descriptor, 0, size)
         except OSError as exc:
-            if exc.errno not in (errno.EOPNOTSUPP, errno.EINVAL):  # as ZFS and some others say
+            # ZFS and some other file systems report a lack of support with these codes.
+            if exc.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
                 raise
         else:
             return
@@ -41,10 +42,10 @@ def _allocate(descriptor: int, size: int) -> None:
 
 
 class Reserve:
-    """The reserve file of one store; used by one thread at a time.
+    """Manages the reserve file of one store. Not thread-safe.
 
-    `size` and `low_water` are bytes; a size of 0 keeps nothing back, and a mark of 0 never tells
-    that the store is full.
+    `size` and `low_water` are in bytes. A `size` of 0 reserves nothing. A `low_water` of 0 disables
+    both the reserve and the full-disk check.
     """
 
     def __init__(
@@ -58,12 +59,16 @@ class Reserve:
         self.is_full()
 
     def hold(self) -> None:
-        """Keep the space back from now on, unless the disk is full."""
+        """Create the reserve file, unless the disk is full or the reserve is disabled."""
         if self._low_water and not self._is_full:
             self._hold()
 
     def is_full(self) -> bool:
-        """Tell whether the disk is almost full; gives the reserve up, or makes it anew."""
+        """Return True if the disk is almost full.
+
+        As a side effect, delete the reserve file when the disk fills up, and recreate it when there
+        is enough space again.
+        """
         if not self._low_water:
             return False
         left = self._free(self._path)
@@ -83,7 +88,7 @@ class Reserve:
         return self._is_full
 
     def _hold(self) -> bool:
-        """Have the file at its full size; False when there is no room for it."""
+        """Allocate the reserve file at its full size. Return False if that fails."""
         if not self._size:
             return True
         try:

@@ -1,6 +1,6 @@
-"""The file: how it is created, opened, recognised and brought up to date.
+"""Creating, opening, validating and migrating the database file of a `SQLiteStore`.
 
-Any SQLite tool shows what is in it once the node is down:
+Any SQLite tool can read the file while the node is stopped:
 
     sqlite-utils rows raft.db log --limit 5
 """
@@ -28,29 +28,30 @@ from raftsqlite.reserve import free_bytes
 
 _log = get_logger(__name__)
 
-APPLICATION_ID = 0x72616674  # "raft"; what tells our files from others
+APPLICATION_ID = 0x72616674  # ASCII "raft"; identifies a database as a store of this library
 
-_HEADER_BYTES, _VERSION_AT, _APPLICATION_AT = 100, 60, 68  # of any SQLite file
+# Size of the SQLite file header, and the offsets of user_version and application_id in it.
+_HEADER_BYTES, _VERSION_AT, _APPLICATION_AT = 100, 60, 68
 
-_WAL_LIMIT = 16 << 20  # bytes; a WAL that once grew beyond is cut back when it starts over
+_WAL_LIMIT = 16 << 20  # bytes; SQLite truncates a larger WAL to this size when it resets the WAL
 
 
 def _create_tables(connection: sqlite3.Connection) -> None:
-    # `idx` is the rowid: deleting and reading ranges are scans of one tree, without an index.
+    # `idx` is the rowid, so range reads and deletes scan one B-tree and need no index.
     connection.execute(
         "CREATE TABLE log (idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, type INTEGER NOT NULL,"
         " data BLOB NOT NULL, extensions BLOB NOT NULL, appended_at INTEGER NOT NULL,"
         " checksum INTEGER NOT NULL)"
     )
-    # `kind` is "bytes" or "uint64", which have keys of their own, or "store" for what is ours.
-    # A number of 2**63 or more is stored as the negative number with the same 64 bits.
+    # `kind` is the key's namespace: "bytes", "uint64", or "store" for the store's internal keys. An
+    # integer of 2**63 or more is stored as the negative integer with the same 64 bits.
     connection.execute(
         "CREATE TABLE stable (kind TEXT, key BLOB, value BLOB NOT NULL, PRIMARY KEY (kind, key))"
     )
 
 
 def _add_checksums(connection: sqlite3.Connection) -> None:
-    """Version 2: each key has a checksum, as each entry had from the beginning."""
+    """Migrate to schema version 2: add a checksum to each row of the `stable` table."""
     connection.execute("ALTER TABLE stable ADD COLUMN checksum INTEGER NOT NULL DEFAULT 0")
     rows = connection.execute("SELECT kind, key, value FROM stable").fetchall()
     for kind, key, value in rows:
@@ -62,8 +63,8 @@ def _add_checksums(connection: sqlite3.Connection) -> None:
         )
 
 
-# What leads from each version of the schema to the next, inside a transaction. Never change one
-# that was released; add another.
+# Entry N migrates the schema from version N to N + 1, and runs inside a transaction. Never change a
+# released migration; append a new one.
 MIGRATIONS: tuple[Callable[[sqlite3.Connection], None], ...] = (
     _create_tables,
     _add_checksums,
@@ -72,9 +73,9 @@ MIGRATIONS: tuple[Callable[[sqlite3.Connection], None], ...] = (
 
 
 def open_database(path: str, *, unsafe_no_sync: bool) -> sqlite3.Connection:
-    """Open the file, create it if need be, and make durable whatever is in it.
+    """Open the database, creating or migrating it if needed, and make its contents durable.
 
-    The caller holds the lock file, and has no other connection to it.
+    The caller must hold the lock file, and must have no other connection to the database.
     """
     _check_files(path)
     if not os.path.exists(path):
@@ -92,16 +93,16 @@ def open_database(path: str, *, unsafe_no_sync: bool) -> sqlite3.Connection:
     except BaseException:
         close_for_good(connection)
         raise
-    sync_directory(os.path.dirname(path))  # the name of the WAL
+    sync_directory(os.path.dirname(path))  # make the WAL's directory entry durable
     return connection
 
 
 def open_read_only(path: str) -> sqlite3.Connection:
-    """Open a file that is there, without writing to it or to its write-ahead log.
+    """Open an existing database without writing to it or to its write-ahead log.
 
-    The caller holds the lock file. Where a crash has left a write-ahead log SQLite makes an index
-    of it beside, which the next owner removes. Where it may not, as on a file system mounted
-    read-only, both files are copied to a temporary directory, and read there.
+    The caller must hold the lock file. If a crash left a write-ahead log, SQLite creates an index
+    file next to it, which the next writer removes. If the directory is not writable, as on a
+    read-only mount, both files are copied to a temporary directory and read from there.
     """
     _check_files(path)
     _check_header(path)
@@ -114,12 +115,12 @@ def open_read_only(path: str) -> sqlite3.Connection:
         copy = os.path.join(directory, "copy.db")
         shutil.copyfile(path, copy)
         shutil.copyfile(wal, copy + "-wal")
-        # Open with all its files once it was read from; their names are not needed any more.
+        # After the first read SQLite has all its files open, so the directory can be deleted.
         return _checked(_connect(f"file:{quote(copy)}?mode=ro"), path)
 
 
 def _checked(connection: sqlite3.Connection, path: str) -> sqlite3.Connection:
-    """Return a connection for reading whose file has the version of this library."""
+    """Verify that a read-only connection is to a store with the current schema, and return it."""
     never_finalize(connection)
     try:
         _check_ours(connection, path, oldest=len(MIGRATIONS))
@@ -130,20 +131,23 @@ def _checked(connection: sqlite3.Connection, path: str) -> sqlite3.Connection:
 
 
 def key_checksum(kind: str, key: bytes, value: bytes | int) -> int:
-    """Return the CRC32 of a row of `stable`."""
+    """Return the CRC32 of a row of the `stable` table."""
     data = b"%d" % value if isinstance(value, int) else value
     return zlib.crc32(data, zlib.crc32(b"%s %d %s " % (kind.encode(), len(key), key)))
 
 
 def check_key(kind: str, key: bytes, value: bytes | int, checksum: int, path: str) -> None:
-    """Raise `StoreError` if a row of `stable` is not what was written."""
+    """Raise `StoreError` if a row of the `stable` table has wrong types or a wrong checksum."""
     is_typed = _has_types_of_a_key(kind, key, value)
     if not is_typed or checksum != key_checksum(kind, key, value):
         raise _damaged_key(key, path)
 
 
 def _has_types_of_a_key(kind: object, key: object, value: object) -> bool:
-    """Tell whether a row has the types of one: SQLite keeps any type in any column."""
+    """Return True if the columns of a `stable` row have the expected types.
+
+    SQLite allows any type in any column, so the schema does not guarantee this.
+    """
     return tuple(map(type, (kind, key, value))) in ((str, bytes, bytes), (str, bytes, int))
 
 
@@ -152,9 +156,10 @@ def _damaged_key(key: object, where: str) -> StoreError:
 
 
 def check_content(connection: sqlite3.Connection, path: str) -> None:
-    """Raise `StoreError` if tables or keys are damaged; entries show it when they are read.
+    """Raise `StoreError` if a database page or a stable-store key is corrupt.
 
-    Reads the whole file, at some hundred megabytes a second or what the disk can do.
+    Log entries are not verified here; their checksums are checked when they are read. This reads
+    the whole file, at a few hundred megabytes per second if the disk allows.
     """
     _check_pages(connection, path)
     rows = connection.execute("SELECT kind, key, value, checksum FROM stable").fetchall()
@@ -165,49 +170,50 @@ def check_content(connection: sqlite3.Connection, path: str) -> None:
 def _check_pages(connection: sqlite3.Connection, path: str) -> None:
     (fault,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
     if fault != "ok":
-        what = fault.splitlines()[-1]  # below a heading
+        what = fault.splitlines()[-1]  # skip the heading line of SQLite's report
         raise StoreError(f"{path} is damaged ({what}): {REBUILD}")
 
 
 SEQUENCE = ("store", b"sequence")
-"""The key that counts the changes other than appends; see `raftsqlite.high_water_mark`."""
+"""The kind and key of the row that stores `Position.sequence` for the high-water mark."""
 
 
 def position_of(connection: sqlite3.Connection) -> Position:
-    """Return how far the store has come."""
+    """Return the store's current position: its sequence number and last log index."""
     (sequence,) = connection.execute(
         "SELECT (SELECT value FROM stable WHERE kind = ? AND key = ?)", SEQUENCE
     ).fetchone()
     return Position(sequence or 0, batches.first_and_last(connection)[1])
 
 
-# Without the GIL, Python frees late what another thread has made, and SQLite keeps a closed file
-# locked until its last statement is freed. So no statement outlives its use there.
+# Free-threaded Python delays freeing objects that another thread created, and SQLite keeps a closed
+# file locked until its last statement is freed. So disable the statement cache on those builds.
 _CACHED_STATEMENTS = 0 if sysconfig.get_config_var("Py_GIL_DISABLED") else 256
 
 
 class OwnConnection(sqlite3.Connection):
-    """A connection that is one, whatever instruments `sqlite3.connect`.
+    """A real SQLite connection, created without `sqlite3.connect` to avoid instrumentation.
 
-    What OpenTelemetry puts in its place cannot be the target of a backup, nor be kept from being
-    finalized in a forked child.
+    The proxy that OpenTelemetry returns from `sqlite3.connect` cannot be the target of a backup,
+    and cannot be protected from finalization in a forked child.
     """
 
 
 def _connect(path: str) -> sqlite3.Connection:
     connection = OwnConnection(
         path,
-        uri=path.startswith("file:"),  # ours are absolute, so no path of a user's begins so
-        timeout=0,  # nobody is worth waiting for
-        isolation_level=None,  # transactions begin and end where we say so
-        check_same_thread=False,  # the store's lock sees to that
+        uri=path.startswith("file:"),  # file paths are absolute, so only a URI has this prefix
+        timeout=0,  # fail at once if another process has the database locked
+        isolation_level=None,  # the store begins and commits transactions explicitly
+        check_same_thread=False,  # the store's lock serializes access
         cached_statements=_CACHED_STATEMENTS,
     )
-    # A made-up schema may be gigabytes long; `_check_ours` takes the limit away.
+    # A crafted schema can be gigabytes long. `_check_ours` lifts this limit after validation.
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _LONGEST_SCHEMA)
-    # Nothing that a file brings along runs while it is looked at.
+    # The file is not validated yet, so do not let its schema call unsafe SQL functions.
     connection.execute("PRAGMA trusted_schema = OFF")
-    # One bit makes a text of bytes. Whoever reads them sees that; it must not be an error here.
+    # One flipped bit can turn a BLOB into invalid TEXT. Decode leniently, so that the code that
+    # reads the row reports the corruption instead of the sqlite3 module.
     connection.text_factory = lambda text: text.decode(errors="replace")
     return connection
 
@@ -217,18 +223,21 @@ def _set_up(connection: sqlite3.Connection, synchronous: str) -> None:
     if mode != "wal":
         raise StoreError(f"the file system does not allow a write-ahead log, only {mode}")
     connection.execute(f"PRAGMA synchronous = {synchronous}")
-    connection.execute("PRAGMA fullfsync = ON")  # macOS, whose fsync does not reach the disk
-    connection.execute("PRAGMA wal_autocheckpoint = 0")  # never inside a commit: see maintain()
+    connection.execute("PRAGMA fullfsync = ON")  # on macOS, a plain fsync does not reach the disk
+    # Keep checkpoints out of commits. `SQLiteStore.maintain` runs them instead.
+    connection.execute("PRAGMA wal_autocheckpoint = 0")
     connection.execute(f"PRAGMA journal_size_limit = {_WAL_LIMIT}")
-    connection.execute("PRAGMA secure_delete = OFF")  # else freed pages are overwritten
-    # Else a large transaction is written to the system's temporary directory, too, and fails there.
+    connection.execute("PRAGMA secure_delete = OFF")  # do not spend time zeroing freed pages
+    # Otherwise a large transaction also writes to the system's temporary directory, where it can
+    # fail.
     connection.execute("PRAGMA temp_store = MEMORY")
 
 
 def _check_ours(connection: sqlite3.Connection, path: str, oldest: int = 0) -> None:
-    """Raise `StoreError` unless the file is a store of this library's making.
+    """Raise `StoreError` unless the database is a store that this library created.
 
-    Pages that lead to each other in a made-up file hold rows without end: so the steps are counted.
+    `oldest` is the lowest acceptable schema version. In a crafted file, a cycle of pages can yield
+    rows forever, so the number of SQLite instructions is limited.
     """
     calls = itertools.count()
     connection.set_progress_handler(lambda: next(calls) >= _MOST_STEPS // _STEPS, _STEPS)
@@ -244,10 +253,11 @@ def _check_ours(connection: sqlite3.Connection, path: str, oldest: int = 0) -> N
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _LONGEST_VALUE)
 
 
-_MOST_STEPS = 10_000_000  # of SQLite's machine, where an honest file takes some hundred
-_STEPS = 10_000  # from one look to the next
-_LONGEST_SCHEMA = 1 << 20  # bytes of each text in it
-_LONGEST_VALUE = 2**31 - 1  # SQLite takes what it was built with, if that is less
+# Limit on SQLite VM instructions while a schema is validated. A valid file needs a few hundred.
+_MOST_STEPS = 10_000_000
+_STEPS = 10_000  # SQLite VM instructions between calls to the progress handler
+_LONGEST_SCHEMA = 1 << 20  # maximum bytes per string or blob until the schema is validated
+_LONGEST_VALUE = 2**31 - 1  # bytes; SQLite lowers this to its compile-time limit
 
 
 def _check_version(connection: sqlite3.Connection, path: str, oldest: int) -> None:
@@ -264,10 +274,10 @@ def _check_version(connection: sqlite3.Connection, path: str, oldest: int) -> No
 
 
 def _check_schema(connection: sqlite3.Connection, path: str) -> None:
-    """Raise `StoreError` unless the file has our tables, and no trigger or view.
+    """Raise `StoreError` unless the database has the expected schema and no extra trigger or view.
 
-    Before anything in it is read: a view by the name of a table may run for ever, and a trigger
-    changes what is written. Tables that other programs have added do no harm.
+    Call this before reading any table: a view with the name of a table could run forever, and a
+    trigger could alter writes. Ordinary tables that other applications have added are allowed.
     """
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     expected = connect_in_memory()
@@ -289,13 +299,13 @@ def _check_schema(connection: sqlite3.Connection, path: str) -> None:
 
 
 def _is_harmless(each: tuple[str, str, str, str], ours: set[str]) -> bool:
-    """Tell whether a definition is a plain table of another program, or an index of one."""
+    """Return True if a schema object is another application's ordinary table or index."""
     kind, _, table, sql = each
     return kind in ("table", "index") and table not in ours and not sql.startswith("createvirtual")
 
 
 def _schema_of(connection: sqlite3.Connection) -> set[tuple[str, str, str, str]]:
-    """Return what a file defines: kind, name, its table, and SQL without quotes and spaces."""
+    """Return (type, name, table, SQL) for each schema object, with the SQL normalized."""
     query = "SELECT type, name, tbl_name, sql FROM sqlite_master LIMIT 1000"
     return {
         (str(kind), str(name), str(table), _QUOTES.sub("", str(sql)).lower())
@@ -307,12 +317,15 @@ _QUOTES = re.compile(r"[\s\[\]\"`;]")
 
 
 def connect_in_memory() -> sqlite3.Connection:
-    """Return a connection to a database of nobody else's."""
+    """Return a connection to a new, private in-memory database."""
     return OwnConnection(":memory:", isolation_level=None)
 
 
 def _check_access(path: str) -> None:
-    """Refuse what is not ours to write, of which SQLite says that the disk has failed."""
+    """Raise `StoreError` if this process cannot read and write the database files.
+
+    SQLite would report missing permissions as a disk failure.
+    """
     for name in (path, path + "-wal"):
         if os.path.exists(name) and not os.access(name, os.R_OK | os.W_OK):
             raise StoreError(
@@ -322,7 +335,10 @@ def _check_access(path: str) -> None:
 
 
 def _check_header(path: str) -> None:
-    """Refuse a newer version before SQLite has opened the file, for closing it may write to it."""
+    """Raise `StoreVersionError` if the file header shows a newer schema version.
+
+    This runs before SQLite opens the file, because even closing a connection may write to it.
+    """
     with open(open_file(path), "rb") as file:
         header = file.read(_HEADER_BYTES)
     if int.from_bytes(header[_APPLICATION_AT : _APPLICATION_AT + 4], "big") == APPLICATION_ID:
@@ -340,12 +356,13 @@ def _refuse_newer(version: int, path: str) -> None:
 def _migrate(connection: sqlite3.Connection, path: str) -> None:
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     if 0 < version < len(MIGRATIONS):
-        _check_pages(connection, path)  # before anything is read or changed
-        _checkpoint_all(connection, path)  # what a crash has left, as the older version would
+        # Detect corruption before the migration reads or changes data.
+        _check_pages(connection, path)
+        _checkpoint_all(connection, path)  # recover a leftover WAL, as the older version would have
         if batches.pack_log in MIGRATIONS[version:]:
             _check_room(batches.room_to_pack(connection), path)
     for step in range(version, len(MIGRATIONS)):
-        if version:  # a new file is not worth a word
+        if version:  # do not log the initial setup of a new file
             _log.info("migrating store path=%s version=%d", path, step + 1)
         connection.execute("BEGIN IMMEDIATE")
         try:
@@ -359,7 +376,10 @@ def _migrate(connection: sqlite3.Connection, path: str) -> None:
 
 
 def _check_room(needed: int, path: str) -> None:
-    """Raise `DiskFullError` if a migration would fill the disk: half of it may be durable then."""
+    """Raise `DiskFullError` if fewer than `needed` bytes are free for a migration.
+
+    A migration that runs out of space may already be partly durable.
+    """
     free = free_bytes(path)
     if free < needed:
         raise DiskFullError(
@@ -370,10 +390,11 @@ def _check_room(needed: int, path: str) -> None:
 
 
 def _checkpoint_all(connection: sqlite3.Connection, path: str) -> None:
-    """Copy the whole WAL into the file, durably.
+    """Durably checkpoint the whole WAL into the database file.
 
-    The last owner may have died of a failed fsync, after which the kernel shows pages in the WAL
-    that are not on disk. Written once more, elsewhere, they are, or there is an error.
+    The previous process may have exited after a failed fsync. The page cache can then show WAL
+    pages that never reached the disk. Writing them to the database file either makes them durable
+    or raises an error.
     """
     busy, _, _ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
     if busy:
@@ -381,7 +402,7 @@ def _checkpoint_all(connection: sqlite3.Connection, path: str) -> None:
 
 
 def _create_database(path: str) -> None:
-    """Make an empty store under a temporary name, and rename it when it is durable."""
+    """Create an empty store under a temporary name, and rename it to `path` once it is durable."""
     wal = path + "-wal"
     if os.path.exists(wal) and os.path.getsize(wal):
         raise StoreError(
@@ -390,11 +411,12 @@ def _create_database(path: str) -> None:
         )
     make_directories(os.path.dirname(path))
     unfinished = path + ".new"
-    remove_all(unfinished)  # of a crash; the lock is ours, so they are
+    remove_all(unfinished)  # left over from a crash; safe to delete while the lock file is held
     make_blank(unfinished)
     connection = _connect(unfinished)
     try:
-        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # only before the first table
+        # Must be set before the first table is created.
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
         connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
         _migrate(connection, unfinished)
         connection.execute("PRAGMA journal_mode = WAL")
@@ -406,7 +428,7 @@ def _create_database(path: str) -> None:
 
 
 def publish(unfinished: str, path: str) -> None:
-    """Give a finished file its name, durably."""
+    """Sync the file `unfinished`, rename it to `path`, and sync the directory."""
     descriptor = os.open(unfinished, os.O_RDONLY)
     try:
         sync(descriptor)
@@ -417,7 +439,7 @@ def publish(unfinished: str, path: str) -> None:
 
 
 def remove(path: str) -> None:
-    """Remove a file if it is there."""
+    """Remove a file if it exists."""
     try:
         os.unlink(path)
     except FileNotFoundError:
@@ -429,21 +451,21 @@ _JOURNAL = _SUFFIXES[1]
 
 
 def remove_all(path: str) -> None:
-    """Remove a database with all that SQLite may have beside it."""
+    """Remove a database file and its -journal, -wal and -shm files."""
     for suffix in _SUFFIXES:
         remove(path + suffix)
 
 
 def make_blank(path: str) -> None:
-    """Make an empty file of its owner's alone; what SQLite puts beside it is so, too."""
+    """Create an empty file with mode 0600. SQLite gives its auxiliary files the same mode."""
     os.close(open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL))
 
 
 def _check_files(path: str) -> None:
-    """Refuse what others may have put here, before SQLite opens any of it.
+    """Reject files that another user or program may have planted, before SQLite opens them.
 
-    Ours has a write-ahead log and never a rollback journal: SQLite would carry out what is in one,
-    and remove a file that it names.
+    A store uses a write-ahead log and never a rollback journal. If a journal existed, SQLite would
+    replay it, and would delete a file that the journal names.
     """
     for name in (path, path + "-wal", path + "-shm"):
         check_file(name)

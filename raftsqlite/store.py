@@ -1,6 +1,6 @@
-"""SQLiteStore: log and stable store in one SQLite file, for one node.
+"""`SQLiteStore`: the log store and stable store of one node, in one SQLite file.
 
-The store expects to be read rarely and in large pieces: nothing runs beside a commit.
+Reads wait for a running commit, so the store is designed for infrequent, large reads.
 """
 
 from __future__ import annotations
@@ -26,47 +26,48 @@ from raftsqlite.wal import lengthen
 
 T = TypeVar("T")
 
-# A statement for one key and for two, which is a transaction of its own.
+# Upserts for one key and for two keys. A single statement is atomic without BEGIN and COMMIT.
 _SET, _SET_TWO = (
     f"INSERT INTO stable (kind, key, value, checksum) VALUES {rows} ON CONFLICT (kind, key)"
     " DO UPDATE SET value = excluded.value, checksum = excluded.checksum"
     for rows in ("(?, ?, ?, ?)", "(?, ?, ?, ?), (?, ?, ?, ?)")
 )
 _GET = "SELECT value, checksum FROM stable WHERE kind = ? AND key = ?"
-_BYTES, _UINT64 = "bytes", "uint64"  # kinds of keys
+_BYTES, _UINT64 = "bytes", "uint64"  # values of the `kind` column in the `stable` table
 _COMMIT_INDEX = ("store", b"commit_index")
 
-_LONGEST_WAIT = 86400.0  # seconds
+_LONGEST_WAIT = 86400.0  # largest allowed `lock_timeout`, in seconds
 
-_FRAME = 4096 + 24  # bytes a page takes in the WAL
-_CHECKPOINT_AT = 4 << 20  # bytes of WAL
-_VACUUM_PAGES = 128  # returned to the file system in one step
-_SPARE_PAGES = 4096  # free pages kept for the entries to come
+_FRAME = 4096 + 24  # bytes per WAL frame: a page and its frame header
+_CHECKPOINT_AT = 4 << 20  # bytes written to the WAL that trigger a checkpoint
+_VACUUM_PAGES = 128  # maximum pages that one `maintain` call returns to the file system
+_SPARE_PAGES = 4096  # free pages that vacuuming keeps for future entries
 
 
 class SQLiteStore:
-    """A durable `LogStore` and `StableStore`; safe from any thread, not usable after a fork.
+    """A durable `LogStore` and `StableStore`. Thread-safe, but not usable in a forked child.
 
-    One process has the file open at a time: a second opener gets `StoreLockedError`. Nobody else
-    may open the file meanwhile, not even to copy it: see `backup`. Use it as a context manager or
-    call `close`; without either it stays locked as long as anything refers to it. Nothing is lost.
+    Only one `SQLiteStore` can have the file open; a second one raises `StoreLockedError`. Nothing
+    else may open the file meanwhile, even to copy it: use `backup` instead. Use the store as a
+    context manager, or call `close`. Otherwise the file stays locked until the store is garbage
+    collected, but no data is lost.
 
-    After a write that failed for the disk's sake, or was interrupted, all writes are refused until
-    `reopen`.
+    After a write fails with a disk error or is interrupted, all writes are rejected until `reopen`.
 
     Args:
-        path: the file; it and its directories are made if need be.
-        unsafe_no_sync: do not wait for the disk. The loss of power then loses acknowledged
-            entries and votes, which can cost the cluster data: for tests only.
-        read_only: look at the store of a stopped node; it must be there. What would write raises
-            `StoreReadOnlyError`, and the file and its write-ahead log stay as they are. It is
-            locked all the same. What would keep a node from starting over it, entries that
-            were lost, is a warning here.
-        reserve_bytes: kept back in a file `<path>.reserve`, so that votes and compaction go on
-            when the disk is full.
-        low_water_bytes: with less space left than this `is_full` is True; 0 turns both off.
-        lock_timeout: seconds to wait for another process to close the file, as in a restart of a
-            web server that starts the new process before the old one has ended.
+        path: the database file. It is created if needed, along with its parent directories.
+        unsafe_no_sync: do not sync writes to disk. A power failure can then lose acknowledged
+            entries and votes, and with them the cluster's data. Use it only in tests.
+        read_only: open the existing store of a stopped node for inspection. Writes raise
+            `StoreReadOnlyError`, and the file and its write-ahead log are not modified. The store
+            is still locked. Lost entries, which would prevent a node from starting, only cause a
+            warning.
+        reserve_bytes: disk space to reserve in the file `<path>.reserve`, so that votes and
+            compaction still work when the disk is full.
+        low_water_bytes: `is_full` returns True when less disk space than this is free. 0 disables
+            both this check and the reserve.
+        lock_timeout: seconds to wait for another process to close the file. This helps with a web
+            server that starts its new process before the old one has exited.
     """
 
     def __init__(
@@ -83,7 +84,8 @@ class SQLiteStore:
             raise ValueError(f"lock_timeout is from 0 to {_LONGEST_WAIT:g} s, not {lock_timeout}")
         low_water = 0 if read_only else low_water_bytes
 
-        def look_for_room(path: str) -> None:  # a full disk's reserve lets the file be opened
+        # On a full disk, creating the `Reserve` frees its space so that the database can be opened.
+        def look_for_room(path: str) -> None:
             self._reserve = Reserve(path + ".reserve", reserve_bytes, low_water)
 
         def open_whole() -> Database:
@@ -101,13 +103,14 @@ class SQLiteStore:
                 raise
             return database
 
-        # After Ctrl-C nobody has a store yet that could be closed.
+        # If Ctrl-C interrupts the constructor, the caller has no store to close, so `undo` closes
+        # it.
         self._database = aside(open_whole, undo=Database.close)
-        # Guarded by the database's lock:
+        # The fields below are guarded by the database lock.
         self._staged_commit_index = NO_INDEX
-        self._wal_bytes = 0  # written since the last checkpoint, about
-        self._is_wal_short = True  # it has yet to get the size up to which it grows
-        self._may_have_spare_space = True  # pages were freed since we last looked
+        self._wal_bytes = 0  # estimated bytes written to the WAL since the last checkpoint
+        self._is_wal_short = True  # the WAL is not yet preallocated to the checkpoint size
+        self._may_have_spare_space = True  # pages may have been freed since the last vacuum
 
     def __repr__(self) -> str:
         return f"<SQLiteStore {self._database}>"
@@ -115,11 +118,11 @@ class SQLiteStore:
     # ---- LogStore ----
 
     def first_index(self) -> int:
-        """Return the first index stored, 0 when empty."""
+        """Return the index of the first stored entry, or 0 if the log is empty."""
         return self._first_and_last()[0]
 
     def last_index(self) -> int:
-        """Return the last index stored, 0 when empty."""
+        """Return the index of the last stored entry, or 0 if the log is empty."""
         return self._first_and_last()[1]
 
     def _first_and_last(self) -> tuple[int, int]:
@@ -133,14 +136,14 @@ class SQLiteStore:
         return found
 
     def get_log(self, index: int) -> Log:
-        """Return one entry, or raise `LogNotFoundError`."""
+        """Return the entry at `index`, or raise `LogNotFoundError`."""
         return self.get_range(index, index, 0)[0]
 
     def get_range(self, first: int, last: int, max_bytes: int) -> list[Log]:
-        """Return entries from `first` on, cut at `last` and `max_bytes`, always at least one.
+        """Return consecutive entries from `first` to `last`, limited to `max_bytes` in total.
 
-        An entry that the disk has damaged is not intact. Raises `LogNotFoundError` when `first` is
-        absent; stops before a gap.
+        The result has at least one entry, and stops at a gap. A corrupt entry is returned, but
+        fails `Log.is_intact`. Raises `LogNotFoundError` if there is no entry at `first`.
         """
         found: list[Log] = []
         size = 0
@@ -164,7 +167,7 @@ class SQLiteStore:
         self.store_logs([log])
 
     def store_logs(self, logs: Sequence[Log]) -> None:
-        """Store entries durably, all or none; entries of the same index are replaced."""
+        """Store entries durably and atomically, replacing existing entries at the same indexes."""
         if not logs:
             return
         check_entries(logs)
@@ -172,7 +175,8 @@ class SQLiteStore:
             sequence, last = self._database.mark.position
             rows = list(batches.cut(logs))
             if len(rows) == 1 and logs[0].index > last and not self._staged_commit_index:
-                size = batches.insert(connection, logs)  # one statement is a transaction of its own
+                # A single statement needs no BEGIN or COMMIT.
+                size = batches.insert(connection, logs)
             else:
                 connection.execute("BEGIN IMMEDIATE")
                 for row in rows:
@@ -184,9 +188,9 @@ class SQLiteStore:
             self._database.mark.advance(Position(sequence, max(last, logs[-1].index)))
 
     def delete_range(self, first: int, last: int) -> None:
-        """Delete the entries from `first` to `last`, both included, in one transaction.
+        """Delete the entries from `first` to `last`, inclusive, in one transaction.
 
-        Other threads wait meanwhile: delete a long prefix in several calls, from the front.
+        This blocks other threads, so delete a long prefix in several calls, oldest entries first.
         """
         first, last = _within_63_bits(first), _within_63_bits(last)
         if first > last:
@@ -202,7 +206,8 @@ class SQLiteStore:
             else:
                 with _sequenced(connection, self._database.mark):
                     if first <= lowest:
-                        connection.execute("DELETE FROM batches")  # without a look at each row
+                        # Without a WHERE clause, SQLite clears the table without visiting each row.
+                        connection.execute("DELETE FROM batches")
                     else:
                         batches.remove(connection, first, last)
             self._may_have_spare_space = True
@@ -226,18 +231,18 @@ class SQLiteStore:
 
     def _count_appended(self, size: int) -> None:
         self._staged_commit_index = NO_INDEX
-        # The pages filled, and those at the edge of the tree that are written anew.
+        # Estimate the WAL growth: the pages filled, plus the rewritten pages at the B-tree's edge.
         self._wal_bytes += size + size // 16 + 2 * _FRAME
 
     # ---- CommitTrackingLogStore ----
 
     def stage_commit_index(self, index: int) -> None:
-        """Remember the commit index; the next append writes it, no higher than its last entry."""
+        """Stage a commit index to be written with the next append, capped at its last entry."""
         with self._database.lock, self._database.reading():
             self._staged_commit_index = index
 
     def get_commit_index(self) -> int:
-        """Return the durable commit index, 0 for none; never above the last index."""
+        """Return the durable commit index, capped at the last index, or 0 if there is none."""
         try:
             index = int(self._get(*_COMMIT_INDEX))
         except KeyNotFoundError:
@@ -247,23 +252,23 @@ class SQLiteStore:
     # ---- StableStore ----
 
     def set(self, key: bytes, value: bytes) -> None:
-        """Store a value durably."""
+        """Store `value` under `key` durably."""
         check_type("a value", value, bytes)
         self._set(_BYTES, key, value)
 
     def get(self, key: bytes) -> bytes:
-        """Return a value, or raise `KeyNotFoundError`."""
+        """Return the value stored under `key`, or raise `KeyNotFoundError`."""
         return bytes(self._get(_BYTES, key))
 
     def set_uint64(self, key: bytes, value: int) -> None:
-        """Store a number from 0 to 2**64-1 durably; numbers have keys of their own."""
+        """Store an unsigned 64-bit integer durably. Its key is separate from the keys of `set`."""
         check_type("a number", value, int)
         if not 0 <= value < 2**64:
             raise ValueError(f"{value} is not an unsigned 64-bit number")
         self._set(_UINT64, key, value if value < 2**63 else value - 2**64)
 
     def get_uint64(self, key: bytes) -> int:
-        """Return a number, or raise `KeyNotFoundError`."""
+        """Return the integer stored under `key`, or raise `KeyNotFoundError`."""
         return int(self._get(_UINT64, key)) % 2**64
 
     def _set(self, kind: str, key: bytes, value: bytes | int) -> None:
@@ -287,17 +292,18 @@ class SQLiteStore:
         check_key(kind, key, value, checksum, self._database.path)
         return value
 
-    # ---- upkeep ----
+    # ---- maintenance ----
 
     def maintain(self) -> None:
-        """Do what is due: room in the write-ahead log, a checkpoint, or free space given back."""
+        """Run one pending maintenance step: checkpoint, preallocate the WAL, or vacuum."""
         is_due = self._wal_bytes >= _CHECKPOINT_AT or self._may_have_spare_space
         is_due |= self._is_wal_short and self._wal_bytes > 0
         if self._database.is_read_only or not is_due:
             return
         with self._database.lock, self._database.writing("cannot maintain the store") as connection:
             if self._wal_bytes >= _CHECKPOINT_AT:
-                # Passive leaves the WAL's size alone: overwriting it costs less than growing it.
+                # A passive checkpoint keeps the WAL's size. Overwriting is cheaper than growing it
+                # again.
                 _, frames, copied = connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
                 self._wal_bytes = (frames - copied) * _FRAME
                 return
@@ -309,21 +315,22 @@ class SQLiteStore:
             if spare <= 0:
                 self._may_have_spare_space = False
                 return
-            # As a script, because `execute` stops after the first step, which frees one page.
+            # Use `executescript`, because `execute` stops after the first step and frees only one
+            # page.
             connection.executescript(f"PRAGMA incremental_vacuum({spare})")
             self._wal_bytes += 2 * spare * _FRAME
 
     def is_full(self) -> bool:
-        """Tell whether the disk is almost full; for the one thread that writes."""
+        """Return True if the disk is almost full. Call this only from the thread that writes."""
         self._database.check_process()
         try:
             return self._reserve.is_full()
         except FileNotFoundError:
-            self._database.look_soon()  # the folder is gone, and the next write says so
+            self._database.look_soon()  # the directory was removed; the next write reports that
             return False
 
     def stats(self) -> dict[str, int]:
-        """Return bytes: in use and free in the file, of the log beside it, and left on the disk."""
+        """Return sizes in bytes: used and free space in the file, the WAL, and free disk space."""
         return self._aside(self._stats)
 
     def _stats(self) -> dict[str, int]:
@@ -343,9 +350,10 @@ class SQLiteStore:
         }
 
     def check(self) -> None:
-        """Read the whole file; raise `StoreError` if a page or a key is damaged.
+        """Read the whole file, and raise `StoreError` if a page or a key is corrupt.
 
-        A store that is opened for writing was checked then. Entries show damage when they are read.
+        Opening a store for writing already runs this check. Log entries are verified by their
+        checksums when they are read.
         """
         self._aside(self._check)
 
@@ -354,21 +362,22 @@ class SQLiteStore:
             check_content(connection, self._database.path)
 
     def backup(self, path: str | os.PathLike[str]) -> None:
-        """Copy the live store to a new file, in small steps between which others get through.
+        """Copy the open store to a new file, in small steps so that other threads can still use it.
 
-        The copy is what the store holds at the end. It is for inspection and for the recovery of a
-        lost cluster: a node that starts from it has forgotten votes and entries it acknowledged.
+        The backup has the store's contents as of the end of the copy. Use it only for inspection,
+        or to recover a lost cluster: a node that starts from it has forgotten votes and entries
+        that it acknowledged later.
 
         Raises:
-            FileExistsError: there is a file of this name.
-            StoreClosedError: the store was closed or opened anew meanwhile.
+            FileExistsError: `path` already exists.
+            StoreClosedError: the store was closed or reopened during the backup.
         """
         self._aside(partial(self._database.backup, path))
 
     def reopen(self) -> None:
-        """Start over after a failed write: open the file anew and make all of it durable.
+        """Recover from a failed write by reopening the file and making its contents durable.
 
-        What the failed write held may be there or not. When this fails, call it again later.
+        The failed write may or may not have taken effect. If this method raises, retry it later.
         """
         self._aside(self._database.reopen)
         with self._database.lock, self._database.reading():
@@ -377,18 +386,21 @@ class SQLiteStore:
             self._is_wal_short = True
 
     def close(self) -> None:
-        """Close the file and unlock it; may be called twice."""
+        """Close the database and release its lock file. Idempotent."""
         self._aside(self._database.close)
 
     def _aside(self, work: Callable[[], T]) -> T:
-        """Do what takes several steps; in a forked child nothing may wait for another thread."""
+        """Run `work` where no signal handler can interrupt it, and return its result.
+
+        Check for a fork first, because a forked child must never wait for another thread.
+        """
         self._database.check_process()
         return aside(work)
 
     def __del__(self) -> None:
-        # An exception of a signal handler may have ended `with` before it could call `close`.
+        # An exception from a signal handler may have ended a `with` block before `close` could run.
         if "_database" in self.__dict__ and not sys.is_finalizing():
-            with suppress(Exception):  # as in a forked child, which has nothing to close
+            with suppress(Exception):  # for example in a forked child, which has nothing to close
                 self._database.close()
 
     def __enter__(self) -> SQLiteStore:
@@ -403,12 +415,15 @@ class SQLiteStore:
         try:
             self.close()
         except ForkedProcessError:
-            pass  # a child that leaves the block it was forked in has nothing to close
+            pass  # a child that was forked inside the `with` block has nothing to close
 
 
 @contextmanager
 def _sequenced(connection: sqlite3.Connection, mark: Mark) -> Iterator[None]:
-    """Make one transaction of what changes the end of the log, with a new sequence number."""
+    """Run the block in a transaction that also increments the store's sequence number.
+
+    Use this when truncating the log's tail, so that the high-water mark still moves forward.
+    """
     connection.execute("BEGIN IMMEDIATE")
     yield
     connection.execute(_SET, _key_row(*SEQUENCE, mark.position.sequence + 1))
@@ -418,7 +433,10 @@ def _sequenced(connection: sqlite3.Connection, mark: Mark) -> Iterator[None]:
 
 
 def _within_63_bits(index: int) -> int:
-    """Return the nearest index that SQLite can have; none is stored at the ends."""
+    """Clamp `index` to the range from -1 to 2**63 - 1, so that it fits an SQLite integer.
+
+    No entry is stored at either bound.
+    """
     return min(max(index, -1), 2**63 - 1)
 
 
@@ -429,7 +447,10 @@ def _key_row(kind: str, key: bytes, value: bytes | int) -> tuple[str, bytes, byt
 def _append(
     connection: sqlite3.Connection, rows: Sequence[Sequence[Log]], commit_index: int
 ) -> int:
-    """Insert entries, and the commit index with them, no higher than the last of them."""
+    """Insert the batches in `rows`, and return their encoded size in bytes.
+
+    A nonzero `commit_index` is stored with them, capped at the last inserted index.
+    """
     size = sum([batches.insert(connection, row) for row in rows])
     if commit_index and rows:
         index = min(commit_index, max(row[-1].index for row in rows))
@@ -438,5 +459,5 @@ def _append(
 
 
 def _deletion_bytes(entries: int) -> int:
-    """Estimate what a deletion writes: pages that are freed are not written themselves."""
+    """Estimate the WAL bytes written by deleting `entries` entries. Freed pages are not written."""
     return (4 + entries // 16) * _FRAME

@@ -1,11 +1,12 @@
-"""SQLite's write-ahead log, looked at before SQLite takes it over: has the disk spoiled it?
+"""Corruption check and preallocation for SQLite's write-ahead log (WAL).
 
-SQLite takes a frame whose checksum does not fit for the end of its log and goes on without the
-rest, acknowledged or not. A loss of power leaves such a frame in the last transaction only, for
-each commit is durable before the next transaction begins. So a frame that continues the checksum of
-a commit proves that everything up to that commit was durable once: what is bad there was spoiled.
+SQLite treats a frame with a bad checksum as the end of the WAL, and silently discards the rest,
+even acknowledged transactions. A power failure can leave such a frame only in the last transaction,
+because each commit is durable before the next transaction begins. So a frame that continues the
+checksum of a commit proves that everything up to that commit was once durable. A bad frame in that
+part is corruption, not a torn write. The check must run before SQLite opens the WAL.
 
-The layout is that of https://www.sqlite.org/fileformat2.html#the_write_ahead_log.
+The file format is described at https://www.sqlite.org/fileformat2.html#the_write_ahead_log.
 """
 
 from __future__ import annotations
@@ -21,24 +22,26 @@ from raft.errors import StoreError
 from raft.util.files import open_file, sync
 from raftsqlite.locking import REBUILD
 
-# Magic, version, page size, checkpoints, two salts, and the checksum of what is before it.
+# WAL header: magic, version, page size, checkpoint count, two salts, and a two-word checksum.
 _HEADER = struct.Struct(">8I")
-# Page, size of the database after a commit (else 0), two salts, and the checksum of all up to here.
+# Frame header: page number, database size after the commit (0 in other frames), two salts, and the
+# two-word cumulative checksum.
 _FRAME = struct.Struct(">6I")
-_CHECKED = 8  # bytes of a frame's own header that its checksum covers
-_MAGIC = 0x377F0682  # the last bit set: the checksum's words are big-endian
+_CHECKED = 8  # leading bytes of a frame header that the frame's checksum covers
+_MAGIC = 0x377F0682  # if the file sets the lowest bit, checksums use big-endian words
 _PAGE_SIZES = frozenset(1 << bits for bits in range(9, 17))
 _MASK = 0xFFFFFFFF
-_STEP = 1 << 20  # bytes that are added at a time: a few ms
+_STEP = 1 << 20  # bytes of zeros that `lengthen` appends per call; takes a few milliseconds
 
 Sum = tuple[int, int]
 
 
 def check_write_ahead_log(path: str) -> None:
-    """Raise `StoreError` if a write-ahead log has lost transactions that were durable.
+    """Raise `StoreError` if corruption in the write-ahead log has lost durable transactions.
 
-    Not noticed is what was spoiled of the last transaction: a torn write looks the same. Reads the
-    whole file, once in a start after a crash: 25 to 50 ms a megabyte, of which there are a few.
+    Corruption of the last transaction goes undetected, because it looks like a torn write. This
+    reads the whole file at 25 to 50 ms per megabyte. The file exists at startup only after a crash,
+    and has a few megabytes.
     """
     try:
         with open(open_file(path), "rb") as file:
@@ -50,7 +53,7 @@ def check_write_ahead_log(path: str) -> None:
             header_sum = _checksum(header[:-8], is_big, (0, 0))
             is_sound = magic & ~1 == _MAGIC and page_size in _PAGE_SIZES
             if not is_sound or header_sum != (first, second):
-                raise _damaged(path, 0)  # it was durable before the first frame was written
+                raise _damaged(path, 0)  # not a torn write: the header is synced before any frame
             with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
                 frames = _Frames(data, page_size, tuple(salts), is_big)
                 bad, before = frames.first_bad(header_sum)
@@ -61,10 +64,13 @@ def check_write_ahead_log(path: str) -> None:
 
 
 def lengthen(path: str, size: int) -> bool:
-    """Add up to a MiB of zeros to a write-ahead log; tell whether it has so many bytes now.
+    """Extend the write-ahead log towards `size` bytes, by appending up to 1 MiB of zeros.
 
-    SQLite takes them for the end, and writes over them. That takes the disk one sync. To make the
-    file longer with each commit takes many disks two. The log must have its header.
+    Return True if no further call is needed: the file has reached `size`, or the disk is full. The
+    WAL must already have its header.
+
+    SQLite treats the zeros as the end of the WAL and overwrites them. A commit that overwrites
+    costs one disk sync, whereas a commit that extends the file costs two on many disks.
     """
     descriptor = open_file(path, os.O_WRONLY)
     try:
@@ -75,7 +81,7 @@ def lengthen(path: str, size: int) -> bool:
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
-        return True  # a commit may still find room
+        return True  # stop preallocating; the disk may still have space for a commit
     finally:
         os.close(descriptor)
     return length >= size
@@ -89,7 +95,7 @@ def _damaged(path: str, position: int) -> StoreError:
 
 
 class _Frames:
-    """The frames of one write-ahead log, those of its earlier rounds at the end included."""
+    """The frames of a write-ahead log, including stale ones from before its last reset."""
 
     def __init__(
         self, data: mmap.mmap, page_size: int, salts: tuple[int, ...], is_big: bool
@@ -101,11 +107,11 @@ class _Frames:
         self.count = (len(data) - _HEADER.size) // self._size
 
     def start(self, number: int) -> int:
-        """Return where a frame begins."""
+        """Return the byte offset of frame `number`."""
         return _HEADER.size + number * self._size
 
     def first_bad(self, before: Sum) -> tuple[int, Sum]:
-        """Return the number of the first frame that SQLite does not accept, and the sum before."""
+        """Return the number of the first frame that SQLite rejects, and the checksum before it."""
         for number in range(self.count):
             _, salts, found = self._header(number)
             if salts != self._salts or found != self._sum(number, before):
@@ -114,14 +120,17 @@ class _Frames:
         return self.count, before
 
     def goes_on_behind(self, bad: int, before: Sum) -> bool:
-        """Tell whether a transaction behind a bad frame was begun after one that was durable."""
+        """Return True if a transaction began after a commit at or beyond frame `bad`.
+
+        That proves that the bad frame was once durable.
+        """
         numbers = range(bad + 1, self.count)
         if numbers and self._continues_a_commit(bad + 1, self._sum(bad, before)):
-            return True  # the bad frame is a commit of which only salts or checksum were spoiled
+            return True  # the bad frame is a commit, and only its salts or checksum are corrupt
         return any(self._continues_a_commit(n, self._header(n - 1)[2]) for n in numbers)
 
     def _continues_a_commit(self, number: int, before: Sum) -> bool:
-        """Tell whether a frame was written by one who knew the sum of the commit before it."""
+        """Return True if frame `number` follows a commit frame and continues its checksum."""
         commit, _, _ = self._header(number - 1)
         _, salts, found = self._header(number)
         return commit != 0 and salts == self._salts and found == self._sum(number, before)
