@@ -1,4 +1,4 @@
-"""Log and stable stores: in memory for tests, a quick log on disk, and a cache before any other."""
+"""Log store implementations: an in-memory store, a segment-file log, and `LogCache`."""
 
 from raft.stores.cache import LogCache
 from raft.stores.inmem import InmemStore

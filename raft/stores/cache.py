@@ -1,4 +1,4 @@
-"""The original's cache before a log store, for programs that have one."""
+"""`LogCache`, provided for applications that are ported from hashicorp/raft."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from raft.types import Log
 
 
 class LogCache:
-    """A `LogStore` that hands every call on to another one, with its optional contracts.
+    """A `LogStore` that forwards every call to another store, including its optional methods.
 
-    It keeps nothing: a node has the newest entries in memory (`Config.recent_log_bytes`). It is not
-    a `StableStore`: give the node the store itself for that.
+    It caches nothing, because a node already keeps its newest entries in memory (see
+    `Config.recent_log_bytes`). It is not a `StableStore`, so pass the wrapped store for that role.
     """
 
-    # Only there when the store below has them.
+    # Each of these optional methods is set only if the wrapped store has it.
     replace_suffix: Callable[[int, Sequence[Log]], None]
     get_range: Callable[[int, int, int], list[Log]]
     is_monotonic: Callable[[], bool]
@@ -36,29 +36,29 @@ class LogCache:
                 setattr(self, name, getattr(store, name))
 
     def store_below(self) -> LogStore:
-        """Return the store that has the entries."""
+        """Return the wrapped log store."""
         return self._store
 
     def first_index(self) -> int:
-        """Return the first index stored, 0 when empty."""
+        """Return the index of the first stored entry, or 0 if the log is empty."""
         return self._store.first_index()
 
     def last_index(self) -> int:
-        """Return the last index stored, 0 when empty."""
+        """Return the index of the last stored entry, or 0 if the log is empty."""
         return self._store.last_index()
 
     def get_log(self, index: int) -> Log:
-        """Return one entry, or raise `LogNotFoundError`."""
+        """Return the entry at `index`, or raise `LogNotFoundError`."""
         return self._store.get_log(index)
 
     def store_log(self, log: Log) -> None:
-        """Store one entry."""
+        """Store one log entry in the wrapped store."""
         self._store.store_log(log)
 
     def store_logs(self, logs: Sequence[Log]) -> None:
-        """Store entries."""
+        """Store log entries in the wrapped store."""
         self._store.store_logs(logs)
 
     def delete_range(self, first: int, last: int) -> None:
-        """Delete entries."""
+        """Delete the entries from `first` to `last`, inclusive."""
         self._store.delete_range(first, last)

@@ -1,21 +1,21 @@
-"""The files of a `SegmentLog`: frames, one after the other. Each has what one call has stored.
+"""The file format of a `SegmentLog`: a sequence of frames, one per write.
 
-A frame begins with a header, numbers with their highest byte first:
+A frame begins with this header. Integers are big-endian.
 
-    key                 16 bytes   random, the same in all files of a log
-    first entry          8         without entries: the index that comes next
-    how many             8
-    lowest index         8         that the whole log still has
-    commit index         8         0 if unknown
-    size                 8         of what comes after the header
-    CRC32 of that        4
-    CRC32 of the above   4
+    key              16 bytes   random, and the same in all files of a log
+    first index       8         in a frame without entries, the next index
+    entry count       8
+    lowest index      8         first index of the whole log
+    commit index      8         0 if unknown
+    payload size      8
+    payload CRC32     4
+    header CRC32      4
 
-Then come the entries, in groups of 256, of which the last may have fewer: the size of the group in
-4 bytes, and the group as `raft.encoding.entries` packs it.
+The payload holds the entries in groups of 256; the last group may be smaller. Each group is a
+4-byte size followed by the entries as `raft.encoding.entries` encodes them.
 
-Nobody else knows the key, so no command can look like a frame. That makes it possible to find the
-frames after a damaged one.
+Clients do not know the key, so command data cannot be mistaken for a frame header. A reader can
+therefore search for the key to find the frames that follow a corrupt one.
 """
 
 from __future__ import annotations
@@ -31,29 +31,29 @@ from raft.types import NO_TERM, Log
 
 KEY_BYTES = 16
 
-_GROUP = 256  # entries: to read one of them is to read all
+_GROUP = 256  # entries per encoded group; reading one entry decodes its whole group
 
 _HEADER = struct.Struct(f">{KEY_BYTES}sQQQQQI")
 _NUMBER = struct.Struct(">I")
 
 
 class Frame(NamedTuple):
-    """What a header says, and where in the file it is."""
+    """A decoded frame header, and the frame's byte offset in the data that was read."""
 
     start: int
     first: int
-    length: int  # entries
+    length: int  # number of entries in the frame
     lowest: int
     commit_index: int
     size: int
     checksum: int
 
     def last(self) -> int:
-        """Return the index of the last entry; without entries, of the one before."""
+        """Return the index of the frame's last entry, or `first - 1` if the frame is empty."""
         return self.first + self.length - 1
 
     def content(self) -> slice:
-        """Return where the entries are."""
+        """Return the byte range of the frame's payload."""
         begin = self.start + _HEADER.size + _NUMBER.size
         return slice(begin, begin + self.size)
 
@@ -61,7 +61,7 @@ class Frame(NamedTuple):
 def pack_frame(
     key: bytes, first: int, logs: Sequence[Log], lowest: int, commit_index: int
 ) -> bytes:
-    """Return the bytes of a frame. Raises `ValueError` if the indexes have gaps."""
+    """Encode `logs` as one frame. Raises `ValueError` if their indexes are not consecutive."""
     pieces: list[bytes] = []
     for start in range(0, len(logs), _GROUP):
         group = logs[start : start + _GROUP]
@@ -77,7 +77,7 @@ def pack_frame(
 
 
 def find_frames(data: bytes, key: bytes) -> list[Frame]:
-    """Return the frames of a file, or of a part of it, whose headers are intact."""
+    """Return the frames in `data` that have a valid header. `data` may be part of a file."""
     found: list[Frame] = []
     position = 0
     while position >= 0:
@@ -100,12 +100,15 @@ def _frame_at(data: bytes, position: int, key: bytes) -> Frame | None:
 
 
 def is_intact(data: bytes, frame: Frame) -> bool:
-    """Tell whether the entries of a frame are as they were written."""
+    """Return True if the frame's payload matches its checksum."""
     return zlib.crc32(data[frame.content()]) == frame.checksum
 
 
 def entries_of(data: bytes, frame: Frame, first: int, last: int) -> Iterator[Log]:
-    """Yield those entries of a frame that are asked for; damaged ones are not intact."""
+    """Yield the frame's entries with indexes from `first` to `last`, inclusive.
+
+    Corrupt entries are also yielded, but fail `Log.is_intact`.
+    """
     position = frame.content().start
     for begin in range(frame.first, frame.last() + 1, _GROUP):
         end = min(begin + _GROUP - 1, frame.last())
@@ -125,5 +128,5 @@ def _unpacked(packed: bytes, first: int, last: int) -> list[Log]:
     except ProtocolError:
         logs = []
     if [log.index for log in logs] == list(indexes):
-        return logs  # each has a checksum of its own
+        return logs  # may still be corrupt, but each entry carries its own checksum
     return [Log(index, NO_TERM) for index in indexes]

@@ -1,7 +1,7 @@
-"""A log and stable store in memory.
+"""An in-memory log store and stable store, for tests and experiments.
 
-For tests and for trying things out: a node that restarts on a fresh one has forgotten its vote, so
-it must never be given to a node that comes back under its old id.
+A node that restarts with a new store has forgotten its vote, so never use this store for a node
+that rejoins under its old id.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ T = TypeVar("T")
 
 
 class InmemStore:
-    """A `LogStore` and `StableStore` in dictionaries; safe from any thread.
+    """A `LogStore` and `StableStore` backed by dictionaries. Thread-safe.
 
-    Keeps references to the entries it is given, which never change. Gaps are allowed.
+    Entries are immutable, so they are stored by reference. The log may have gaps.
     """
 
     def __init__(self, *, runtime: Runtime = THREADS) -> None:
         self._lock = runtime.lock()  # guards all fields below
         self._logs: dict[int, Log] = {}
-        # Invariant: the lowest and highest key of _logs, NO_INDEX when it is empty.
+        # Invariant: these are the lowest and highest keys of `_logs`, or NO_INDEX if it is empty.
         self._first = NO_INDEX
         self._last = NO_INDEX
         self._commit_index = NO_INDEX
@@ -39,22 +39,26 @@ class InmemStore:
     # ---- LogStore ----
 
     def first_index(self) -> int:
-        """Return the first index stored, 0 when empty."""
+        """Return the index of the first stored entry, or 0 if the log is empty."""
         with self._lock:
             return self._first
 
     def last_index(self) -> int:
-        """Return the last index stored, 0 when empty."""
+        """Return the index of the last stored entry, or 0 if the log is empty."""
         with self._lock:
             return self._last
 
     def get_log(self, index: int) -> Log:
-        """Return one entry, or raise `LogNotFoundError`."""
+        """Return the entry at `index`, or raise `LogNotFoundError`."""
         with self._lock:
             return self._get(index)
 
     def get_range(self, first: int, last: int, max_bytes: int) -> list[Log]:
-        """Return entries from `first` on, cut at `last` and `max_bytes`, always at least one."""
+        """Return consecutive entries from `first` to `last`, limited to `max_bytes` in total.
+
+        The result has at least one entry. Raises `LogNotFoundError` if there is no entry at
+        `first`.
+        """
         with self._lock:
             found = [self._get(first)]
             size = found[0].size()
@@ -67,21 +71,21 @@ class InmemStore:
             return found
 
     def store_log(self, log: Log) -> None:
-        """Store one entry."""
+        """Store one log entry."""
         self.store_logs([log])
 
     def store_logs(self, logs: Sequence[Log]) -> None:
-        """Store entries, all or none; entries of the same index are replaced."""
+        """Store entries atomically, replacing existing entries at the same indexes."""
         with self._lock:
             self._store(logs)
 
     def delete_range(self, first: int, last: int) -> None:
-        """Delete the entries from `first` to `last`, both included."""
+        """Delete the entries from `first` to `last`, inclusive."""
         with self._lock:
             self._delete(first, last)
 
     def replace_suffix(self, first: int, logs: Sequence[Log]) -> None:
-        """Delete all entries from `first` on and store `logs`, in one step."""
+        """Atomically delete all entries from `first` on, and store `logs`."""
         check_entries(logs)
         with self._lock:
             self._delete(first, self._last)
@@ -112,10 +116,10 @@ class InmemStore:
         if last - first < len(self._logs):
             for index in range(first, last + 1):
                 self._logs.pop(index, None)
-        else:  # few entries, far apart
+        else:  # the range is larger than the log, so scan the stored indexes instead
             for index in [index for index in self._logs if first <= index <= last]:
                 del self._logs[index]
-        # The neighbour, if it is there; else there was a gap and all keys have to be looked at.
+        # The new first or last index is next to the deleted range, unless the log has a gap there.
         if first == self._first:
             self._first = last + 1 if last + 1 in self._logs else min(self._logs, default=NO_INDEX)
         if last == self._last:
@@ -124,31 +128,31 @@ class InmemStore:
     # ---- CommitTrackingLogStore ----
 
     def stage_commit_index(self, index: int) -> None:
-        """Remember the commit index; the next append stores it, no higher than its last entry."""
+        """Stage a commit index to be stored with the next append, capped at its last entry."""
         with self._lock:
             self._staged_commit_index = index
 
     def get_commit_index(self) -> int:
-        """Return the commit index stored, 0 for none; never above the last index."""
+        """Return the stored commit index, capped at the last index, or 0 if there is none."""
         with self._lock:
             return min(self._commit_index, self._last)
 
     # ---- StableStore ----
 
     def set(self, key: bytes, value: bytes) -> None:
-        """Store a value."""
+        """Store `value` under `key`."""
         check_type("a key", key, bytes)
         check_type("a value", value, bytes)
         with self._lock:
             self._values[key] = value
 
     def get(self, key: bytes) -> bytes:
-        """Return a value, or raise `KeyNotFoundError`."""
+        """Return the value stored under `key`, or raise `KeyNotFoundError`."""
         with self._lock:
             return _look_up(self._values, key)
 
     def set_uint64(self, key: bytes, value: int) -> None:
-        """Store a number from 0 to 2**64-1; numbers have keys of their own."""
+        """Store an unsigned 64-bit integer. Its key is separate from the keys of `set`."""
         check_type("a key", key, bytes)
         check_type("a number", value, int)
         if not 0 <= value < 2**64:
@@ -157,7 +161,7 @@ class InmemStore:
             self._numbers[key] = value
 
     def get_uint64(self, key: bytes) -> int:
-        """Return a number, or raise `KeyNotFoundError`."""
+        """Return the integer stored under `key`, or raise `KeyNotFoundError`."""
         with self._lock:
             return _look_up(self._numbers, key)
 

@@ -1,4 +1,4 @@
-"""The files of a `SegmentLog`, and what its stable store knows of them."""
+"""The segment files of a `SegmentLog`, and the record of them that the stable store keeps."""
 
 from __future__ import annotations
 
@@ -19,28 +19,30 @@ _NAME = re.compile(r"(\d+)-(\d+)\.log")
 _REBUILD = "Rebuild this server from its peers (`raft help backup`)"
 
 Segments = tuple[Segment, ...]
-"""In the order of their entries: each hides those of the ones before it from its first entry on."""
+"""Segments in index order. Each supersedes earlier segments from its own first index on."""
 
 
 class SegmentFiles:
-    """The segments in a folder. `end` is the newest, None before the first entry and when closed.
+    """Creates, finds and reads the segment files in one directory.
 
-    One thread writes at a time; any may read.
+    `end` is the writer of the newest segment. It is None before the first write and after `close`.
+    Only one thread may write at a time, but any thread may read.
     """
 
     def __init__(self, folder: str, stable: StableStore, new_key: bytes) -> None:
-        self.key = new_key  # of all frames, unless there are some
+        self.key = new_key  # marks every frame; `find` replaces it with an existing log's key
         self.end: SegmentEnd | None = None
         self._folder = folder
         self._stable = stable
-        self._places_of = lru_cache(maxsize=4)(self._find_places)  # of older segments
+        # Cache the frame indexes of older segments, because building one reads the whole file.
+        self._places_of = lru_cache(maxsize=4)(self._find_places)
 
     def read(
         self, segment: Segment, places: Places | None, first: int, last: int, max_bytes: int
     ) -> Iterator[Log]:
-        """Yield entries of a segment: those that can be read, and not many more than `max_bytes`.
+        """Yield the readable entries of `segment` from `first` to `last`, up to about `max_bytes`.
 
-        The newest segment has its `places` in memory.
+        `places` is the in-memory frame index of the newest segment, or None for an older segment.
         """
         places = places or self._places_of(segment)
         data = segment.rescue(*places.find(first, last, max_bytes))
@@ -50,30 +52,35 @@ class SegmentFiles:
     def _find_places(self, segment: Segment) -> Places:
         return Places.of(find_frames(segment.rescue(), self.key))
 
-    # ---- changes ----
+    # ---- writing ----
 
     def begin(self, segments: Segments, first: int, content: bytes) -> Segments:
-        """Go on in a new segment; return it with those that it does not hide."""
+        """Durably create a new segment that contains `content`, and make it the one to append to.
+
+        Return the new list of segments, without those that the new segment supersedes completely.
+        """
         newest = self._following(segments, first)
         unfinished = os.path.join(self._folder, "unfinished")
         try:
             self._take(newest, SegmentEnd(unfinished, os.O_CREAT | os.O_TRUNC, content))
         except BaseException:
             with suppress(FileNotFoundError):
-                os.unlink(unfinished)  # a full disk has no space for it
+                os.unlink(unfinished)  # do not leave a partial file on a disk that may be full
             raise
         return _with(segments, newest)
 
     def resume(self, segments: Segments, start: int, written: bytes) -> Segments:
-        """Go on in the newest segment, after what is written there again from `start` on.
+        """Reopen the newest segment for appending, after rewriting `written` at offset `start`.
 
-        It gets a new name, so that an older copy of the folder is noticed. Who reads has the old.
+        The segment gets a new sequence number, so that a rolled-back copy of the directory is
+        detected. The old file name remains valid for current readers. Return the new list of
+        segments.
         """
         older = segments[-1]
         newest = self._following(segments, older.first)
         try:
             os.link(older.path, newest.path)
-        except OSError:  # not every file system can: then all of it is written again
+        except OSError:  # some file systems have no hard links, so copy the whole segment
             return self.begin(segments, older.first, older.rescue(0, start) + written)
         self._take(newest, SegmentEnd(newest.path, 0, written, start))
         return _with(segments, newest)
@@ -83,7 +90,7 @@ class SegmentFiles:
         return Segment(sequence, first, os.path.join(self._folder, f"{sequence:08d}-{first}.log"))
 
     def _take(self, newest: Segment, end: SegmentEnd) -> None:
-        """Go on at this end, once it has its name and the stable store knows it."""
+        """Give a segment its final name, record it in the stable store, and switch writes to it."""
         try:
             end.rename(newest.path)
             self._note(newest.sequence)
@@ -94,20 +101,21 @@ class SegmentFiles:
         self.end = end
 
     def close(self) -> None:
-        """Close the newest segment."""
+        """Close the writer of the newest segment."""
         if self.end is not None:
             self.end.close()
         self.end = None
 
-    # ---- what is there ----
+    # ---- discovery and recovery ----
 
     def find(self, *, read_only: bool, moves: bool) -> Segments:
-        """Return all segments in the order in which they were begun.
+        """Return all segments in the directory, in order of creation.
 
-        If the log `moves` here, what a failed move has left is removed: the old store may have
-        got other entries since.
+        `moves` means that the log is about to be migrated from the stable store. Segments left by a
+        failed migration are then deleted, because the old store may have changed since.
 
-        Raises `StoreError` if the newest are missing, or belong to another stable store.
+        Raises `StoreError` if the newest segment is missing, or if the segments belong to another
+        stable store.
         """
         try:
             names = os.listdir(self._folder)
@@ -131,7 +139,9 @@ class SegmentFiles:
         if int(version) > _VERSION:
             raise StoreVersionError(f"{self._folder} was written by a newer version: upgrade")
         self.key = bytes.fromhex(key.decode())
-        if len(self.key) != KEY_BYTES or self.key in (2 * self.key)[1:-1]:  # it would be anywhere
+        # Reject a periodic key, such as all zeros, because it could match at many offsets of a
+        # file.
+        if len(self.key) != KEY_BYTES or self.key in (2 * self.key)[1:-1]:
             raise StoreError(f"{self._folder} has a key that no log of ours has. {_REBUILD}")
         if moves:
             for segment in found:
@@ -145,16 +155,22 @@ class SegmentFiles:
         return tuple(found)
 
     def load(self, newest: Segment) -> tuple[list[Frame], int, bytes]:
-        """Return the frames of the newest segment, and where its last write begins, and that."""
+        """Read the newest segment during recovery.
+
+        Return its frames, the offset of the last frame that has entries, and the bytes from that
+        offset to the end of the last frame. A torn final frame is dropped.
+        """
         content = newest.rescue()
         frames = find_frames(content, self.key)
         if len(frames) > 1 and not is_intact(content, frames[-1]):
-            frames.pop()  # a write that did not get to its end: one that did is confirmed by others
+            # A torn write: a completed write would be followed by a confirmation frame.
+            frames.pop()
         if not frames:
             raise StoreError(f"{newest.path} is damaged: nothing in it can be read. {_REBUILD}")
         start = max((frame.start for frame in frames if frame.length), default=0)
         try:
-            written = newest.read(start)  # to the end of the file: what is there may be an entry
+            # Read to the end of the file, because an unreadable block there could hold an entry.
+            written = newest.read(start)
         except OSError as error:
             raise StoreError(
                 f"{newest.path} cannot be read at its end: {error}. If that lasts: {_REBUILD}"
@@ -162,13 +178,13 @@ class SegmentFiles:
         return frames, start, written[: frames[-1].content().stop - start]
 
     def _note(self, sequence: int) -> None:
-        """Have the stable store know the newest segment."""
+        """Record the format version, frame key and newest sequence number in the stable store."""
         note = f"{_VERSION} {self.key.hex()} {sequence}"
         self._stable.set(SEGMENT_LOG_KEY, note.encode())
 
 
 def visible(found: Segments) -> Segments:
-    """Return the segments that no later one hides."""
+    """Return the segments that are not completely superseded by a later segment."""
     segments: Segments = ()
     for segment in found:
         segments = _with(segments, segment)

@@ -1,10 +1,10 @@
-"""A log in files that only grow, for those who need the shortest way to the disk.
+"""`SegmentLog`: a log store in append-only files, for the lowest write latency.
 
-Entries go to the end of the newest file, a *segment*. Each segment has one unbroken run of entries.
-A new one is begun when that is large enough, and when entries are replaced: from its first entry
-on, it hides those of older segments. A segment is removed when none of its entries counts.
+Entries are appended to the newest file, or *segment*. Each segment holds consecutive entries. A new
+segment starts when the current one is full, or when entries are replaced. From its first index on,
+it supersedes the entries of older segments. A segment is deleted once it has no live entries.
 
-A new segment gets its name once it is durable. So entries are replaced as a whole, or not at all.
+A new segment gets its final name only after it is durable, so replacing entries is atomic.
 """
 
 from __future__ import annotations
@@ -35,48 +35,50 @@ from raft.util.files import check_directory, make_directories
 
 _log = get_logger(__name__)
 
-_SEGMENT_BYTES = 8 << 20  # a new one is begun then; each start of a node reads so much
-_MOVED_BYTES = 4 << 20  # of entries that are taken over at a time
-_MOST_MISSING = 1024  # entries that cannot be read, and are made up at a time
-_ALL = 1 << 62  # more bytes than any log has
-_NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)  # other parts of the program may have them all
-_DESCRIPTOR_WAIT = 0.05  # seconds until a reading that got none is tried again
+# Size in bytes at which a new segment starts. A node reads the whole newest segment at startup.
+_SEGMENT_BYTES = 8 << 20
+_MOVED_BYTES = 4 << 20  # bytes of entries per batch when migrating from the stable store
+_MOST_MISSING = 1024  # maximum placeholders that one read returns for unreadable entries
+_ALL = 1 << 62  # a `max_bytes` value that means no limit
+# Temporary errors: other parts of the application may be using all file descriptors.
+_NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)
+_DESCRIPTOR_WAIT = 0.05  # seconds before retrying a read that ran out of file descriptors
 _CLOSED, _INTERRUPTED = "it was closed", "a write was interrupted"
 
 
 class _State(NamedTuple):
-    """What the log has. It is replaced as a whole, so that those who read need no lock."""
+    """An immutable view of the log. Writers replace it atomically, so readers need no lock."""
 
-    lowest: int = 1  # index that was not deleted; above `last` the log is empty
+    lowest: int = 1  # first index that was not deleted; greater than `last` if the log is empty
     last: int = NO_INDEX
     commit_index: int = NO_INDEX
-    segments: Segments = ()  # whose entries are not all deleted or replaced
-    places: Places = Places()  # in the last segment
+    segments: Segments = ()  # the segments that still have live entries
+    places: Places = Places()  # frame index of the newest segment
 
     def is_empty(self) -> bool:
-        """Tell whether the log is empty."""
+        """Return True if the log has no entries."""
         return self.lowest > self.last
 
 
 class SegmentLog:
-    """A durable `LogStore` that appends faster than `SQLiteStore`; safe from any thread.
+    """A durable `LogStore` that appends faster than `SQLiteStore`. Thread-safe.
 
         with SQLiteStore("n1/raft.db") as stable, SegmentLog("n1/log", stable) as logs:
             node = Raft(config, fsm, logs, stable, snapshots, transport)
 
-    It belongs to the stable store of the same node, which must keep other processes out, as
-    `SQLiteStore` does, and knows which files there are. Entries in the stable store move here. The
-    log has no gaps: what would leave one raises `ValueError`.
+    The log is tied to the node's stable store, which records the newest segment file. That store
+    must lock out other processes, as `SQLiteStore` does. If it holds log entries, they are migrated
+    to this log. Gaps are not allowed: an operation that would leave one raises `ValueError`.
 
-    After a write that failed or was interrupted, all writes are refused until `reopen`.
+    After a write fails or is interrupted, all writes are rejected until `reopen`.
 
     Args:
-        folder: for the files of this log alone; it is made if need be.
-        stable: the stable store.
-        read_only: change nothing; what would write raises `StoreReadOnlyError`.
+        folder: a directory that only this log uses. It is created if needed.
+        stable: the stable store of the same node.
+        read_only: do not modify any file. Writes raise `StoreReadOnlyError`.
 
     Raises:
-        StoreError: the folder and the stable store do not belong together, or entries are lost.
+        StoreError: the directory belongs to another stable store, or entries have been lost.
     """
 
     def __init__(
@@ -91,13 +93,13 @@ class SegmentLog:
         self._is_read_only = read_only
         self._runtime = runtime
         self._fork_guard = ForkGuard(f"the SegmentLog of {self.folder}")
-        self._lock = runtime.lock()  # held by the thread that writes, for as long as that takes
-        # All below changes under the lock. Readers look at `_state` and `_fault` without.
+        self._lock = runtime.lock()  # held for the whole duration of a write
+        # The fields below change under the lock. Readers access `_state` and `_fault` without it.
         self._files = SegmentFiles(self.folder, stable, runtime.random_bytes(KEY_BYTES))
         self._state = _State()
         self._staged_commit_index = NO_INDEX
-        self._is_confirmed = True  # does another frame follow the last one that counts?
-        self._fault = ""  # why nothing can be written
+        self._is_confirmed = True  # False until a confirmation frame follows the last write
+        self._fault = ""  # why writes are rejected; empty while the log is writable
         if not read_only:
             make_directories(self.folder)
             check_directory(self.folder)
@@ -106,7 +108,7 @@ class SegmentLog:
             self._open(moves=moves)
             if moves:
                 _move(stable, self)
-        except BaseException:  # nobody has a log yet that could be closed
+        except BaseException:  # the caller gets no object to close, so close the files here
             self._files.close()
             raise
 
@@ -127,24 +129,24 @@ class SegmentLog:
     # ---- reading ----
 
     def first_index(self) -> int:
-        """Return the first index stored, 0 when empty."""
+        """Return the index of the first stored entry, or 0 if the log is empty."""
         state = self._current()
         return NO_INDEX if state.is_empty() else state.lowest
 
     def last_index(self) -> int:
-        """Return the last index stored, 0 when empty."""
+        """Return the index of the last stored entry, or 0 if the log is empty."""
         state = self._current()
         return NO_INDEX if state.is_empty() else state.last
 
     def get_log(self, index: int) -> Log:
-        """Return one entry, or raise `LogNotFoundError`."""
+        """Return the entry at `index`, or raise `LogNotFoundError`."""
         return self.get_range(index, index, 0)[0]
 
     def get_range(self, first: int, last: int, max_bytes: int) -> list[Log]:
-        """Return entries from `first` on, cut at `last` and `max_bytes`, always at least one.
+        """Return consecutive entries from `first` to `last`, limited to `max_bytes` in total.
 
-        An entry that the disk has damaged is not intact. Raises `LogNotFoundError` when `first` is
-        absent.
+        The result has at least one entry. A corrupt entry is returned, but fails `Log.is_intact`.
+        Raises `LogNotFoundError` if there is no entry at `first`.
         """
         while True:
             state = self._current()
@@ -157,7 +159,9 @@ class SegmentLog:
                     raise
                 self._runtime.event().wait(_DESCRIPTOR_WAIT)
                 continue
-            if state.segments is self._state.segments:  # else files may have been missing
+            # Retry if the segments changed, because a writer may have deleted a file during the
+            # read.
+            if state.segments is self._state.segments:
                 return found
 
     def _collect(self, state: _State, first: int, last: int, max_bytes: int) -> list[Log]:
@@ -172,7 +176,10 @@ class SegmentLog:
         return found
 
     def _read(self, state: _State, first: int, last: int, max_bytes: int) -> list[Log]:
-        """Return at least one entry from `first` on, out of one segment."""
+        """Read at least one entry, starting at `first`, from a single segment.
+
+        Unreadable entries are returned as placeholders that fail `Log.is_intact`.
+        """
         position = bisect_right(state.segments, first, key=lambda segment: segment.first)
         if position < len(state.segments):
             last = min(last, state.segments[position].first - 1)
@@ -193,7 +200,7 @@ class SegmentLog:
         return self._state
 
     def is_monotonic(self) -> bool:
-        """Return True: this log refuses gaps."""
+        """Return True, because this log does not allow gaps between indexes."""
         return True
 
     # ---- writing ----
@@ -203,25 +210,29 @@ class SegmentLog:
         self.store_logs([log])
 
     def store_logs(self, logs: Sequence[Log]) -> None:
-        """Store entries durably, all or none; entries of the same index are replaced."""
+        """Store entries durably and atomically, replacing existing entries at the same indexes."""
         if not logs:
             return
         check_entries(logs)
         with self._lock:
             state = self._current()
             following = max(logs[-1].index + 1, state.lowest)
-            if following <= state.last:  # what comes after them stays
+            # `_put` replaces the whole suffix, so keep the later entries.
+            if following <= state.last:
                 logs = [*logs, *self.get_range(following, state.last, _ALL)]
             self._put(logs[0].index, logs, state.lowest)
 
     def replace_suffix(self, first: int, logs: Sequence[Log]) -> None:
-        """Delete all entries from `first` on and store `logs`, all of it or nothing."""
+        """Atomically delete all entries from `first` on, and store `logs`."""
         check_entries(logs)
         with self._lock:
             self._put(first, logs, self._current().lowest)
 
     def delete_range(self, first: int, last: int) -> None:
-        """Delete the entries from `first` to `last`, both included, at one end of the log."""
+        """Delete the entries from `first` to `last`, inclusive.
+
+        Raises `ValueError` if the range is in the middle of the log.
+        """
         with self._lock:
             state = self._current()
             if state.is_empty() or first > last or last < state.lowest or first > state.last:
@@ -234,7 +245,10 @@ class SegmentLog:
                 raise ValueError(f"without {first} to {last}, {self!r} would have a gap")
 
     def _put(self, first: int, logs: Sequence[Log], lowest: int) -> None:
-        """Have `logs` in place of all entries from `first` on; holding the lock."""
+        """Durably replace all entries from `first` on with `logs`. The caller holds the lock.
+
+        `lowest` is the log's new first index.
+        """
         state, commit_index = self._state, self._state.commit_index
         if first > state.last + 1 and not state.is_empty():
             raise ValueError(f"entry {state.last + 1} is missing before entry {first}")
@@ -247,7 +261,8 @@ class SegmentLog:
             raise StoreReadOnlyError(f"{self.folder} was opened for reading only")
         if self._fault:
             raise StoreError(f"{self.folder} takes no entries until reopen(): {self._fault}")
-        self._fault = _INTERRUPTED  # unless it gets to its end, nobody knows what the disk has
+        # Cleared on success; an interrupted write has an unknown outcome.
+        self._fault = _INTERRUPTED
         try:
             end, segments, places = self._files.end, state.segments, state.places
             if end is None or first != state.last + 1 or end.position >= _SEGMENT_BYTES:
@@ -265,13 +280,13 @@ class SegmentLog:
         self._fault = ""
 
     def _failed(self, error: OSError) -> Exception:
-        """Refuse further writes, and return what to raise."""
+        """Block further writes after `error`, and return the store error to raise."""
         self._fault = f"a write failed: {error}"
         kind = DiskFullError if error.errno in NO_SPACE else StoreError
         return kind(f"cannot write to {self.folder}: {error}")
 
     def _go_on(self, state: _State) -> None:
-        """Take a state that is durable, and remove the segments that it does not need."""
+        """Make the durable `state` current, and delete the segments that it no longer needs."""
         before, segments = self._state.segments, state.segments
         while len(segments) > 1 and segments[1].first <= state.lowest:
             segments = segments[1:]
@@ -283,10 +298,11 @@ class SegmentLog:
     # ---- opening and closing ----
 
     def _open(self, *, moves: bool = False) -> None:
-        """Find the end of the log, and write it again.
+        """Load the log's state from disk, and rewrite the last write to make sure it is durable.
 
-        The process that wrote it may have died of a failed sync. Then the system shows what is not
-        on the disk. Only the last write can be such: the others had returned before.
+        The previous process may have exited after a failed sync, so the page cache may show data
+        that is not on disk. Only the last write can be affected, because all earlier writes
+        completed.
         """
         found = self._files.find(read_only=self._is_read_only, moves=moves)
         if not found:
@@ -307,9 +323,9 @@ class SegmentLog:
         self._go_on(state._replace(segments=segments))
 
     def reopen(self) -> None:
-        """Start over after a failed write; what that one held may be there or not.
+        """Recover from a failed write by reloading the log from disk.
 
-        If this fails, call it again later.
+        The failed write may or may not have taken effect. If this method raises, retry it later.
         """
         with self._lock:
             self._current()
@@ -322,26 +338,29 @@ class SegmentLog:
             self._fault = ""
 
     def close(self) -> None:
-        """Close the files; may be called twice."""
+        """Close the log's files. Idempotent."""
         self._fork_guard.check()
         with self._lock:
             try:
                 self._confirm()
-            except StoreError as error:  # nothing is lost by it
+            except StoreError as error:  # no entry is lost if the confirmation frame is missing
                 _log.warning("the end of the log is not confirmed path=%s: %s", self.folder, error)
             self._files.close()
             self._fault = _CLOSED
 
-    # ---- upkeep ----
+    # ---- maintenance ----
 
     def maintain(self) -> None:
-        """Do what makes the next write fast, and the last one sure to be told from a torn one."""
+        """Mark the last write as complete, and preallocate space so that the next write is fast."""
         self._current()
         with self._lock:
             self._confirm()
 
     def _confirm(self) -> None:
-        """Have another frame after the last one: that proves that it was durable."""
+        """Append an empty frame, which proves that the write before it was durable.
+
+        Recovery can then distinguish corruption of that write from a torn write.
+        """
         end = self._files.end
         if end is None or self._fault or self._is_confirmed:
             return
@@ -354,7 +373,7 @@ class SegmentLog:
         self._is_confirmed = True
 
     def stats(self) -> Mapping[str, int]:
-        """Return bytes: those of all files, of which some are free, and those left on the disk."""
+        """Return sizes in bytes: used and preallocated space in the files, and free disk space."""
         segments, end = self._current().segments, self._files.end
         disk = os.statvfs(self.folder)
         free = end.room() if end is not None else 0
@@ -364,24 +383,24 @@ class SegmentLog:
             "room_bytes": disk.f_bavail * disk.f_frsize,
         }
 
-    # ---- how far the log is committed ----
+    # ---- commit index ----
 
     def stage_commit_index(self, index: int) -> None:
-        """Remember the commit index; the next append writes it, no higher than its last entry."""
+        """Stage a commit index to be written with the next append, capped at its last entry."""
         self._staged_commit_index = index
 
     def get_commit_index(self) -> int:
-        """Return the durable commit index, 0 for none; never above the last index."""
+        """Return the durable commit index, capped at the last index, or 0 if there is none."""
         return min(self._current().commit_index, self.last_index())
 
 
 def _confirmation(key: bytes, state: _State) -> bytes:
-    """Return a frame without entries, for the end."""
+    """Return an empty frame that confirms the last write when it is appended to the log."""
     return pack_frame(key, state.last + 1, (), state.lowest, state.commit_index)
 
 
 def _has_entries(old: Any) -> bool:
-    """Tell whether a stable store has the log, or still has it after a move that failed."""
+    """Return True if the stable store `old` still holds log entries that must be migrated."""
     try:
         return bool(old.last_index())
     except LogMovedError:
@@ -389,7 +408,7 @@ def _has_entries(old: Any) -> bool:
 
 
 def _move(old: Any, new: SegmentLog) -> None:
-    """Move the entries that a stable store has to an empty log."""
+    """Migrate all log entries from the stable store `old` to the empty log `new`."""
     first, last = old.first_index(), old.last_index()
     while new.last_index() < last:
         logs = old.get_range(max(first, new.last_index() + 1), last, _MOVED_BYTES)

@@ -1,4 +1,4 @@
-"""One segment of a `SegmentLog`: a file of frames that grows at its end."""
+"""Reading and writing one segment of a `SegmentLog`: an append-only file of frames."""
 
 from __future__ import annotations
 
@@ -16,25 +16,28 @@ from raft.util.files import check_holes, open_file, sync, sync_directory
 
 _log = get_logger(__name__)
 
-_BLOCK = 512  # bytes that a disk cannot read when it cannot read one of them, at least
-_ROOM_BYTES = 1 << 20  # of zeros after the end of the newest
+_BLOCK = 512  # bytes per disk sector, the smallest unit that can become unreadable
+_ROOM_BYTES = 1 << 20  # bytes of zeros preallocated at the end of the newest segment
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 
-# macOS has neither this, nor a write that waits for the disk.
+# macOS has neither `fdatasync` nor the `RWF_DSYNC` flag for synchronous writes.
 _sync = getattr(os, "fdatasync", sync)
 _DSYNC = getattr(os, "RWF_DSYNC", 0)
-_NO_DSYNC = (errno.EOPNOTSUPP, errno.ENOSYS)  # the answers of gVisor, and of Linux before 4.7
+_NO_DSYNC = (errno.EOPNOTSUPP, errno.ENOSYS)  # how gVisor and Linux before 4.7 reject RWF_DSYNC
 
 
 class Segment(NamedTuple):
-    """A file, and the index of its first entry."""
+    """A segment file, and the index of the first log entry in it."""
 
-    sequence: int  # a later file has a higher one
+    sequence: int  # increases with each new segment file
     first: int
     path: str
 
     def read(self, offset: int = 0, size: int = -1) -> bytes:
-        """Return a part of the file, or no bytes if the file is missing."""
+        """Read `size` bytes at `offset`, or the rest if `size` is -1.
+
+        Return b"" if the file does not exist.
+        """
         try:
             with open(open_file(self.path), "rb") as file:
                 if size < 0:
@@ -45,7 +48,7 @@ class Segment(NamedTuple):
             return b""
 
     def rescue(self, offset: int = 0, size: int = -1) -> bytes:
-        """Return a part of the file, with zeros for the blocks that the disk cannot read."""
+        """Read like `read`, but substitute zeros for sectors that fail with an I/O error."""
         try:
             return self.read(offset, size)
         except OSError as error:
@@ -58,14 +61,14 @@ class Segment(NamedTuple):
         return b"".join(self.rescue(start, stop - start) for start, stop in pairwise(cuts))
 
     def size(self) -> int:
-        """Return how many bytes the file has."""
+        """Return the file's size in bytes, or 0 if it does not exist."""
         try:
             return os.stat(self.path).st_size
         except FileNotFoundError:
             return 0
 
     def remove(self) -> None:
-        """Remove the file, or leave that to the next start."""
+        """Delete the file. A failure is only logged, because the next startup tries again."""
         try:
             os.unlink(self.path)
         except OSError as error:
@@ -73,29 +76,31 @@ class Segment(NamedTuple):
 
 
 class Places:
-    """Where in a segment which entries are."""
+    """Maps log indexes to the byte offsets of the frames in one segment."""
 
     def __init__(self, places: Iterable[tuple[int, int, int]] = ()) -> None:
         self._firsts = array("Q")
-        self._starts = array("Q", [0])  # and where the last frame ends
+        self._starts = array("Q", [0])  # offset of each frame, then the end of the last frame
         for first, start, end in places:
             self.add(first, start, end)
 
     @classmethod
     def of(cls, frames: Iterable[Frame]) -> Places:
-        """Return the places of these frames."""
+        """Build the index for `frames`."""
         return cls((frame.first, frame.start, frame.content().stop) for frame in frames)
 
     def add(self, first: int, start: int, end: int) -> None:
-        """Note that a frame whose first entry is `first` goes from `start` to `end`."""
+        """Record a frame with first log index `first` that spans the bytes `start` to `end`."""
         self._starts[-1] = start
         self._starts.append(end)
-        self._firsts.append(first)  # last: those who read look here first
+        # Update `_firsts` last, because readers consult it first and do not take a lock.
+        self._firsts.append(first)
 
     def find(self, first: int, last: int, max_bytes: int) -> tuple[int, int]:
-        """Return the offset and the size of what to read for these entries.
+        """Return the offset and size of the bytes that hold the entries from `first` to `last`.
 
-        That is at least one frame, and not much more than `max_bytes`. A size of -1 means the rest.
+        The range covers at least one frame, and stops at the first frame boundary that reaches
+        `max_bytes`. A size of -1 means the rest of the file.
         """
         if not self._firsts:
             return 0, -1
@@ -107,16 +112,16 @@ class Places:
 
 
 class SegmentEnd:
-    """The newest segment, to whose end frames are added."""
+    """Appends frames to the newest segment file."""
 
     def __init__(self, path: str, flags: int, content: bytes, start: int = 0) -> None:
-        """Have `content` durable in a file, from `start` on."""
-        self.position = start  # of the next frame
+        """Open the file, write `content` at offset `start`, and sync it."""
+        self.position = start  # byte offset at which the next frame is written
         self._path = path
         self._refuses_dsync = False
         self._descriptor = open_file(path, os.O_WRONLY | flags)
         try:
-            self._size = os.fstat(self._descriptor).st_size  # there is room after the end
+            self._size = os.fstat(self._descriptor).st_size  # includes the preallocated space
             self.write(content)
             self.make_room()
             _sync(self._descriptor)
@@ -125,7 +130,11 @@ class SegmentEnd:
             raise
 
     def append(self, frame: bytes) -> None:
-        """Add a frame durably: with one call if possible, for each lets other threads run first."""
+        """Append a frame durably.
+
+        Use a single system call if possible, because each call releases the GIL and must then wait
+        to get it back.
+        """
         if self._write_durably(frame):
             self._advance(len(frame))
         else:
@@ -133,7 +142,7 @@ class SegmentEnd:
             _sync(self._descriptor)
 
     def _write_durably(self, frame: bytes) -> bool:
-        """Try to write and sync in one call; tell whether all of the frame is on the disk."""
+        """Try to write and sync in one system call. Return True if the whole frame is durable."""
         if _DSYNC and not self._refuses_dsync:
             try:
                 return os.pwritev(self._descriptor, [frame], self.position, _DSYNC) == len(frame)
@@ -144,9 +153,9 @@ class SegmentEnd:
         return False
 
     def write(self, frame: bytes) -> None:
-        """Add a frame without waiting for the disk."""
+        """Append a frame without syncing it to disk."""
         done = 0
-        while done < len(frame):  # once, but for more than 2 GB, and before a disk is full
+        while done < len(frame):  # a write is partial only above 2 GB or on a nearly full disk
             left = memoryview(frame)[done:]
             done += os.pwrite(self._descriptor, left, self.position + done)
         self._advance(done)
@@ -157,41 +166,42 @@ class SegmentEnd:
             self._size = self.position
 
     def check_name(self) -> None:
-        """Raise `OSError` if somebody has removed the file: with this process it would be gone."""
+        """Raise `OSError` if the file was deleted, since its data would vanish at process exit."""
         if not os.fstat(self._descriptor).st_nlink:
             raise OSError(errno.ENOENT, "removed while the log is open", self._path)
 
     def make_room(self) -> bool:
-        """Have zeros after the end, if there are few; tell whether some were written.
+        """Preallocate zeros at the end of the file if few are left. Return True if that was needed.
 
-        To write over them takes less time than to make the file longer.
+        Overwriting zeros is faster than extending the file.
         """
         if self._size - self.position >= _ROOM_BYTES // 2:
             return False
         try:
             self._size += os.pwrite(self._descriptor, bytes(_ROOM_BYTES), self._size)
         except OSError as error:
-            if error.errno not in NO_SPACE:  # there the frames may still have some
+            # Ignore a full disk, where the next frames may still fit.
+            if error.errno not in NO_SPACE:
                 raise
         return True
 
     def keep_room(self) -> None:
-        """Make room durably, before it is needed."""
+        """Preallocate space if little is left, and sync it, so that later appends are fast."""
         if self.make_room():
             _sync(self._descriptor)
 
     def room(self) -> int:
-        """Return how many bytes of the file are not in use."""
+        """Return the number of preallocated bytes that are still unused."""
         return self._size - self.position
 
     def rename(self, path: str) -> None:
-        """Give the file a name, durably; it may have that already."""
+        """Durably rename the file to `path`, which may be its current name."""
         os.rename(self._path, path)
         self._path = path
         sync_directory(os.path.dirname(path))
 
     def close(self) -> None:
-        """Close the file; may be called twice."""
+        """Close the file. Idempotent."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
