@@ -1,4 +1,4 @@
-"""Where snapshots are kept: on disk, in memory, or nowhere."""
+"""Snapshot stores: one on disk, one in memory, and one that discards snapshots."""
 
 from raft.snapshots.discard import DiscardSnapshotStore
 from raft.snapshots.file import FileSnapshotStore

@@ -1,19 +1,21 @@
 """CRC-64/XZ, the checksum of snapshots.
 
-The C library of Python's own module `lzma` computes it at some gigabytes a second, and lets other
-threads run meanwhile. Some builds of Python lack that module, or hide the library within it. The
-rest of this file is for them. It manages some hundred megabytes a second.
+liblzma, the C library behind Python's `lzma` module, computes it at several gigabytes per second
+and without the GIL. Some Python builds lack that module or hide the library's symbols, so this
+module has a pure-Python fallback that reaches a few hundred megabytes per second.
 
-A byte at a time, Python manages ten megabytes a second: too slow for large snapshots. So most of a
-block is first folded away with a few operations on large integers. A CRC is the remainder of the
-message, read as a polynomial over GF(2), modulo a fixed P; the message may be replaced by any
-shorter one with the same remainder. `_FOLD` holds a rare congruence with few terms:
+A byte-by-byte loop reaches only ten megabytes per second, which is too slow for large snapshots.
+The fallback therefore first shortens ("folds") each block with a few big-integer operations. A CRC
+is the remainder of the message, read as a polynomial over GF(2), modulo a fixed polynomial P, so
+any shorter message with the same remainder can replace it. `_FOLD` defines a congruence with
+unusually few terms:
 
     x**_FOLD_DEGREE == sum of x**e for e in _FOLD   (mod P)
 
-Of all the sums of three powers up to some thousands, it is the one whose remainder below degree 64
-has the fewest terms. Squaring over GF(2) doubles exponents and adds no term, so the congruence
-holds with all exponents multiplied by 2**k, too: one set of numbers folds blocks of every size.
+Among all sums of three powers with exponents up to a few thousand, this one has the remainder (of
+degree below 64) with the fewest terms. Squaring over GF(2) doubles the exponents and adds no term,
+so the congruence also holds with all exponents multiplied by 2**k. One set of constants therefore
+folds blocks of every size.
 """
 
 from __future__ import annotations
@@ -34,8 +36,8 @@ _FOLD_DEGREE = 2141
 _FOLD = (306, 242, 54, 43, 40, 38, 37, 32, 30, 26, 20, 13, 0)
 _FOLD_HIGHEST = _FOLD[0]
 
-_SHORT = 2400  # bits; below this the byte loop costs less than folding on
-_BLOCK = 1 << 18  # bytes; some ten numbers of this size stay in the processor's cache
+_SHORT = 2400  # message length in bits below which the byte loop is faster than folding
+_BLOCK = 1 << 18  # bytes folded at a time; about ten integers of this size fit in the CPU cache
 
 
 def _make_table() -> tuple[int, ...]:
@@ -51,7 +53,7 @@ _TABLE = _make_table()
 
 
 def crc64(data: bytes | bytearray | memoryview, crc: int = 0) -> int:
-    """Return the checksum of `data`, continuing from the checksum of what came before it."""
+    """Return the CRC-64 of `data`. To continue a checksum, pass the previous result as `crc`."""
     native = _load_native()
     if native is None:
         return _compute(data, crc)
@@ -60,7 +62,7 @@ def crc64(data: bytes | bytearray | memoryview, crc: int = 0) -> int:
 
 @cache
 def _load_native() -> Callable[[bytes, int, int], int] | None:
-    """Return `lzma_crc64` of liblzma, or None where it cannot be reached."""
+    """Return liblzma's `lzma_crc64` function, or None if it cannot be loaded."""
     module = find_spec("_lzma")
     try:
         function = ctypes.CDLL(module.origin if module else "absent").lzma_crc64
@@ -91,16 +93,17 @@ def _update(register: int, block: memoryview) -> int:
 
 
 def _fold(message: int, bits: int) -> bytes:
-    """Return a short message with the same remainder.
+    """Return a short message with the same CRC remainder as the `bits`-bit `message`.
 
-    Invariant: bit i of `message` is the coefficient of degree `bits - 1 - i`. So the part of high
-    degree, which is folded into the rest, is the low bits, and lowering a degree shifts left.
+    Invariant: bit i of `message` is the coefficient of degree `bits - 1 - i`. The high-degree part,
+    which is folded into the rest, is therefore in the low bits, and lowering a degree is a left
+    shift.
     """
     scale = 1 << (bits // _FOLD_DEGREE).bit_length()
     while bits > _SHORT:
         while scale * _FOLD_DEGREE >= bits:
             scale >>= 1
-        # No more than lands at degree 0 or above.
+        # Limit the bits folded in this step, so that no resulting term has a negative degree.
         count = min(bits - scale * _FOLD_DEGREE, scale * (_FOLD_DEGREE - _FOLD_HIGHEST))
         high = message & ((1 << count) - 1)
         message >>= count
@@ -114,9 +117,9 @@ def _fold(message: int, bits: int) -> bytes:
 
 
 class CheckedReader:
-    """A snapshot's content, compared with `meta.size` and `meta.checksum` as its end is read.
+    """Wraps a snapshot reader, and verifies `meta.size` and `meta.checksum` at end of file.
 
-    Reading it to the end gives what was written, or raises `SnapshotCorruptError`.
+    The read that reaches end of file raises `SnapshotCorruptError` if either does not match.
     """
 
     def __init__(self, reader: SnapshotReader, meta: SnapshotMeta) -> None:
@@ -125,7 +128,7 @@ class CheckedReader:
         self._crc = self._size = 0
 
     def read(self, size: int = -1, /) -> bytes:
-        """Read from the stream inside."""
+        """Read from the wrapped reader, and verify the size and checksum at end of file."""
         data = self._reader.read(size)
         self._crc = crc64(data, self._crc)
         self._size += len(data)
@@ -134,7 +137,7 @@ class CheckedReader:
         return data
 
     def close(self) -> None:
-        """Close the stream inside."""
+        """Close the wrapped reader."""
         self._reader.close()
 
     def _compare(self) -> None:

@@ -1,7 +1,7 @@
-"""A snapshot store that accepts snapshots and forgets them.
+"""A snapshot store that discards every snapshot.
 
-For benchmarks of the log, and for clusters that only ever live in memory: the log is compacted and
-nothing can be restored, so a member that falls behind the log can never catch up.
+Use it for log benchmarks and purely in-memory clusters. The log is still compacted, but no snapshot
+can be restored, so a member that needs a compacted entry can never catch up.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raft.types import SNAPSHOT_VERSION, Configuration, SnapshotMeta
 
 
 class DiscardSnapshotStore:
-    """A `SnapshotStore` that keeps nothing; safe from any thread."""
+    """A `SnapshotStore` that discards every snapshot. Thread-safe."""
 
     def create(
         self,
@@ -27,31 +27,31 @@ class DiscardSnapshotStore:
         *,
         unsettled: bool = False,
     ) -> SnapshotSink:
-        """Return a sink that swallows what is written."""
+        """Return a sink that discards all data written to it."""
         if version != SNAPSHOT_VERSION:
             raise SnapshotError(f"unsupported snapshot version {version}")
         return DiscardSnapshotSink()
 
     def list(self) -> Sequence[SnapshotMeta]:
-        """Return nothing."""
+        """Return an empty list, because no snapshots are kept."""
         return []
 
     def open(self, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
-        """Refuse."""
+        """Raise `SnapshotError`, because no snapshots are kept."""
         raise SnapshotError(f"snapshot {snapshot_id} was discarded: open is not supported")
 
     def settle(self, snapshot_id: str) -> None:
-        """Do nothing."""
+        """Do nothing, because no snapshots are kept."""
 
     def remove(self, snapshot_id: str) -> None:
-        """Do nothing."""
+        """Do nothing, because no snapshots are kept."""
 
 
 class DiscardSnapshotSink:
-    """A `SnapshotSink` that swallows what is written."""
+    """A `SnapshotSink` that discards all data written to it."""
 
     def write(self, data: bytes, /) -> int:
-        """Claim to have written all of it."""
+        """Discard `data` and return its length."""
         return len(data)
 
     def close(self) -> None:

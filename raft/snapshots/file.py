@@ -1,9 +1,9 @@
-"""Snapshots on disk, one directory each, as hashicorp/raft lays them out.
+"""A snapshot store on disk, with one directory per snapshot, in the layout of hashicorp/raft.
 
     <base>/snapshots/<term>-<index>-<milliseconds>/meta.json, state.bin
 
-A snapshot is written in a directory whose name ends in `.tmp`, made durable, and renamed: it is
-there completely or not at all. The directory belongs to one node.
+A snapshot is written to a directory whose name ends in `.tmp`, synced, and then renamed, so it
+appears atomically. Only one node may use the `snapshots` directory.
 """
 
 from __future__ import annotations
@@ -51,32 +51,34 @@ _META, _STATE, _UNFINISHED = "meta.json", "state.bin", ".tmp"
 _PROBE = "permTest"
 _ID = re.compile(r"\d+-\d+-\d+", re.ASCII)
 
-# What says that a file is not what was written: unreadable, or something else of its name.
+# Error codes that show corruption: the file is unreadable, too large, or not a regular file.
 _SPOILT = frozenset(
     {errno.EIO, errno.EISDIR, errno.ELOOP, errno.ENOTDIR, errno.EINVAL, errno.EFBIG, errno.ENXIO}
 )
 
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 
-_KEPT_FREE = 32 << 20  # bytes; twice the low-water mark of the log
+# Disk space in bytes that snapshots leave free: twice the log store's default low-water mark.
+_KEPT_FREE = 32 << 20
 _FILES_KEPT_FREE = 16
 
-_BLOCK = 1 << 18  # bytes written and checked at a time
-_SYNC_EVERY = 8 << 20  # bytes; one large fsync at the end would hold up the log's for as long
+_BLOCK = 1 << 18  # bytes written and checksummed at a time
+# Bytes written between fsyncs. One large fsync at the end would stall the log's own fsyncs.
+_SYNC_EVERY = 8 << 20
 
 
 class FileSnapshotStore:
-    """A `SnapshotStore` that keeps the newest `retain` snapshots under `base`; thread-safe.
+    """A `SnapshotStore` that keeps the newest `retain` snapshots under `base`. Thread-safe.
 
-    Leftovers of snapshots that were never finished are removed when the store is opened. A writer
-    locks its `state.bin`, so the unfinished snapshot of a living one is never taken for a leftover.
-    Failures are `SnapshotError` objects, and leave the snapshots that are there as they are.
+    Opening the store removes unfinished snapshots that a crash left behind. A writer locks its
+    `state.bin`, so a snapshot that is still being written is never removed. Failures raise
+    `SnapshotError` and leave existing snapshots unchanged.
 
-    A snapshot never takes the last `keep_free` bytes of its file system, nor its last files: the
-    log is more important, and often lies on the same one.
+    Snapshots never use the last `keep_free` bytes or the last inodes of the file system, because
+    the log is more important and is often on the same file system.
 
-    With `read_only` the store of a stopped node is only looked at: nothing is removed when it is
-    opened. Use `list` and `open` alone.
+    Use `read_only` to inspect the store of a stopped node. Opening then removes nothing, and only
+    `list` and `open` may be called.
     """
 
     def __init__(
@@ -90,7 +92,7 @@ class FileSnapshotStore:
     ) -> None:
         if retain < 1:
             raise ValueError("must retain at least one snapshot")
-        # Absolute: a program that changes its directory later must find what it left here.
+        # Resolve the path now, because the application may change its working directory later.
         self._directory = Path(os.path.realpath(base)) / "snapshots"
         self._retain = retain
         self._keep_free = keep_free
@@ -123,7 +125,7 @@ class FileSnapshotStore:
         *,
         unsettled: bool = False,
     ) -> SnapshotSink:
-        """Begin a snapshot; it is listed once its sink is closed."""
+        """Start a snapshot and return its sink. The snapshot is listed once the sink is closed."""
         if version != SNAPSHOT_VERSION:
             raise SnapshotError(f"unsupported snapshot version {version}")
         with _explained("cannot begin a snapshot"):
@@ -145,7 +147,10 @@ class FileSnapshotStore:
                 raise
 
     def check_room(self, size: int) -> None:
-        """Raise `SnapshotError` if so many bytes, beside those to keep free, are not there."""
+        """Raise `SnapshotError` unless the disk has `size` bytes free in addition to `keep_free`.
+
+        Also raises if the file system is almost out of inodes.
+        """
         with _explained("cannot see how full the disk is"):
             found = os.statvfs(self._directory)
         free, files = found.f_bavail * found.f_frsize, found.f_favail
@@ -158,14 +163,15 @@ class FileSnapshotStore:
             raise SnapshotError(f"no room in {self._directory}: only {files} more files fit")
 
     def scratch(self, size: int) -> BinaryIO:
-        """Return an empty file without a name, for a snapshot of so many bytes that comes in."""
+        """Return an anonymous temporary file for receiving a snapshot of `size` bytes."""
         self.check_room(size)
         return tempfile.TemporaryFile(dir=self._directory)
 
     def _make_unfinished(self, prefix: str) -> Path:
-        """Make the directory of a new snapshot, newer than all of this prefix.
+        """Create the temporary directory for a new snapshot whose id starts with `prefix`.
 
-        Their stamps rank them, so a clock that was set back must not count.
+        Snapshots with the same prefix are ordered by timestamp, so the new timestamp exceeds all of
+        theirs, even if the clock was set back.
         """
         stamp = self._runtime.wall_time_ns() // 1_000_000
         for path in self._directory.glob(prefix + "*"):
@@ -183,14 +189,15 @@ class FileSnapshotStore:
             stamp += 1
 
     def list(self) -> Sequence[SnapshotMeta]:
-        """Return the newest `retain` snapshots, newest first: by term, index, id.
+        """Return the newest `retain` snapshots, ordered by term, index and id, newest first.
 
-        Unsettled ones are listed besides. The content is not looked at. One whose metadata is
-        damaged is passed over.
+        Uncommitted (`unsettled`) snapshots are also listed, and do not count towards `retain`.
+        Snapshots with corrupt metadata are skipped. The content is not verified.
 
         Raises:
-            SnapshotVersionError: a newer version of this library wrote one of them.
-            SnapshotError: one cannot be read just now, as with too many open files.
+            SnapshotVersionError: a newer version of this library wrote one of the snapshots.
+            SnapshotError: a snapshot is temporarily unreadable, for example because too many files
+                are open.
         """
         with _explained("cannot list the snapshots"):
             everything = self._all()
@@ -198,11 +205,11 @@ class FileSnapshotStore:
         return [meta for meta in everything if meta not in doomed]
 
     def open(self, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
-        """Return a snapshot's metadata and content; reads all of it once to check it.
+        """Return a snapshot's metadata and a reader, after reading the content once to verify it.
 
         Raises:
-            SnapshotCorruptError: the content is not what was written.
-            SnapshotError: there is no such snapshot, or it cannot be read.
+            SnapshotCorruptError: the content does not match its size or checksum.
+            SnapshotError: the snapshot does not exist or cannot be read.
         """
         if not _ID.fullmatch(snapshot_id):
             raise SnapshotError(f"there is no snapshot {snapshot_id!r}")
@@ -220,19 +227,20 @@ class FileSnapshotStore:
         return meta if crc is None else with_checksum(meta, crc), state
 
     def publish(self, meta: SnapshotMeta, unfinished: Path) -> None:
-        """Make a snapshot that was written completely visible; for its sink."""
+        """Durably rename a completed snapshot into place. Called by `FileSnapshotSink`."""
         with self._lock:
             finished = self._directory / meta.id
             unfinished.rename(finished)
             try:
                 sync_directory(self._directory)
             except BaseException:
-                finished.rename(unfinished)  # its writer is told that it failed: so let it have
+                # The writer is about to get an error, so the snapshot must not stay visible.
+                finished.rename(unfinished)
                 raise
             self._reap()
 
     def settle(self, snapshot_id: str) -> None:
-        """Take the mark off an unsettled snapshot, durably; one without it stays as it is."""
+        """Durably clear a snapshot's `unsettled` flag. Do nothing if the flag is not set."""
         path = self._directory / snapshot_id
         with self._lock, _explained(f"cannot settle snapshot {snapshot_id}"):
             meta, crc = _read_metadata(path)
@@ -241,7 +249,7 @@ class FileSnapshotStore:
                 self._reap()
 
     def remove(self, snapshot_id: str) -> None:
-        """Remove a snapshot; one that is absent does not matter."""
+        """Remove a snapshot. Do nothing if it does not exist."""
         if not _ID.fullmatch(snapshot_id):
             return
         with self._lock, _explained(f"cannot remove snapshot {snapshot_id}"):
@@ -251,19 +259,22 @@ class FileSnapshotStore:
                 return
 
     def reap_snapshots(self) -> None:
-        """Remove all but the newest `retain` snapshots; what is unsettled stays."""
+        """Remove all but the newest `retain` snapshots. Snapshots marked `unsettled` are kept."""
         with self._lock:
             self._reap()
 
     def _reap(self) -> None:
-        """Remove what need not be retained; a writer does not hear of failures."""
+        """Remove snapshots beyond the retention limit. Failures are logged, not raised."""
         try:
             self._remove([old.id for old in self._beyond_retention(self._all())])
         except (OSError, SnapshotError):
             _log.warning("cannot remove old snapshots path=%s", self._directory, exc_info=True)
 
     def _beyond_retention(self, newest_first: Sequence[SnapshotMeta]) -> Sequence[SnapshotMeta]:
-        """Return what need not be kept: one that cannot be read takes no other's place."""
+        """Return the snapshots beyond the retention limit.
+
+        Unreadable and uncommitted snapshots do not count towards the limit.
+        """
         doomed, kept = [], 0
         for meta in newest_first:
             if meta.unsettled:
@@ -275,7 +286,7 @@ class FileSnapshotStore:
         return doomed
 
     def _is_readable(self, meta: SnapshotMeta) -> bool:
-        """Tell whether a snapshot can be read, as far as that is known without doing it."""
+        """Return True if the snapshot's file has the expected size and has not failed a read."""
         try:
             size = os.lstat(self._directory / meta.id / _STATE).st_size
         except OSError:
@@ -283,7 +294,10 @@ class FileSnapshotStore:
         return size == meta.size and meta.id not in self._unreadable
 
     def lost(self) -> Sequence[EntryID]:
-        """Return where snapshots ended whose metadata the disk has spoiled, by their names."""
+        """Return the last term and index of each snapshot whose metadata is corrupt or missing.
+
+        The values come from the directory names.
+        """
         with self._lock, _explained("cannot look for lost snapshots"):
             names = [path.name.split("-") for path in self._scan()[1]]
         return [EntryID(int(term), int(index)) for term, index, _ in names]
@@ -292,12 +306,12 @@ class FileSnapshotStore:
         return self._scan()[0]
 
     def _scan(self) -> tuple[Sequence[SnapshotMeta], Sequence[Path]]:
-        """Return the finished snapshots, newest first, and the directories of those lost."""
+        """Return the finished snapshots, newest first, and the directories with bad metadata."""
         found, lost = [], []
         try:
             entries = sorted(os.scandir(self._directory), key=lambda entry: entry.name)
         except FileNotFoundError:
-            return [], []  # removed behind our back; `create` makes it anew
+            return [], []  # the directory was removed externally; `create` recreates it
         for entry in entries:
             if not _ID.fullmatch(entry.name) or not entry.is_dir(follow_symlinks=False):
                 continue
@@ -305,15 +319,15 @@ class FileSnapshotStore:
                 meta, crc = _read_metadata(Path(entry.path))
             except FileNotFoundError:
                 if not os.path.isdir(entry.path):
-                    continue  # just being removed
+                    continue  # the snapshot was removed during the scan
                 _log.warning("skipping snapshot path=%s cause=no metadata", entry.path)
                 lost.append(Path(entry.path))
                 continue
             except SnapshotVersionError:
-                raise  # to go on without it would be to fall back behind what was acknowledged
+                raise  # skipping this snapshot could roll back acknowledged state
             except (OSError, SnapshotError) as exc:
                 if isinstance(exc, OSError) and exc.errno not in _SPOILT:
-                    raise  # it may be whole: too many files are open, say
+                    raise  # the snapshot may be intact, for example if too many files are open
                 _log.warning("skipping snapshot path=%s cause=%s", entry.path, exc)
                 lost.append(Path(entry.path))
                 continue
@@ -325,7 +339,7 @@ class FileSnapshotStore:
         return found, lost
 
     def _remove_leftovers(self) -> None:
-        """Remove what crashed writers left, or else every crash would cost a snapshot of space."""
+        """Remove the unfinished snapshots of crashed writers, which would otherwise leak space."""
         for path in self._directory.glob("*" + _UNFINISHED):
             if not _ID.fullmatch(path.name.removesuffix(_UNFINISHED)) or _has_writer(path):
                 continue
@@ -333,7 +347,8 @@ class FileSnapshotStore:
             shutil.rmtree(path, ignore_errors=True)
 
     def _remove(self, snapshot_ids: Sequence[str]) -> None:
-        # The names go first, durably: without its content a snapshot must not be listed any more.
+        # Rename durably before deleting, so that a crash cannot leave a listed snapshot without its
+        # content.
         doomed = [self._directory / (snapshot_id + _UNFINISHED) for snapshot_id in snapshot_ids]
         for snapshot_id, path in zip(snapshot_ids, doomed, strict=True):
             (self._directory / snapshot_id).rename(path)
@@ -344,14 +359,14 @@ class FileSnapshotStore:
 
 
 class FileSnapshotSink:
-    """The sink of one snapshot; used by one thread."""
+    """A `SnapshotSink` that writes one snapshot to a temporary directory. Not thread-safe."""
 
     def __init__(self, store: FileSnapshotStore, meta: SnapshotMeta, path: Path) -> None:
         self._store = store
         self._meta = meta
         self._path = path
         self._buffer = bytearray()
-        self._size = 0  # bytes that went to the file, and into the checksum
+        self._size = 0  # bytes written to the file and included in the checksum
         self._synced = 0
         self._crc = 0
         self._is_over = False
@@ -361,13 +376,13 @@ class FileSnapshotSink:
         _mark_writer(self._state)
 
     def id(self) -> str:
-        """Return the snapshot's id, its directory's name."""
+        """Return the snapshot's id, which is also the name of its directory."""
         return self._meta.id
 
     def write(self, data: bytes, /) -> int:
-        """Append bytes to the snapshot; after a failure it can only be cancelled."""
+        """Append bytes to the snapshot. After a failed write, it can only be cancelled."""
         if type(data) is bytes and len(self._buffer) + len(data) < _BLOCK and not self._is_over:
-            self._buffer += data  # the quick way for state machines that write key by key
+            self._buffer += data  # fast path for state machines that make many small writes
             return len(data)
         with self._failing():
             if self._is_over:
@@ -380,7 +395,7 @@ class FileSnapshotSink:
             return len(view)
 
     def close(self) -> None:
-        """Make the snapshot durable and visible, then remove those beyond the number to retain."""
+        """Make the snapshot durable and visible, then apply the store's retention limit."""
         if self._is_over:
             return
         if self._error is not None:
@@ -393,7 +408,7 @@ class FileSnapshotSink:
             self._abandon()
 
     def cancel(self) -> None:
-        """Throw the snapshot away."""
+        """Discard the snapshot, unless the sink is already closed."""
         if not self._is_over:
             self._abandon()
 
@@ -406,7 +421,7 @@ class FileSnapshotSink:
         self._store.publish(meta, self._path)
 
     def _abandon(self) -> None:
-        """Let go of the file, and remove the directory if it still has its unfinished name."""
+        """Close the state file, and remove the temporary directory unless it was published."""
         self._is_over = True
         shutil.rmtree(self._path, ignore_errors=True)
         self._state.close()
@@ -436,7 +451,7 @@ class FileSnapshotSink:
 
 @contextmanager
 def _explained(what: str) -> Iterator[None]:
-    """Turn what the file system says into a `SnapshotError`."""
+    """Translate an `OSError` in the block into a `SnapshotError`."""
     try:
         yield
     except OSError as exc:
@@ -454,7 +469,8 @@ def _read_metadata(path: Path) -> tuple[SnapshotMeta, int | None]:
 
 def _check_content(state: BinaryIO, meta: SnapshotMeta, crc: int | None) -> None:
     actual = 0
-    is_whole = os.fstat(state.fileno()).st_size == meta.size  # a hole of a terabyte takes no space
+    # Check the size first: a sparse file can be terabytes long without using disk space.
+    is_whole = os.fstat(state.fileno()).st_size == meta.size
     while is_whole and (block := state.read(_BLOCK)):
         actual = crc64(block, actual)
     if not is_whole or actual != crc:
@@ -462,15 +478,15 @@ def _check_content(state: BinaryIO, meta: SnapshotMeta, crc: int | None) -> None
 
 
 def _mark_writer(state: BinaryIO) -> None:
-    """Lock an unfinished snapshot's file for as long as it is open; see `_has_writer`."""
+    """Lock an unfinished snapshot's state file until it is closed. See `_has_writer`."""
     try:
         fcntl.flock(state.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
-        pass  # a file system without locks: there, leftovers are left alone
+        pass  # no lock support; `_has_writer` then returns True, so leftovers are kept
 
 
 def _has_writer(path: Path) -> bool:
-    """Tell whether an unfinished snapshot is being written, or cannot be known not to be."""
+    """Return True if an unfinished snapshot is still being written, or if that is unknown."""
     try:
         with open(open_file(path / _STATE), "rb") as state:
             fcntl.flock(state.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -489,7 +505,7 @@ def _write_durably(path: Path, data: bytes) -> None:
 
 
 def _replace_durably(path: Path, data: bytes) -> None:
-    """Change a file's content so that a crash leaves either the old or the new."""
+    """Atomically and durably replace the content of the file at `path`."""
     fresh = path.with_name(path.name + _UNFINISHED)
     _write_durably(fresh, data)
     fresh.replace(path)

@@ -1,7 +1,8 @@
-"""A snapshot store in memory that keeps the newest snapshot, and one that is not settled.
+"""An in-memory snapshot store, for tests and simulations.
 
-For tests and simulations. As in every store, a snapshot appears when its sink is closed; the
-original shows it, and has lost the older one, as soon as it is begun.
+As in the other stores, a snapshot becomes visible when its sink is closed. This differs from
+hashicorp/raft's in-memory store, which replaces the previous snapshot as soon as a new one is
+created.
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ from raft.types import SNAPSHOT_VERSION, Configuration, SnapshotMeta
 
 
 class InmemSnapshotStore:
-    """A `SnapshotStore` for one snapshot, and one unsettled; safe from any thread."""
+    """An in-memory `SnapshotStore`. Thread-safe.
+
+    It keeps the newest committed snapshot, and the newest uncommitted (`unsettled`) one.
+    """
 
     def __init__(self, *, runtime: Runtime = THREADS) -> None:
         self._runtime = runtime
-        self._lock = runtime.lock()  # guards all below
-        self._kept: dict[bool, tuple[SnapshotMeta, bytes]] = {}  # by whether it is unsettled
+        self._lock = runtime.lock()  # guards all fields below
+        self._kept: dict[bool, tuple[SnapshotMeta, bytes]] = {}  # keyed by `meta.unsettled`
         self._last_stamp = 0
 
     def create(
@@ -38,7 +42,7 @@ class InmemSnapshotStore:
         *,
         unsettled: bool = False,
     ) -> SnapshotSink:
-        """Begin a snapshot; it replaces the one kept once its sink is closed."""
+        """Start a snapshot and return its sink. Closing the sink replaces the older snapshot."""
         if version != SNAPSHOT_VERSION:
             raise SnapshotError(f"unsupported snapshot version {version}")
         with self._lock:
@@ -56,7 +60,7 @@ class InmemSnapshotStore:
         return InmemSnapshotSink(meta, self._keep)
 
     def list(self) -> Sequence[SnapshotMeta]:
-        """Return what is kept, newest first."""
+        """Return the metadata of the stored snapshots, newest first."""
         with self._lock:
             return sorted((meta for meta, _ in self._kept.values()), key=_rank, reverse=True)
 
@@ -69,7 +73,7 @@ class InmemSnapshotStore:
         raise SnapshotError(f"there is no snapshot {snapshot_id!r}")
 
     def settle(self, snapshot_id: str) -> None:
-        """Take the mark off an unsettled snapshot; it may then replace the older one."""
+        """Clear a snapshot's `unsettled` flag. It then replaces an older committed snapshot."""
         with self._lock:
             meta, data = self._kept.get(True, (None, b""))
             if meta is not None and meta.id == snapshot_id:
@@ -77,7 +81,7 @@ class InmemSnapshotStore:
                 self._put(replace(meta, unsettled=False), data)
 
     def remove(self, snapshot_id: str) -> None:
-        """Remove a snapshot; one that is absent does not matter."""
+        """Remove a snapshot. Do nothing if it does not exist."""
         with self._lock:
             self._kept = {u: kept for u, kept in self._kept.items() if kept[0].id != snapshot_id}
 
@@ -96,7 +100,7 @@ def _rank(meta: SnapshotMeta) -> tuple[int, int, str]:
 
 
 class InmemSnapshotSink:
-    """The sink of one snapshot; used by one thread."""
+    """A `SnapshotSink` that buffers one snapshot in memory. Not thread-safe."""
 
     def __init__(self, meta: SnapshotMeta, keep: Callable[[SnapshotMeta, bytes], None]) -> None:
         self._meta = meta
@@ -112,13 +116,13 @@ class InmemSnapshotSink:
         return len(data)
 
     def close(self) -> None:
-        """Put the snapshot in place of the older one."""
+        """Finish the snapshot and hand it to the store, where it replaces an older one."""
         if not self._done:
             self._done = True
             self._keep(replace(self._meta, size=len(self._data)), bytes(self._data))
 
     def cancel(self) -> None:
-        """Throw the snapshot away."""
+        """Discard the snapshot."""
         self._done = True
 
     def id(self) -> str:

@@ -1,7 +1,7 @@
-"""`meta.json` of a snapshot on disk, in the original's format: both read each other's.
+"""Encoding and decoding of a snapshot's `meta.json`, in a format compatible with hashicorp/raft.
 
-What is read was perhaps written by hand or by another version: every field is checked, and every
-fault is a `SnapshotError`.
+The file may have been written by hand or by another version, so decoding validates every field and
+reports every problem as a `SnapshotError`.
 """
 
 from __future__ import annotations
@@ -22,20 +22,21 @@ from raft.types import (
     SnapshotMeta,
 )
 
-MOST_METADATA = 4 << 20  # bytes; a configuration of thousands of servers has some hundred thousand
-_LEGACY_VERSION = 0  # no configuration, only the list of peers; read, never written
+# Size limit of `meta.json`, in bytes. Thousands of servers need only a few hundred kilobytes.
+MOST_METADATA = 4 << 20
+_LEGACY_VERSION = 0  # snapshot version with a peer list instead of a configuration; never written
 
 _SEAL_KEY = "Seal"
 _SEAL_MARK = b',"%s":"' % _SEAL_KEY.encode()
 _SEAL = _SEAL_MARK + b'%s"'
 _END = b"}\n"
 
-# What the original's encoder escapes besides what JSON demands.
+# Characters that Go's JSON encoder escapes although JSON does not require it.
 _ESCAPES = {ord(char): f"\\u{ord(char):04x}" for char in "<>&\u2028\u2029"}
 
 
 def with_checksum(meta: SnapshotMeta, crc: int, size: int | None = None) -> SnapshotMeta:
-    """Return the metadata with the checksum of its content, and perhaps another size."""
+    """Return a copy of `meta` with the checksum `crc` and, if given, the new `size`."""
     return replace(meta, checksum=f"{crc:016x}", size=meta.size if size is None else size)
 
 
@@ -59,24 +60,28 @@ def encode_metadata(meta: SnapshotMeta, crc: int | None) -> bytes:
         "CRC": None if crc is None else _encode_base64(crc.to_bytes(8, "big")),
     }
     if meta.unsettled:
-        fields["Unsettled"] = True  # not the original's, which ignores it
+        fields["Unsettled"] = True  # an extension that hashicorp/raft ignores
     if meta.cluster_id:
-        fields["Cluster"] = meta.cluster_id  # the same
+        fields["Cluster"] = meta.cluster_id  # an extension that hashicorp/raft ignores
     text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False)
     return text.translate(_ESCAPES).encode() + b"\n"
 
 
 def seal_metadata(data: bytes) -> bytes:
-    """Return encoded metadata with a checksum over its own bytes: the original's is of the content.
+    """Add a "Seal" key to encoded metadata, holding a checksum of the metadata itself.
 
-    The original ignores the additional key.
+    The "CRC" key of hashicorp/raft covers only the snapshot's content. hashicorp/raft ignores the
+    additional key.
     """
     body = data.removesuffix(_END)
     return body + _SEAL % _encode_base64(crc64(body).to_bytes(8, "big")).encode() + _END
 
 
 def _check_seal(data: bytes) -> None:
-    """Raise `ValueError` if sealed metadata has changed; what others wrote has no seal."""
+    """Raise `ValueError` if metadata does not match its "Seal" checksum.
+
+    Metadata without that key, as other programs write it, is accepted.
+    """
     body, mark, _ = data.rpartition(_SEAL_MARK)
     if mark and data != seal_metadata(body + _END):
         raise ValueError(
@@ -86,10 +91,11 @@ def _check_seal(data: bytes) -> None:
 
 
 def decode_metadata(data: bytes) -> tuple[SnapshotMeta, int | None]:
-    """Return what a `meta.json` says, and the CRC, None when the snapshot is not finished."""
+    """Decode `meta.json`. Return the metadata and the CRC, which is None if it is unfinished."""
     try:
         _check_seal(data)
-        # The original reads the first value, ignores what follows, and matches keys in any case.
+        # Like hashicorp/raft, read the first JSON value, ignore the rest, and ignore the case of
+        # keys.
         value, _ = json.JSONDecoder().raw_decode(data.decode().lstrip())
         fields = {key.lower(): field for key, field in value.items()}
         return _read_meta(fields), _read_crc(fields.get("crc"))
@@ -99,7 +105,7 @@ def decode_metadata(data: bytes) -> tuple[SnapshotMeta, int | None]:
 
 def _read_meta(fields: dict[str, Any]) -> SnapshotMeta:
     version = _read_number(fields, "Version")
-    if version > SNAPSHOT_VERSION:  # what else it holds is not known
+    if version > SNAPSHOT_VERSION:  # check first: the other fields of a newer version are unknown
         raise SnapshotVersionError(
             f"snapshot {fields.get('id')} has version {version}, this library knows up to"
             f" {SNAPSHOT_VERSION}: upgrade the library; nothing was changed"
