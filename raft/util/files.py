@@ -1,8 +1,9 @@
-"""Files that only their owner may read, whose names are durable, and that are what they seem.
+"""File system helpers for private permissions, durable directory entries and safe opening.
 
-What a node keeps on disk is read by nobody else: files are made 0600 and directories 0700, whatever
-the umask. A name that is about to be opened may have been put there by somebody else: links are not
-followed, and anything but a regular file is refused before it is read, for a FIFO would block.
+A node's data is private: files are created with mode 0600 and directories with mode 0700, even
+under a permissive umask. Another user may have planted a file at a path that the node opens, so
+symlinks are not followed, and anything but a regular file is rejected before it is read (a FIFO
+would block).
 """
 
 from __future__ import annotations
@@ -22,22 +23,24 @@ _DIRECTORY_MODE = 0o700
 _OTHERS_MAY_WRITE = stat.S_IWOTH
 _OTHERS_MAY_READ = stat.S_IRGRP | stat.S_IROTH
 
-_MOST_HOLES = 128 << 20  # bytes; the zeros of a real log may be holes, but there are fewer
+# Bytes of holes that are always accepted in a sparse file. The preallocated zeros of a real log may
+# be stored as holes, but stay below this limit.
+_MOST_HOLES = 128 << 20
 
-_FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # macOS has it
+_FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # available only on macOS
 
 _Path = str | os.PathLike[str]
 
 
 def open_file(path: _Path, flags: int = os.O_RDONLY, *, is_ours: bool = False) -> int:
-    """Open a regular file and return its descriptor; one that is made is the owner's alone.
+    """Open a regular file and return its descriptor. A new file gets mode 0600.
 
-    Never blocks. A file that is to be written to must belong to this user, or to root; with
-    `is_ours` one that is read, too.
+    Never blocks. A file opened for writing must be owned by the current user or by root. `is_ours`
+    applies the same check to a file opened for reading.
 
     Raises:
-        OSError: it cannot be opened, is a link (ELOOP), is not a regular file (EINVAL), or belongs
-            to somebody else (EPERM).
+        OSError: the file cannot be opened, is a symlink (ELOOP), is not a regular file (EINVAL), or
+            is owned by another user (EPERM).
     """
     descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, _FILE_MODE)
     try:
@@ -50,7 +53,7 @@ def open_file(path: _Path, flags: int = os.O_RDONLY, *, is_ours: bool = False) -
 
 
 def read_file(path: _Path, most: int) -> bytes:
-    """Return the content of a regular file; `OSError` (EFBIG) for one of more than `most` bytes."""
+    """Read a whole regular file. Raise `OSError` (EFBIG) if it exceeds the size limit."""
     with open(open_file(path), "rb") as file:
         data = file.read(most + 1)
     if len(data) > most:
@@ -59,10 +62,10 @@ def read_file(path: _Path, most: int) -> bytes:
 
 
 def check_holes(path: _Path, descriptor: int) -> None:
-    """Raise `StoreError` for a large file that is mostly holes; call it before any reading.
+    """Raise `StoreError` for a large sparse file that is mostly holes. Call this before reading.
 
-    Such a file takes no room on the disk, and could ask for any amount of memory and time. Some
-    holes are normal: ZFS stores zeros so, and so do `rsync -S` and `tar -S`.
+    Such a file uses no disk space, but reading it could take unbounded memory and time. Some holes
+    are normal, because ZFS, `rsync -S` and `tar -S` store zeros as holes.
     """
     size, filled, end = os.fstat(descriptor).st_size, 0, 0
     if size <= _MOST_HOLES:
@@ -73,7 +76,7 @@ def check_holes(path: _Path, descriptor: int) -> None:
             end = os.lseek(descriptor, start, os.SEEK_HOLE)
             filled += end - start
     except OSError as error:
-        if error.errno != errno.ENXIO:  # that one says: the rest is a hole
+        if error.errno != errno.ENXIO:  # ENXIO means that the rest of the file is a hole
             raise
     os.lseek(descriptor, 0, os.SEEK_SET)
     if size - filled > max(_MOST_HOLES, filled):
@@ -84,7 +87,7 @@ def check_holes(path: _Path, descriptor: int) -> None:
 
 
 def check_link(path: _Path) -> None:
-    """Raise `OSError` if a name is a link: one in a copied directory may lead to other data."""
+    """Raise `OSError` if `path` is a symlink, which could point to unrelated data after a copy."""
     if os.path.islink(path):
         raise OSError(
             errno.ELOOP,
@@ -94,9 +97,10 @@ def check_link(path: _Path) -> None:
 
 
 def check_file(path: _Path) -> None:
-    """Raise `OSError` if what a name leads to, if anything, is not a regular file of this user's.
+    """Raise `OSError` if `path` exists and is not a regular file owned by this user or root.
 
-    It is not opened. Others may have made it first, to read or replace what comes there.
+    The file is not opened. Another user could have created it in advance, in order to read or
+    replace the data written to it.
     """
     try:
         found = os.lstat(path)
@@ -106,15 +110,16 @@ def check_file(path: _Path) -> None:
 
 
 def check_owner(path: _Path) -> None:
-    """Raise `OSError` if a directory belongs to somebody else, and so what is in it."""
+    """Raise `OSError` unless `path` is owned by this user or root. Symlinks are not followed."""
     _check_owner(path, os.lstat(path))
 
 
 def check_directory(path: _Path) -> None:
-    """Raise `OSError` if other users put files here, too: SQLite acts on what lies beside ours.
+    """Raise `OSError` if a directory belongs to another user, or is shared like /tmp.
 
-    This is about places like /tmp. Volumes of containers are often such that everybody may write
-    there, and are only warned of.
+    SQLite acts on files next to the database, so other users must not create files there. A
+    world-writable directory without the sticky bit is accepted, because container volumes often
+    have that mode; `warn_of_others` logs a warning for it.
     """
     found = os.stat(path)
     _check_owner(path, found)
@@ -144,7 +149,7 @@ def _check_owner(path: _Path, found: os.stat_result) -> None:
 
 
 def make_directories(path: _Path) -> None:
-    """Make a directory and its parents, the owner's alone and each name durable."""
+    """Durably create a directory and any missing parents, with mode 0700."""
     if os.path.isdir(path):
         return
     parent = os.path.dirname(os.path.abspath(path))
@@ -157,36 +162,37 @@ def make_directories(path: _Path) -> None:
 
 
 def sync(descriptor: int) -> None:
-    """Have a file reach its disk; on macOS `fsync` only hands it to the disk's own memory."""
+    """Flush a file to disk. On macOS use F_FULLFSYNC, since `fsync` stops at the drive's cache."""
     if _FULL_SYNC is not None:
         try:
             fcntl.fcntl(descriptor, _FULL_SYNC)
         except OSError:
-            pass  # a file system that knows only the other
+            pass  # the file system does not support F_FULLFSYNC; fall back to fsync
         else:
             return
     os.fsync(descriptor)
 
 
 def sync_directory(path: _Path) -> None:
-    """Make the names in a directory durable, as far as its file system can do that."""
+    """Make a directory's entries durable, if the file system supports syncing directories."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         sync(descriptor)
     except OSError as exc:
-        if exc.errno not in (errno.EINVAL, errno.ENOTSUP):  # network drives say so
+        # Network file systems may not support it.
+        if exc.errno not in (errno.EINVAL, errno.ENOTSUP):
             raise
     finally:
         os.close(descriptor)
 
 
 def warn_of_others(directory: _Path, *files: _Path) -> None:
-    """Log what others may do here: read these files, or put others in their place."""
+    """Log a warning if other users can read `files`, or can replace files in `directory`."""
     for path in (directory, *files):
         try:
             found = os.stat(path)
         except OSError:
-            continue  # who opens it will say so
+            continue  # the code that opens the path reports the error
         if stat.S_ISDIR(found.st_mode):
             if not _is_ours(found):
                 _log.warning(
@@ -207,9 +213,9 @@ def warn_of_others(directory: _Path, *files: _Path) -> None:
 
 
 def warn_of_readers(path: _Path, what: str) -> None:
-    """Log if others have access to a file with a key or a secret: they could pass for a server.
+    """Log a warning if other users can access a key or secret, and so impersonate a server.
 
-    Root may give this process a file through its group, as Kubernetes does.
+    Group access to a file owned by root is allowed, because Kubernetes mounts secrets that way.
     """
     found = os.stat(path)
     is_given = found.st_uid == 0 != os.geteuid()
@@ -218,5 +224,5 @@ def warn_of_readers(path: _Path, what: str) -> None:
 
 
 def _is_ours(found: os.stat_result) -> bool:
-    """Tell whether nobody but this user and root may change what is there."""
+    """Return True if the file is owned by the current user or by root."""
     return found.st_uid in (os.geteuid(), 0)

@@ -1,9 +1,9 @@
-"""Waiting for room or for news without a lock, so that a signal handler may call what waits.
+"""Queueing and waiting primitives that never block on a lock, so signal handlers can use them.
 
-A handler runs on the program's first thread, in the midst of whatever that does. If it were in the
-midst of holding a lock, a handler that calls the node again would wait for its own thread, and so
-would every thread of the node that takes the lock. So what the program's threads call does without:
-it puts things into queues whose `append` and `pop` are one step, and looks once more afterwards.
+A signal handler runs on the interpreter's main thread, and can interrupt it anywhere. If that
+thread held a lock, a handler that called into the node would deadlock, and so would every node
+thread that needs the lock. Code that runs on application threads therefore avoids blocking locks.
+It uses queues with atomic `append` and `pop`, and checks its condition again after enqueueing.
 """
 
 from __future__ import annotations
@@ -18,32 +18,33 @@ T = TypeVar("T")
 
 
 def take_out(queue: deque[T] | list[T]) -> list[T]:
-    """Take everything out of a queue that others use, too; each item goes to one taker."""
+    """Remove and return all items of a shared queue. Each item goes to exactly one caller."""
     found: list[T] = []
     while queue:
         try:
             found.append(queue.pop())
         except IndexError:
-            break  # somebody else had it first
+            break  # another thread took the last item
     found.reverse()
     return found
 
 
 class Chore(Generic[T]):
-    """Work on what many threads bring, which one of them at a time does for all.
+    """A combining queue: many threads add items, and one thread at a time processes them all.
 
-    No thread waits. If another one is at work, that one does the new items, too: it looks again
-    before it ends. A signal handler may end the work by an exception after any call. So the lock is
-    taken in one step with the note that it is ours, and who comes next goes on.
+    No thread blocks. If another thread is already processing, it also handles the new items,
+    because it checks the queue again before returning. A signal handler can raise after any call,
+    so acquiring the lock and recording its ownership are one atomic step. The next caller processes
+    any items that an interrupted thread left behind.
     """
 
     def __init__(self, runtime: Runtime, work: Callable[[deque[T]], None]) -> None:
         self.items: deque[T] = deque()
-        self._lock = runtime.lock()  # held by who works; only ever tried
-        self._work = work  # takes items out until there are none
+        self._lock = runtime.lock()  # held while processing; only acquired without blocking
+        self._work = work  # callback that removes and processes items until none are left
 
     def do(self) -> None:
-        """Work on all items, unless somebody does."""
+        """Process all queued items, or return at once if another thread is processing them."""
         while self.items:
             got: list[bool] = []
             try:
@@ -57,34 +58,35 @@ class Chore(Generic[T]):
 
 
 class Waiters:
-    """Those who wait for something, first come, first woken."""
+    """A FIFO queue of waiting threads, like a condition variable without a lock."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._gates: deque[Gate] = deque()
 
     def wait(self, is_blocked: Callable[[], bool], deadline: Deadline) -> bool:
-        """Wait while it is so, until woken; False when the deadline has passed.
+        """Block until woken, unless `is_blocked()` is false. Return False if `deadline` passes.
 
-        The caller looks again afterwards: somebody else may have been faster.
+        The caller must check its condition again, because another thread may have changed it.
         """
         gate = self._runtime.gate()
         is_woken = False
         try:
             self._gates.append(gate)
-            # Looked at once more: who made it otherwise has perhaps not seen us yet.
+            # Check after enqueueing, because the condition may have changed before this waiter was
+            # visible to the waking thread.
             is_woken = not is_blocked() or gate.wait(deadline.remaining())
             return is_woken
         finally:
             try:
                 self._gates.remove(gate)
-            except ValueError:  # we were chosen
+            except ValueError:  # a waking thread has already dequeued this waiter
                 if not is_woken:
-                    self.wake()  # but leave: the next one's turn
+                    self.wake()  # this waiter gave up, so pass its wake-up to the next one
 
     def wake(self, count: int = 1) -> None:
-        """Have the first ones look again."""
-        while count > 0 and self._gates:  # mostly nobody waits, and an exception takes its time
+        """Wake up to `count` threads, starting with the one that has waited longest."""
+        while count > 0 and self._gates:  # usually empty, and testing is cheaper than an IndexError
             count -= 1
             try:
                 self._gates.popleft().open()
@@ -92,14 +94,17 @@ class Waiters:
                 return
 
     def wake_all(self) -> None:
-        """Have all look again."""
+        """Wake all waiting threads."""
         if self._gates:
             for gate in take_out(self._gates):
                 gate.open()
 
 
 class Place:
-    """Where a thread waits until a `Relay` wakes it."""
+    """A thread's entry in a `Relay`.
+
+    The thread waits on `gate`. `wakes_next` is True if it can be relied on to wake the next thread.
+    """
 
     __slots__ = ("gate", "wakes_next")
 
@@ -109,61 +114,62 @@ class Place:
 
 
 class Relay:
-    """Wakes threads one after the other: each wakes the next, and then goes on.
+    """A wake-up chain: wakes threads one at a time, and each woken thread wakes the next.
 
-    Python runs one thread at a time. Of threads that are woken all at once, each finds the
-    interpreter taken, goes back to sleep, and has to be woken again.
+    If all threads were woken at once, most would find the GIL taken, go back to sleep, and have to
+    be woken again.
 
-    Who waits no longer, or may be in a signal handler, is not relied upon: the next one is woken
-    together with it.
+    A thread that has stopped waiting, or that may be running a signal handler, cannot be relied on
+    to continue the chain. The next thread is woken together with it.
     """
 
     def __init__(self) -> None:
         self._places: deque[Place] = deque()
         self._is_held = False
-        self._next: Place | None = None  # whose turn it was, when `is_stuck` looked last
+        self._next: Place | None = None  # head of the queue at the last call to `is_stuck`
 
     def open(self, place: Place) -> None:
-        """Wake a thread when its turn comes: at once, but for those between `hold` and `start`."""
+        """Queue a thread to be woken, and advance the chain unless `hold` has paused it."""
         self._places.append(place)
         if not self._is_held:
             self.pass_on()
 
     def leave(self, place: Place) -> None:
-        """Wait no longer, woken or not: the next one's turn."""
+        """Record that a thread has stopped waiting, whether woken or not, and wake the next one."""
         place.wakes_next = False
         if self._places:
             self.pass_on()
 
     def pass_on(self) -> None:
-        """Wake the next."""
+        """Wake queued threads, up to and including the first that will continue the chain."""
         while self._places:
             try:
                 place = self._places.popleft()
             except IndexError:
-                return  # somebody else had it first
-            wakes_next = place.wakes_next  # before it is woken: then it leaves
+                return  # another thread took the last waiter
+            # Read before waking: the woken thread clears it in `leave`.
+            wakes_next = place.wakes_next
             place.gate.open()
             if wakes_next:
                 return
 
-    # ---- the thread that answers ----
+    # ---- called by the thread that completes the futures ----
 
     def hold(self) -> None:
-        """Wake nobody before `start`."""
+        """Make `open` queue threads without waking them, until `start` is called."""
         self._is_held = True
 
     def start(self) -> None:
-        """Wake the first."""
+        """End a `hold`, and wake the first queued thread."""
         self._is_held = False
         self.pass_on()
 
     def is_under_way(self) -> bool:
-        """Tell whether some are not woken yet."""
+        """Return True if any queued thread has not been woken yet."""
         return bool(self._places)
 
     def is_stuck(self) -> bool:
-        """Tell whether the same thread is the next as when this was asked last."""
+        """Return True if the same thread is at the head of the queue as at the previous call."""
         try:
             before, self._next = self._next, self._places[0]
         except IndexError:
@@ -171,6 +177,6 @@ class Relay:
         return self._next is before
 
     def finish(self) -> None:
-        """Wake all that are left: the thread whose turn it is may not get to run."""
+        """Wake all queued threads at once, in case the thread that should wake them is stalled."""
         for place in take_out(self._places):
             place.gate.open()
