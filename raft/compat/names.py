@@ -1,6 +1,6 @@
-"""Module names of 0.1.0 that are visible outside the process.
+"""The 0.1.0 names of moved modules, where those names are visible outside the process.
 
-Stored errors, pickles and log records name a module, so these names never change.
+Stored errors, pickles and log records contain module names, so these names must never change.
 """
 
 import sys
@@ -25,11 +25,11 @@ FORMER = {
     "raftsqlite.locking": "raftsqlite.guard",
     "raftsqlite.high_water_mark": "raftsqlite.mark",
 }
-"""The name in 0.1.0, by the current name."""
+"""Maps a module's current name to its name in 0.1.0."""
 
 CURRENT = {former: current for current, former in FORMER.items()}
 
-# These defined public classes, so programs and pickles may import them.
+# These modules defined public classes, so applications and pickles may import them by the old name.
 _IMPORTABLE = (
     "raft.shared.handles",
     "raft.shared.history",
@@ -39,7 +39,10 @@ _IMPORTABLE = (
 
 
 def keep_importable() -> None:
-    """Make the former paths of `raft.shared` importable. Call it after importing their modules."""
+    """Register the old `raft.shared` module paths as aliases of the current modules.
+
+    The current modules must already be imported.
+    """
     for former in _IMPORTABLE:
         package, _, name = former.rpartition(".")
         sys.modules[former] = sys.modules[CURRENT[former]]

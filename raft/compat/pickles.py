@@ -1,7 +1,7 @@
-"""Plain data that earlier releases have pickled, as stores of one's own keep it.
+"""Class decorators that keep pickles from earlier releases loadable.
 
-A pickle of a dataclass with slots has the values in the order of its fields. Those that came later
-have their defaults.
+Custom stores may have pickled the library's data classes. A pickled dataclass with slots holds its
+values in field order, so fields that were added later are filled with their defaults.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ C = TypeVar("C", bound=type)
 
 
 def has_grown(cls: C) -> C:
-    """Decorate a frozen dataclass with slots that has more fields than in an earlier release."""
+    """Let a frozen dataclass with slots load older pickles that lack its newest fields."""
 
     def fill(self: Any, state: Sequence[Any]) -> None:
         for number, each in enumerate(fields(self)):
@@ -24,20 +24,22 @@ def has_grown(cls: C) -> C:
             value = state[number] if number < len(state) else made
             object.__setattr__(self, each.name, value)
 
-    setattr(cls, "__setstate__", fill)  # noqa: B010 - mypy knows of no such method
+    setattr(cls, "__setstate__", fill)  # noqa: B010 - mypy rejects direct assignment here
     return cls
 
 
 def was_dataclass(cls: C) -> C:
-    """Decorate a named tuple that was a frozen dataclass in an earlier release.
+    """Let a named tuple load pickles from a release in which it was a frozen dataclass.
 
-    `pickle` makes such an object without any field, and then tells it all of them. A tuple cannot
-    change, so an object of that time has them beside, and is pickled as others are from then on.
+    `pickle` creates such an object without arguments, and then passes the fields to `__setstate__`.
+    Tuples are immutable, so the object is an instance of a subclass that keeps the fields in an
+    attribute. When it is pickled again, it becomes an ordinary instance of the named tuple.
     """
-    names: tuple[str, ...] = getattr(cls, "_fields")  # noqa: B009 - as above
+    names: tuple[str, ...] = getattr(cls, "_fields")  # noqa: B009 - mypy rejects direct access here
 
     class Early(cls):  # type: ignore[misc, valid-type]
-        _make = cls._make  # type: ignore[attr-defined]  # what is made of it is as others are
+        # Make `_replace` return an ordinary instance of the named tuple.
+        _make = cls._make  # type: ignore[attr-defined]
 
         def __setstate__(self, state: Sequence[Any]) -> None:
             self.values = tuple(state)
@@ -74,5 +76,5 @@ def was_dataclass(cls: C) -> C:
     def new(of: type, *values: Any, **named: Any) -> Any:
         return make(of, *values, **named) if values or named else tuple.__new__(Early)
 
-    setattr(cls, "__new__", new)  # noqa: B010 - as above
+    setattr(cls, "__new__", new)  # noqa: B010 - mypy rejects direct assignment here
     return cls
