@@ -1,7 +1,7 @@
-"""One file with a snapshot, its metadata and its checksum: to keep elsewhere, and to restore from.
+"""Backup files: a snapshot with its metadata and checksum, in one file for off-site storage.
 
-The file is a plain zip archive, not compressed, of `state.bin` and `meta.json`, as a directory of
-`FileSnapshotStore` holds them: `unzip` and the original's tools read it.
+A backup is an uncompressed zip archive of `state.bin` and `meta.json`, the same two files that
+`FileSnapshotStore` keeps for a snapshot. `unzip` and the tools for hashicorp/raft can read it.
 """
 
 from __future__ import annotations
@@ -36,23 +36,26 @@ __all__ = ["open_backup", "restore_backup", "save_backup", "write_backup"]
 
 _META, _STATE = "meta.json", "state.bin"
 _UNFINISHED = f"*.{'[0-9a-f]' * 16}.tmp"
-_LONGEST_PAUSE = 600.0  # seconds in which a backup writes nothing; earlier releases take no lock
-_MOST_LINKS = 40  # as Linux has it
-_NAME_AT = 30  # where an archive has the name of its first file
+# Seconds without a write after which a temporary backup file counts as abandoned. The file lock
+# alone is not enough, because earlier releases do not take it.
+_LONGEST_PAUSE = 600.0
+_MOST_LINKS = 40  # maximum length of a symlink chain; the same limit as in Linux
+_NAME_AT = 30  # byte offset of the first member's name in a zip archive
 _BLOCK = 1 << 18  # bytes copied at a time
-_BOUNDED = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)  # reading n bytes unfolds no more of these
-_LONGEST_TABLE = 64 * 1024  # bytes; a backup has two files
+# Compression methods for which reading n bytes decompresses no more than n bytes.
+_BOUNDED = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
+_LONGEST_TABLE = 64 * 1024  # maximum bytes of the zip central directory; a backup has two members
 
 Place = str | os.PathLike[str] | BinaryIO
-"""Where a backup is: the name of a file, or a file that is open for bytes, and stays so."""
+"""The location of a backup: a path, or an open binary file, which is left open."""
 
 
 def save_backup(node: Raft, path: Place) -> SnapshotMeta:
-    """Have a node take a snapshot, and write it to one file; return what it covers.
+    """Take a snapshot on `node`, write it to a backup file, and return its metadata.
 
-    Blocks until the file is durable. Any node may be asked; a follower's snapshot may lack what the
-    leader has just committed. The file takes the place of another one only when it is complete.
-    To an open file, which may be a pipe, the backup is only written and flushed.
+    Blocks until the file is durable. This works on any node, but a follower's snapshot may lack the
+    leader's latest commits. An existing backup is replaced only once the new one is complete. If
+    `path` is an open file, which may be a pipe, the backup is written and flushed but not synced.
 
     Raises:
         NothingNewToSnapshotError: the state machine has no state yet.
@@ -64,26 +67,30 @@ def save_backup(node: Raft, path: Place) -> SnapshotMeta:
 
 
 def open_state(node: Raft) -> tuple[SnapshotMeta, SnapshotReader]:
-    """Have a node take a snapshot, and open it; raises as `save_backup`."""
+    """Take a snapshot on `node`, and return its metadata and a reader.
+
+    Raises the same errors as `save_backup`.
+    """
     future = node.snapshot()
     try:
         future.result()
         meta, reader = future.open()
     except NothingNewToSnapshotError:
-        meta, reader = node._open_newest_snapshot()  # which the state was restored from
+        # The state has not changed since it was restored from the newest snapshot, so use that one.
+        meta, reader = node._open_newest_snapshot()
     return replace(meta, cluster_id=node.cluster_id() or ""), reader
 
 
 def write_backup(meta: SnapshotMeta, reader: SnapshotReader, path: Place) -> SnapshotMeta:
-    """Write what `SnapshotFuture.open` or `SnapshotStore.open` returned to one file.
+    """Write a snapshot, as returned by `SnapshotFuture.open` or `SnapshotStore.open`, to a backup.
 
-    Returns the metadata with the size and the checksum of what was written. A link of this user or
-    of root stays, and the file that it leads to is written.
+    Return the metadata with the size and checksum of the written content. If `path` is a symlink
+    owned by this user or by root, the link is kept and its target is written.
 
     Raises:
-        SnapshotCorruptError: what was read does not match `meta.checksum`.
-        SnapshotError: the file could not be written, or is there and is neither empty nor a backup.
-            Then it is as it was.
+        SnapshotCorruptError: the content of `reader` does not match `meta.checksum`.
+        SnapshotError: the file could not be written, or it already exists and is neither empty nor
+            a backup. An existing file is left unchanged.
     """
     if not isinstance(path, str | os.PathLike):
         with _explained("cannot write the backup"):
@@ -93,7 +100,7 @@ def write_backup(meta: SnapshotMeta, reader: SnapshotReader, path: Place) -> Sna
         final = follow_own_links(Path(path))
         _check_name(Path(path), final)
         _remove_leftovers(final)
-    chance = THREADS.random_bytes(8).hex()  # another backup may be written to the same path
+    chance = THREADS.random_bytes(8).hex()  # keeps concurrent backups to the same path apart
     unfinished = final.with_name(f"{final.name}.{chance}.tmp")
     try:
         with _explained(failure):
@@ -111,13 +118,13 @@ def write_backup(meta: SnapshotMeta, reader: SnapshotReader, path: Place) -> Sna
 
 @contextmanager
 def open_backup(path: Place) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
-    """Open a backup for `with`: its metadata, and a reader of its content, checked as a whole.
+    """Open and verify a backup, as a context manager that yields its metadata and a reader.
 
-    It is read twice, so an open file must be able to seek.
+    The content is read once to verify it and again by the caller, so an open file must be seekable.
 
     Raises:
-        SnapshotCorruptError: the content is not what was written.
-        SnapshotError: there is no such file, it cannot be read, or it is not a backup.
+        SnapshotCorruptError: the content does not match its size or checksum.
+        SnapshotError: the file does not exist, cannot be read, or is not a backup.
     """
     is_named = isinstance(path, str | bytes | os.PathLike)
     name = f"the backup {os.fsdecode(cast(str, path))}" if is_named else "the backup"
@@ -136,10 +143,10 @@ def open_backup(path: Place) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
                 archive.getinfo(_STATE).compress_type != zipfile.ZIP_STORED
                 or archive.getinfo(_META).compress_type not in _BOUNDED
             ):
-                raise SnapshotCorruptError(  # a few bytes may unfold to terabytes
+                raise SnapshotCorruptError(  # a few compressed bytes could expand to terabytes
                     f"{name} is compressed: unpack it, and pack it with `zip -0`"
                 )
-            with archive.open(_META) as packed:  # a small archive may hold a very large one
+            with archive.open(_META) as packed:  # limit the read: compressed metadata could be huge
                 meta, crc = decode_metadata(packed.read(MOST_METADATA))
             if crc is None:
                 raise SnapshotCorruptError(f"{name} is not complete")
@@ -153,9 +160,9 @@ def open_backup(path: Place) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
 
 
 def restore_backup(node: Raft, path: Place, timeout: float | None = None) -> SnapshotMeta:
-    """Replace the state of the whole cluster by a backup, on the leader; see `Raft.restore`.
+    """Replace the state of the whole cluster with a backup. `node` must be the leader.
 
-    Returns what the backup covers. Raises what `open_backup` and `Raft.restore` do.
+    Return the backup's metadata. Raises the errors of `open_backup` and `Raft.restore`.
     """
     with open_backup(path) as (meta, reader):
         node.restore(meta, reader, timeout)
@@ -163,7 +170,7 @@ def restore_backup(node: Raft, path: Place, timeout: float | None = None) -> Sna
 
 
 def names_of(path: Path) -> Iterator[Path]:
-    """Yield a name, and as long as that is a link, the name that it leads to."""
+    """Yield `path`, and then each successive target while the path is a symlink."""
     for _ in range(_MOST_LINKS):
         yield path
         if not path.is_symlink():
@@ -173,7 +180,10 @@ def names_of(path: Path) -> Iterator[Path]:
 
 
 def follow_own_links(path: Path) -> Path:
-    """Return where a name leads. `OSError` at another user's link, which could lead anywhere."""
+    """Follow the symlinks at `path` and return the final target.
+
+    Raises `OSError` for a symlink owned by another user, because it could point anywhere.
+    """
     *links, final = names_of(path)
     for link in links:
         check_owner(link)
@@ -181,13 +191,13 @@ def follow_own_links(path: Path) -> Path:
 
 
 def _check_name(path: Path, final: Path) -> None:
-    """Raise `SnapshotError` if something would be lost that is not a backup."""
+    """Raise `SnapshotError` if writing to `path` would overwrite anything but a backup."""
     if not path.exists():
         return
     names: list[str] = []
     with suppress(zipfile.BadZipFile, OSError):
         if final.is_file():
-            if not final.stat().st_size:  # as `mktemp` makes it
+            if not final.stat().st_size:  # an empty file, as `mktemp` creates, may be overwritten
                 return
             with zipfile.ZipFile(final) as archive:
                 names = archive.namelist()
@@ -196,11 +206,15 @@ def _check_name(path: Path, final: Path) -> None:
 
 
 def _remove_leftovers(final: Path) -> None:
-    """Remove what killed backups have left in the folder: as a rule each has another name."""
+    """Remove temporary files that killed backups left in the directory of `final`.
+
+    This includes those for other target names, because each backup usually has a different name.
+    """
     for left in final.parent.glob(_UNFINISHED):
         with suppress(OSError), open(open_file(left, is_ours=True), "rb") as file:
             age = THREADS.wall_time_ns() / 1e9 - os.fstat(file.fileno()).st_mtime
-            start = file.read(_NAME_AT + len(_STATE))  # other programs have such names, too
+            # Check the zip header, because other programs use similar temporary names.
+            start = file.read(_NAME_AT + len(_STATE))
             is_backup = start.startswith(b"PK") and start[_NAME_AT:] == _STATE.encode()
             has_this_name = left.name.rsplit(".", 2)[0] == final.name
             if (is_backup or has_this_name) and age > _LONGEST_PAUSE and _lock(file):
@@ -208,20 +222,21 @@ def _remove_leftovers(final: Path) -> None:
 
 
 def _lock(file: IO[bytes]) -> bool:
-    """Lock an unfinished backup until it is closed; False if its writer still has it."""
+    """Lock an unfinished backup until `file` is closed. Return False if it is already locked."""
     try:
         fcntl.flock(file, (fcntl.LOCK_EX if file.writable() else fcntl.LOCK_SH) | fcntl.LOCK_NB)
     except OSError as error:
-        return not isinstance(error, BlockingIOError)  # some network drives have no locks
+        return not isinstance(error, BlockingIOError)  # some network file systems have no locks
     return True
 
 
 def _sync_name(folder: Path) -> None:
-    """Make the name of a backup durable, where the file system can."""
+    """Sync the directory that contains a backup, if the file system supports that."""
     try:
         sync_directory(folder)
     except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some network drives cannot
+        # Network file systems may not support it.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
             raise
 
 
@@ -230,26 +245,30 @@ def _write(meta: SnapshotMeta, reader: SnapshotReader, file: IO[bytes]) -> Snaps
     crc = size = 0
     with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
         with archive.open(_STATE, "w", force_zip64=True) as content:
-            file.flush()  # by this beginning a leftover is known
+            file.flush()  # `_remove_leftovers` recognizes an abandoned file by this zip header
             while block := source.read(_BLOCK):
                 content.write(block)
                 crc = crc64(block, crc)
                 size += len(block)
         written = with_checksum(meta, crc, size)
-        archive.writestr(_META, encode_metadata(written, crc))  # last: without it nothing is whole
+        # Write the metadata last, so that a truncated archive is never a valid backup.
+        archive.writestr(_META, encode_metadata(written, crc))
     file.flush()
     return written
 
 
 class _Onward:
-    """A file that `zipfile` cannot seek in: one opened by `>>` or by `gzip` only pretends to."""
+    """Wraps a file and hides its `seek` method, so that `zipfile` writes sequentially.
+
+    A file opened with `>>` or by `gzip` claims to be seekable, but cannot be overwritten in place.
+    """
 
     def __init__(self, file: BinaryIO) -> None:
         self.write, self.flush = file.write, file.flush
 
 
 class _Archive(io.BufferedReader):
-    """An archive's file. A table of contents that is much longer than a backup's is not read."""
+    """A reader for a backup file that rejects a zip archive with an oversized central directory."""
 
     is_open = False
 
@@ -261,7 +280,7 @@ class _Archive(io.BufferedReader):
 
 @contextmanager
 def _explained(what: str) -> Iterator[None]:
-    """Turn what the file system and the archive say into a `SnapshotError`."""
+    """Translate file system and zip errors in the block into `SnapshotError`."""
     try:
         yield
     except (
@@ -269,7 +288,7 @@ def _explained(what: str) -> Iterator[None]:
         zlib.error,
         KeyError,
         EOFError,
-        RuntimeError,  # an archive with a password; NotImplementedError is one, too
+        RuntimeError,  # an encrypted archive; also covers NotImplementedError
     ) as exc:
         raise SnapshotCorruptError(f"{what}: it is not a whole backup: {exc}") from exc
     except OSError as exc:
