@@ -1,4 +1,4 @@
-"""`python -m raft` is the command `raft`."""
+"""Run the `raft` command-line tool as `python -m raft`."""
 
 import sys
 

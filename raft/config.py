@@ -1,6 +1,7 @@
-"""What can be set about a node, the reference's defaults, and the check of both.
+"""Node settings, their defaults, and their validation.
 
-Durations are seconds. A node takes a copy when it is made; changing the object later has no effect.
+Durations are in seconds. A node copies its `Config` when it is created, so changing the object
+afterwards has no effect.
 """
 
 from __future__ import annotations
@@ -19,91 +20,107 @@ KIB = 1024
 MIB = 1024 * KIB
 
 MAX_COMMAND_BYTES = 32 * MIB
-"""No command may be larger: two of them must fit into one frame of the wire (64 MiB)."""
+"""The upper limit for `Config.max_command_bytes`. Two commands must fit in a 64 MiB frame."""
 
-_SHORTEST_TIMEOUT = 0.005  # the original's floor for heartbeat, election, lease and snapshots
+# The minimum heartbeat, election and lease timeout and snapshot interval, in seconds. It is the
+# same as in hashicorp/raft.
+_SHORTEST_TIMEOUT = 0.005
 _SHORTEST_COMMIT_TIMEOUT = 0.001
-_LONGEST_DURATION = 1e9  # seconds, 31 years; some platforms cannot wait much longer at once
-_LONGEST_USUAL = 60.0  # seconds; a larger number was most likely meant as milliseconds
+_LONGEST_DURATION = 1e9  # seconds (31 years); some platforms reject much longer waits
+# A timeout above this many seconds causes a warning, because the user probably meant milliseconds.
+_LONGEST_USUAL = 60.0
 _MOST_APPEND_ENTRIES = 1024
 _HIGHEST_PRIORITY = 1000
 
 
 @dataclass(slots=True)
 class Config:
-    """The settings of one node. Durations are seconds, sizes are bytes.
+    """The settings of one node. Durations are in seconds, and sizes are in bytes.
 
-    Only `local_id` must be set. Settings up to `no_legacy_telemetry` have the names of
-    hashicorp/raft. They also have its defaults, except for `max_append_entries`: 512 here, and 64
-    in Go.
+    Only `local_id` is required. The settings up to `no_legacy_telemetry` have the same names as in
+    hashicorp/raft. They also have the same defaults, except for `max_append_entries`, which is 512
+    here and 64 in Go.
 
     Attributes:
-        local_id: The server's id: unique in the cluster, and the same after every restart.
-        protocol_version: Only 3 is supported. Default 3.
-        heartbeat_timeout: A follower that hears no leader for this long, or up to twice as long,
-            starts an election. Default 1.0.
-        election_timeout: A candidate waits this long for votes, or up to twice as long, before it
-            tries again. At least `heartbeat_timeout`. Default 1.0.
-        commit_timeout: Followers learn of a commit after this time at the latest. Default 0.05.
-        max_append_entries: The most entries in one message. As many commands can wait for the
-            leader. From 1 to 1024. Default 512.
-        shutdown_on_remove: Whether a leader that is removed shuts down. Otherwise it becomes a
-            follower, as one that is demoted does. Default True.
-        trailing_logs: The number of entries that a snapshot leaves in the log, for followers that
-            are slow. No more bytes stay than the snapshot has, or 32 MiB. Default 10240.
-        snapshot_interval: The node checks this often, or up to half as often, whether a snapshot
-            is due, and sooner if the log grows fast: after 64 to 128 MiB, or up to twice what the
-            newest snapshot takes if that is more. Default 120.0.
-        snapshot_threshold: A snapshot is due after this number of new entries, and in any case
-            when they have 64 MiB and more bytes than the newest snapshot. Default 8192.
-        leader_lease_timeout: A leader that does not hear a quorum for this long steps down. At
-            most `heartbeat_timeout`. Default 0.5.
-        no_snapshot_restore_on_start: Whether the state machine keeps its state itself, so that
-            the newest snapshot is not restored at the start. Default False.
-        restore_committed_logs: Whether the node applies the committed entries of its log before
-            it starts. Needs a log store that tracks commits, such as `SQLiteStore`. Default
-            False.
-        pre_vote_disabled: Whether a candidate campaigns without asking first whether it could win
-            (thesis 9.6). Default False.
-        notify_ch: Gets True when this node becomes the leader, and False when it stops leading,
-            as `Raft.leader_ch()` does. Default None.
-        logger: Where the node logs to. None stands for the `raft` loggers. No thread of the node
-            waits for a log handler, and an exception in one changes nothing. Default None.
-        metrics: Where metrics go (docs/metrics.md); None for no metrics. The sink must not block.
-            Default None.
-        no_legacy_telemetry: Whether to leave out the metrics that have a peer's id in their name.
-            Each of them also comes with a label instead. Default False.
-        max_append_bytes: The most bytes of entries in one message. A larger entry has a message
-            of its own. Default 1 MiB.
-        max_command_bytes: The largest command that `Raft.apply` takes; at most 32 MiB. Default
-            8 MiB.
-        max_pending_bytes: `Raft.apply` waits while the commands without an answer have more bytes
-            than this, or those that wait for the leader's own disk beyond `recent_log_bytes`.
-            Default 64 MiB.
-        max_inflight_appends: The most AppendEntries requests to one peer that have no answer yet.
-            A peer that is more than 10 ms away gets more, unless this is 1. Default 2.
-        recent_log_bytes: The newest entries of this size stay in memory, for sending and
-            applying. Default 16 MiB.
-        disk_stall_timeout: A leader steps down when one write to its disk takes longer. It hands
-            leadership over when its state machine is late by more. Default 10.0.
-        commit_stall_timeout: A leader steps down when it has entries to commit and none of them
-            commits for this long, unless a voter that lacks them gets on. Their callers get an
-            `OutcomeUnknownError`. Default 10.0.
-        shutdown_timeout: `Raft.shutdown` takes this long at most. Default 10.0.
-        snapshot_send_rate: The most bytes of a snapshot that go to one peer in a second; 0 for no
-            limit. Default 0.
-        priority: Leadership goes to the server with the highest one, once it has been well for ten
-            election timeouts. From 0 to 1000. `Raft.reload_config` changes it. Default 0.
-        compare_interval: The leader compares the state machines of all servers this often, if they
-            have a method `digest`; 0 for never. See `Raft.compare_replicas`. Default 600.0.
-        lease_reads: Whether this server promises its leader again and again to elect nobody else
-            for `heartbeat_timeout`, 10 seconds at most. While a majority has promised that, the
-            leader answers `Raft.read_barrier(lease=True)` without asking. Servers may differ in
-            this. Clocks must not differ in speed by more than a fifth. After a pause of its virtual
-            machine a leader may show an old state. Default False.
-        fsm_halt_on: The exceptions of `FSM.apply` that halt the node. None stands for the list at
-            `FSM.apply`. With `()` every exception is the result of its command: use that when one
-            command halts every node. All nodes must have the same setting. Default None.
+        local_id: The server's id. It must be unique in the cluster and stay the same across
+            restarts.
+        protocol_version: The Raft protocol version. Only 3 is supported. Default 3.
+        heartbeat_timeout: How long a follower waits without contact from a leader before it starts
+            an election. The actual wait is random, between this value and twice this value. Default
+            1.0.
+        election_timeout: How long a candidate waits for votes before it starts another election.
+            The actual wait is random, between this value and twice this value. Must be at least
+            `heartbeat_timeout`. Default 1.0.
+        commit_timeout: The longest time that the leader waits before it notifies followers of a new
+            commit index. Default 0.05.
+        max_append_entries: The maximum number of entries in one AppendEntries request, from 1 to
+            1024. It is also the number of commands that can be queued for the leader. Default 512.
+        shutdown_on_remove: Whether a leader shuts down when it is removed from the cluster. If
+            False, it becomes a follower, like a leader that is demoted. Default True.
+        trailing_logs: How many entries stay in the log after a snapshot, so that slow followers can
+            catch up from the log. Their total size is limited to the size of the snapshot or 32
+            MiB, whichever is larger. Default 10240.
+        snapshot_interval: How often the node checks whether to take a snapshot. The actual interval
+            is random, between this value and twice this value. The node checks sooner if the log
+            grows fast: after 64 to 128 MiB, or after up to twice the size of the latest snapshot if
+            that is more. Default 120.0.
+        snapshot_threshold: How many new entries make the node take a snapshot at its next check. It
+            also takes one if the new entries total at least 64 MiB and are larger than the latest
+            snapshot. Default 8192.
+        leader_lease_timeout: How long a leader can be without contact with a quorum before it steps
+            down. Must be at most `heartbeat_timeout`. Default 0.5.
+        no_snapshot_restore_on_start: Whether to skip restoring the latest snapshot at startup. Set
+            this if the state machine persists its own state. Default False.
+        restore_committed_logs: Whether the node applies the committed entries in its log before it
+            starts. Requires a log store that tracks the commit index, such as `SQLiteStore`.
+            Default False.
+        pre_vote_disabled: Whether to skip the pre-vote, in which a candidate checks that it could
+            win before it starts an election (thesis 9.6). Default False.
+        notify_ch: Receives True when this node becomes the leader and False when it loses
+            leadership, like `Raft.leader_ch()`. Default None.
+        logger: The logger for this node, or None to use the `raft` loggers. Log handlers run on a
+            background thread, so a handler that blocks or raises does not affect the node. Default
+            None.
+        metrics: The sink that receives metrics, or None to disable metrics. The sink must not
+            block. See docs/metrics.md. Default None.
+        no_legacy_telemetry: Whether to omit the metrics that have a peer's id in their name. The
+            same values are always reported with a `peer_id` label. Default False.
+        max_append_bytes: The maximum total size of the entries in one AppendEntries request. A
+            larger entry is sent in a request of its own. Default 1 MiB.
+        max_command_bytes: The size of the largest command that `Raft.apply` accepts. Must be at
+            most 32 MiB. Default 8 MiB.
+        max_pending_bytes: The backpressure limit. `Raft.apply` blocks while the commands that have
+            no result yet exceed this size. It also blocks while the entries that the leader has not
+            yet written to its own disk exceed `recent_log_bytes` by this size. Default 64 MiB.
+        max_inflight_appends: The maximum number of AppendEntries requests in flight to one peer.
+            Unless this is 1, the leader allows more for a peer that is over 10 ms away. Default 2.
+        recent_log_bytes: The total size of the newest entries that are cached in memory for
+            replication and for the state machine. Default 16 MiB.
+        disk_stall_timeout: A leader steps down if a single write to its disk takes longer than
+            this. It transfers leadership if a committed entry waits longer than this for its state
+            machine. Default 10.0.
+        commit_stall_timeout: A leader steps down if it has uncommitted entries and commits none of
+            them for this long, unless a voter that is missing them is making progress. The callers
+            of those commands get an `OutcomeUnknownError`. Default 10.0.
+        shutdown_timeout: The longest time that `Raft.shutdown` can take. Default 10.0.
+        snapshot_send_rate: The maximum rate at which a snapshot is sent to one peer, in bytes per
+            second, or 0 for no limit. Default 0.
+        priority: This server's leadership priority, from 0 to 1000. Leadership is transferred to
+            the server with the highest priority once that server has been healthy for ten election
+            timeouts. Can be changed with `Raft.reload_config`. Default 0.
+        compare_interval: How often the leader compares the state machines of all servers, or 0 to
+            disable the comparison. Requires a state machine with a `digest` method. See
+            `Raft.compare_replicas`. Default 600.0.
+        lease_reads: Whether this server supports lease reads. If so, it keeps promising the leader
+            not to elect another server for `heartbeat_timeout` (at most 10 seconds). While a
+            majority has promised, the leader completes `Raft.read_barrier(lease=True)` without
+            contacting its peers. Servers do not need to agree on this setting. Their clock rates
+            must not differ by more than 20%, and a leader whose virtual machine was paused may
+            return stale data. Default False.
+        fsm_halt_on: The exception types that halt the node when `FSM.apply` raises them, or None
+            for the list that is documented in `FSM.apply`. With `()`, every exception becomes the
+            result of its command, which lets a cluster recover when one command halts every node.
+            All nodes must use the same value. Default None.
     """
 
     local_id: ServerID = ""
@@ -143,10 +160,10 @@ class Config:
 @has_grown
 @dataclass(frozen=True, slots=True)
 class ReloadableConfig:
-    """The settings that `Raft.reload_config` can change while the node runs.
+    """The settings that `Raft.reload_config` can change while the node is running.
 
-    `Raft.reload_config` takes all of them: begin with the result of `Raft.reloadable_config()` and
-    use `dataclasses.replace` for what you want to change. `Config` has their meanings and units.
+    `Raft.reload_config` sets all of them at once. To change only some, apply `dataclasses.replace`
+    to the result of `Raft.reloadable_config()`. See `Config` for their meanings and units.
     """
 
     trailing_logs: int
@@ -158,21 +175,21 @@ class ReloadableConfig:
 
     @classmethod
     def of(cls, config: Config) -> ReloadableConfig:
-        """Return the current values of a configuration."""
+        """Return the current values of the reloadable settings in `config`."""
         return cls(**{f.name: getattr(config, f.name) for f in fields(cls)})
 
     def overlay(self, config: Config) -> Config:
-        """Return a copy of a configuration with these values."""
+        """Return a copy of `config` in which the reloadable settings have this object's values."""
         return replace(config, **{f.name: getattr(self, f.name) for f in fields(self)})
 
 
 def default_config() -> Config:
-    """Return a configuration with the defaults; `local_id` is still to be set."""
+    """Return a `Config` with the default settings. The caller must still set `local_id`."""
     return Config()
 
 
 def validate_config(config: Config) -> None:
-    """Raise `InvalidConfigError` for the first field that has a wrong type or is out of range."""
+    """Raise `InvalidConfigError` for the first setting with a wrong type or an invalid value."""
     for check in (_wrong_types, _faults):
         for is_wrong, message in check(config):
             if is_wrong:
@@ -180,13 +197,13 @@ def validate_config(config: Config) -> None:
 
 
 def doubts(config: Config) -> list[str]:
-    """Return what is allowed and most likely not meant: milliseconds where seconds are."""
+    """Return a warning for each timeout that looks like milliseconds instead of seconds."""
     names = ("heartbeat_timeout", "election_timeout", "leader_lease_timeout", "commit_timeout")
     return long_durations({name: getattr(config, name) for name in names})
 
 
 def long_durations(durations: Mapping[str, float]) -> list[str]:
-    """Return what to say of timeouts above a minute, by their names."""
+    """Return a warning for each duration above a minute. `durations` maps names to seconds."""
     return [
         f"{name} is {seconds:g} seconds, more than a minute: durations are seconds"
         for name, seconds in durations.items()
@@ -195,9 +212,10 @@ def long_durations(durations: Mapping[str, float]) -> list[str]:
 
 
 def _wrong_types(c: Config) -> list[tuple[bool, str]]:
-    """Return the checks of types; of 1e4 entries, say, a thread would hear much later.
+    """Return an (is invalid, error message) pair for the type of each setting.
 
-    They come first: a value that is not a number cannot be compared.
+    Without these checks, a value such as `trailing_logs=1e4` would fail much later, on one of the
+    node's threads. They run before the range checks, which can only compare numbers.
     """
     kinds: dict[str, tuple[type | tuple[type, ...], str]] = {
         "ServerID": (str, "a string"),
@@ -213,9 +231,9 @@ def _wrong_types(c: Config) -> list[tuple[bool, str]]:
 
 
 def _faults(c: Config) -> list[tuple[bool, str]]:
-    """Return the checks, in the original's order: (is wrong, what to do).
+    """Return an (is invalid, error message) pair for each value check, in hashicorp/raft's order.
 
-    A duration is asked whether it is right, not whether it is wrong: NaN is neither.
+    Durations are tested with `not x >= minimum` instead of `x < minimum`, so that NaN is rejected.
     """
     return [
         (
@@ -286,7 +304,7 @@ def _too_long(c: Config) -> list[tuple[bool, str]]:
 
 
 def _own_faults(c: Config) -> list[tuple[bool, str]]:
-    """Return the checks of the fields that the original does not have."""
+    """Return the checks that this library adds to those of hashicorp/raft."""
     positive = (
         ("max_append_bytes", c.max_append_bytes),
         ("max_command_bytes", c.max_command_bytes),
@@ -348,7 +366,10 @@ def _too_large(c: Config) -> list[tuple[bool, str]]:
 
 
 def _are_exceptions(kinds: object) -> bool:
-    """Tell whether `isinstance` takes this, which is asked only once an FSM has raised."""
+    """Return True if `kinds` is None or a tuple of exception types.
+
+    An invalid value would otherwise go unnoticed until the state machine first raises.
+    """
     if kinds is None:
         return True
     return isinstance(kinds, tuple) and all(

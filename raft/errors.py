@@ -1,8 +1,9 @@
-"""Everything this library raises at its users, in one tree under `RaftError`.
+"""The exceptions that this library raises, all of which derive from `RaftError`.
 
-The tree splits first by what a caller may conclude about a command: `NotAppliedError` means it
-certainly has no effect and may be sent again elsewhere; `OutcomeUnknownError` means it may or may
-not take effect, now or later. `docs/porting.md` maps the original's error values to these names.
+The hierarchy first tells a caller whether it is safe to retry a command. `NotAppliedError` means
+that the command definitely had no effect and can be sent again, to any server.
+`OutcomeUnknownError` means that it may or may not take effect, now or later. `docs/porting.md` maps
+the errors of hashicorp/raft to these classes.
 """
 
 from __future__ import annotations
@@ -14,16 +15,19 @@ _PACKAGE = os.path.dirname(__file__) + os.sep
 
 
 class RaftError(Exception):
-    """Base of all errors of this library."""
+    """Base class for the errors that this library raises."""
 
-    is_answer = False  # may a state machine answer a command by it?
+    # True if a state machine may raise this error as a command's result. Other subclasses of
+    # `RaftError` are wrapped in `FSMError`.
+    is_answer = False
 
 
 def own_copy(error: BaseException) -> BaseException:
-    """Return an object of its own for one of several callers who get this error of ours.
+    """Return a copy of a `RaftError`, so that each caller raises its own instance.
 
-    Each `raise` adds frames to the object. A shared one would show each caller the variables of all
-    others, and keep them in memory. What is not ours is returned as it is.
+    Every `raise` adds frames to an exception's traceback. A shared instance would expose each
+    caller's local variables to all the others, and keep them in memory. Exceptions of other types
+    are returned unchanged.
     """
     if not isinstance(error, RaftError):
         return error
@@ -34,35 +38,38 @@ def own_copy(error: BaseException) -> BaseException:
 
 
 class RaftInternalError(RaftError):
-    """A broken invariant: a bug of this library or of a store. The node shuts itself down."""
+    """An invariant was violated by a bug in this library or in a store. The node shuts down."""
 
 
 class RaftShutdownError(RaftError):
-    """The node has been shut down. Start a new node over the same stores."""
+    """The node has been shut down. To continue, create a new node with the same stores."""
 
 
-# ---- what may be concluded about a command ----
+# ---- command outcomes ----
 
 
 class NotAppliedError(RaftError):
-    """The command certainly has no effect: it is safe to send it again, elsewhere or later."""
+    """The command definitely had no effect. It is safe to retry, later or on another server."""
 
 
 class OutcomeUnknownError(RaftError):
-    """The command may or may not take effect. Read the state before sending it again."""
+    """The command may or may not take effect. Check the state before you retry it."""
 
 
 class ResultTimeoutError(OutcomeUnknownError, TimeoutError):
-    """`result(timeout)` waited in vain. The request goes on: wait again, or read the state.
+    """`Future.result` timed out, but the request is still in progress.
 
-    It is not an `EnqueueTimeoutError`, after which the command has no effect.
+    Wait again, or check the state. Unlike after an `EnqueueTimeoutError`, the command may still
+    take effect.
     """
 
 
 class NotLeaderError(NotAppliedError):
-    """This node does not lead. `Raft.call` forwards commands to the leader, or waits for one.
+    """This node is not the leader.
 
-    `leader_id` and `leader_address` name the leader, and are empty if none is known.
+    `leader_id` and `leader_address` identify the leader, and are empty if no leader is known. To
+    avoid this error, use `Raft.call`, which forwards the command to the leader or waits for one to
+    be elected.
     """
 
     def __init__(
@@ -81,149 +88,162 @@ class NotLeaderError(NotAppliedError):
 
 
 class EnqueueTimeoutError(NotAppliedError, TimeoutError):
-    """No place in the queue became free within `timeout`. Slow down, or wait longer."""
+    """The request queue stayed full until the timeout. Slow down, or use a longer timeout."""
 
 
 class LeadershipTransferInProgressError(NotAppliedError):
-    """Leadership is being handed over. Send the command again, to the next leader."""
+    """A leadership transfer is in progress. Retry the command on the next leader."""
 
 
 class RestoreInProgressError(NotAppliedError):
-    """The leader is taking over a snapshot given to `Raft.restore`. Send the command again soon."""
+    """The leader is restoring a snapshot that was passed to `Raft.restore`. Retry shortly."""
 
 
 class RestoreFailedError(NotAppliedError):
-    """The leader's state machine could not restore the snapshot given to `Raft.restore`.
+    """The leader's state machine could not restore the snapshot passed to `Raft.restore`.
 
-    Its `__cause__` is what the state machine, or the snapshot store, raised. Nothing was changed.
+    Nothing was changed. `__cause__` is the exception that the state machine or the snapshot store
+    raised.
     """
 
 
 class CommandTooLargeError(NotAppliedError, ValueError):
-    """The command is larger than `Config.max_command_bytes`. Split it, or store it elsewhere."""
+    """The command exceeds `Config.max_command_bytes`. Split it, or store the data elsewhere."""
 
 
 class OperationIDError(NotAppliedError):
-    """Another command was sent with this `operation_id`; this one has no effect."""
+    """The `operation_id` was already used for a different command. This command had no effect."""
 
 
 class SessionForgottenError(NotAppliedError):
-    """The session of a client is not known any more. The client opens another by itself."""
+    """The client's session has expired or was evicted. The client opens a new one automatically."""
 
 
 class DiskFullError(NotAppliedError):
-    """The disk of the leader is (almost) full; nothing was written. Free some space there."""
+    """The leader's disk is full or nearly full, so nothing was written. Free some space on it."""
 
 
 class ShutdownNotAppliedError(RaftShutdownError, NotAppliedError):
-    """The node was shut down before it took the command: it certainly has no effect."""
+    """The node was shut down before it accepted the command, so the command had no effect."""
 
 
 class ShutdownOutcomeUnknownError(RaftShutdownError, OutcomeUnknownError):
-    """The node was shut down while the command was under way: it may or may not take effect."""
+    """The node was shut down while the command was in flight. It may or may not take effect."""
 
 
 class LeadershipLostError(OutcomeUnknownError):
-    """Leadership ended while the command was under way: it may or may not take effect."""
+    """Leadership was lost while the command was in flight. It may or may not take effect."""
 
 
 class AbortedByRestoreError(OutcomeUnknownError):
-    """A user restore dropped what was in flight: it may or may not have taken effect."""
+    """`Raft.restore` aborted the command while it was in flight. It may have taken effect."""
 
 
 class AnswerLostError(OutcomeUnknownError):
-    """The command took effect once (`raft.sessions`), but its answer is not known any more."""
+    """The command was applied, but its result is no longer available or could not be delivered."""
 
 
 class StorageFailedError(OutcomeUnknownError):
-    """The leader's own log store failed; other members may have stored the entry."""
+    """The leader's log store failed. Other servers may have stored the entry and may commit it."""
 
 
-# ---- membership and start-up ----
+# ---- membership and startup ----
 
 
 class NotVoterError(NotAppliedError):
-    """The local node is not a voter of the configuration given to `bootstrap_cluster`."""
+    """The local node is not a voter in the configuration passed to `bootstrap_cluster`."""
 
 
 class CantBootstrapError(NotAppliedError):
-    """The node has state already. Bootstrap blank nodes, or again with the same configuration."""
+    """The node cannot be bootstrapped, because it already has state.
+
+    Bootstrap only new nodes, or repeat the call with the same configuration.
+    """
 
 
 class CantRecoverError(RaftError):
-    """The stores hold nothing that a cluster could be recovered from; nothing was changed."""
+    """The stores contain no state to recover a cluster from. Nothing was changed."""
 
 
 class ConfigurationChangedError(NotAppliedError, ValueError):
-    """The configuration has changed since `prev_index`. Read it again and decide anew."""
+    """The configuration has changed since `prev_index`. Read it again before you retry."""
 
 
 class InvalidConfigurationError(NotAppliedError, ValueError):
-    """The change would make a configuration that cannot work; the message names the fault."""
+    """The membership change would produce an invalid configuration. The message says why."""
 
 
 class NoSuchServerError(InvalidConfigurationError):
-    """No member has this id: it is misspelt, or an earlier call, of unknown outcome, removed it."""
+    """No member of the cluster has this id.
+
+    The id may be misspelled, or an earlier call whose outcome was unknown may have removed the
+    server.
+    """
 
 
 class CatchUpError(RaftError):
-    """The new server did not catch up in time and has no vote. If it was added, it is a non-voter.
+    """The new server did not catch up with the log in time, so it was not made a voter.
 
-    Find out why it lags, then call `add_voter` again, or `remove_server`.
+    If it was added, it remains a non-voter. Find out why it lags, and then call either `add_voter`
+    again or `remove_server`.
     """
 
 
 class CatchUpInProgressError(CatchUpError):
-    """An earlier call has the new server catch up already. This one changes nothing."""
+    """The new server is already catching up because of an earlier call. This call had no effect."""
 
 
 class LeadershipTransferError(RaftError):
-    """Leadership was not handed over, or not in time; the message says why. Try again."""
+    """The leadership transfer failed or timed out. The message says why. You can try again."""
 
 
 class InvalidConfigError(RaftError, ValueError):
-    """A field of `Config`, or an argument, is out of range; the message names it and the bound."""
+    """A `Config` setting or an argument is invalid. The message names it and its valid range."""
 
 
 class ClusterMismatchError(RaftError):
-    """Data or peer belong to another cluster. Check addresses and data directories."""
+    """The data or the peer belongs to a different cluster. Check addresses and data directories."""
 
 
 class UnsupportedProtocolError(RaftError):
-    """A peer speaks a protocol version this library does not. Upgrade the older side."""
+    """A peer uses an unsupported protocol version. Upgrade the older of the two servers."""
 
 
 class ForkedProcessError(RaftError):
-    """A node was used in a forked child, where its threads do not exist.
+    """A node was used in a forked child process, where its threads do not exist.
 
-    Create the node after the fork (gunicorn: in `post_fork`, not with `preload_app`;
-    uWSGI: with `lazy-apps`).
+    Create the node after the fork. With gunicorn, create it in `post_fork` and do not use
+    `preload_app`. With uWSGI, use `lazy-apps`.
     """
 
 
 class DeadlockError(RaftError):
-    """FSM code waited for a future of its own node, which only the FSM thread can answer."""
+    """State machine code tried to wait for its own node, which would block forever."""
 
 
 class NoThreadError(RaftError):
-    """A thread could not be started, so one operation failed. The node goes on."""
+    """An operation failed because a thread could not be started. The node keeps running."""
 
 
-# ---- state machine, snapshots ----
+# ---- state machines and snapshots ----
 
 
 class FSMError(RaftError):
-    """`FSM.apply` raised something that the caller cannot get as it is; the message names it.
+    """`FSM.apply` raised an exception that cannot be passed to the caller unchanged.
 
-    It was a `RaftError`, which would lie about the outcome; a `SystemExit`, which would end the
-    caller (both are the `__cause__`); or of a class that this process has not imported.
+    The message names the exception, which is one of the following:
+
+    - A `RaftError`, which would misreport the command's outcome. It is the `__cause__`.
+    - A `SystemExit`, which would terminate the caller. It is the `__cause__`.
+    - An instance of a class that the caller's process has not imported.
     """
 
 
 class FSMFailedError(RaftError):
-    """The state machine halted this node at the entry `index`; the message says what to do.
+    """The state machine failed at the log entry `index` and halted this node.
 
-    `Raft.failure` holds it; its `__cause__` is what the state machine raised.
+    The message says what to do. This error is available as `Raft.failure`, and its `__cause__` is
+    the exception that the state machine raised.
     """
 
     def __init__(self, message: str, index: int = 0) -> None:
@@ -232,15 +252,18 @@ class FSMFailedError(RaftError):
 
 
 class FSMHaltError(Exception):
-    """Raised by an FSM to halt the node: this machine, not the command, is at fault."""
+    """Raise this in a state machine to halt the node.
+
+    Use it when the fault lies with the local server and not with the command.
+    """
 
 
 class NothingNewToSnapshotError(RaftError):
-    """Nothing was applied since the last snapshot, so there is nothing to write."""
+    """No snapshot was taken, because nothing has been applied since the last one."""
 
 
 class SnapshotError(RaftError):
-    """A snapshot could not be taken, read or installed; the message says which and why."""
+    """A snapshot could not be taken, read or installed. The message gives the reason."""
 
 
 class SnapshotCorruptError(SnapshotError):
@@ -248,15 +271,21 @@ class SnapshotCorruptError(SnapshotError):
 
 
 class SnapshotVersionError(SnapshotError):
-    """The snapshot was written by a newer version of this library. Upgrade; nothing was changed."""
+    """The snapshot was written by a newer version of this library. Upgrade to read it.
+
+    Nothing was changed.
+    """
 
 
 class TooOldError(SnapshotError):
-    """An entry or a snapshot needs more than this program knows. Install the newer program."""
+    """A log entry or a snapshot requires newer code than this server is running.
+
+    Upgrade the application or this library on this server.
+    """
 
 
 def too_old(what: str, lacking: str) -> TooOldError:
-    """Return the error of a server that waits at an entry or a snapshot."""
+    """Return the error for an entry or a snapshot that needs a feature this server is missing."""
     return TooOldError(f"the program of this server is too old: {what} needs {lacking}")
 
 
@@ -264,17 +293,18 @@ def too_old(what: str, lacking: str) -> TooOldError:
 
 
 class LogNotFoundError(RaftError, LookupError):
-    """The log has no entry at this index: it is above the end, or was never stored."""
+    """The log has no entry at this index. The index is past the last entry, or was never stored."""
 
 
 class LogCompactedError(LogNotFoundError):
-    """The entry was removed by compaction; a snapshot covers it."""
+    """The entry was removed by log compaction, and is covered by a snapshot."""
 
 
 class LogCorruptError(RaftError):
-    """A stored entry, at `index`, does not match its checksum: the disk has changed it.
+    """The stored entry at `index` is corrupt: it does not match its checksum.
 
-    Other servers send it again. Where there is no other voter, restore a backup of the store.
+    The node gets the entry again from another server. If there is no other voter, restore the store
+    from a backup.
     """
 
     def __init__(self, message: str, index: int = 0) -> None:
@@ -283,21 +313,24 @@ class LogCorruptError(RaftError):
 
 
 class LogGapError(RaftError):
-    """The log does not join the newest snapshot. Rebuild this node (`raft help backup`)."""
+    """There is a gap between the latest snapshot and the log.
+
+    Rebuild this node, as described in `raft help backup`.
+    """
 
 
 class CommittedConflictError(RaftError):
-    """A leader offered other content for an entry that is committed here: it is not followed.
+    """A leader sent an entry that conflicts with a committed entry, so this node rejected it.
 
-    Two clusters got mixed up, or a disk lost what it had acknowledged. Rebuild the server that the
-    others contradict (docs/backup.md).
+    Either two clusters were mixed up, or a disk lost writes that it had acknowledged. Rebuild the
+    server that disagrees with the others (see docs/backup.md).
     """
 
 
 class UnsettledSnapshotError(RaftInternalError):
-    """This node holds a user restore that was never committed. The cluster went on without it.
+    """This node holds a snapshot from `Raft.restore` that the cluster never committed.
 
-    Remove the server from the cluster, empty its directory, and add it again.
+    Remove the server from the cluster, empty its data directory, and add it again.
     """
 
 
@@ -306,13 +339,14 @@ class KeyNotFoundError(RaftError, LookupError):
 
 
 class StoreError(RaftError):
-    """A store could not read or write; the message carries the cause, on the store's own disk."""
+    """A store could not read from or write to its disk. The message gives the cause."""
 
 
 class StoreLockedError(StoreError):
-    """The store is open already, here or in another process, such as a web server's other worker.
+    """The store is already open, in this process or in another one such as a second web worker.
 
-    One process runs a node, with as many threads as it likes. `backup()` copies a live store.
+    Only one process can run a node, although any number of its threads can use the node. To copy a
+    store that is in use, call `backup()`.
     """
 
 
@@ -321,26 +355,29 @@ class StoreClosedError(StoreError):
 
 
 class LogMovedError(StoreError):
-    """The log has moved to a `SegmentLog`: give the node that one as its log store."""
+    """The log was migrated to a `SegmentLog`. Pass that to the node as its log store."""
 
 
 class StoreReadOnlyError(StoreError):
-    """The store was opened for reading only. Open it without `read_only` to write."""
+    """The store was opened read-only. To write to it, open it without `read_only`."""
 
 
 class StoreVersionError(StoreError):
-    """The file was written by a newer version of this library. Upgrade; nothing was changed."""
+    """The store's file was written by a newer version of this library. Upgrade to open it.
+
+    Nothing was changed.
+    """
 
 
 class IncompatibleLogStoreError(RaftError):
-    """The log store lacks a contract that the configuration asks for."""
+    """The log store does not implement an optional interface that the settings require."""
 
 
 # ---- transports ----
 
 
 class TransportError(RaftError):
-    """A remote call failed: no connection, no answer in time, or an error as the answer."""
+    """An RPC failed: the connection failed, the call timed out, or the peer returned an error."""
 
 
 class TransportShutdownError(TransportError):
@@ -348,35 +385,35 @@ class TransportShutdownError(TransportError):
 
 
 class BindError(TransportError, OSError):
-    """The transport cannot listen at its address: it is in use, or not of this machine."""
+    """The transport cannot listen on its address, which is in use or belongs to another host."""
 
 
 class PeerUnreachableError(TransportError):
-    """No connection to the peer could be made."""
+    """The transport could not connect to the peer."""
 
 
 class ConnectionLostError(TransportError):
-    """The connection broke before the answer came; the peer may still act on the request."""
+    """The connection broke before the response arrived. The peer may still process the request."""
 
 
 class RPCTimeoutError(TransportError, TimeoutError):
-    """The peer did not answer in time; it may still act on the request."""
+    """The peer did not respond in time. It may still process the request."""
 
 
 class RemoteError(TransportError):
-    """The peer answered with an error, which the message quotes."""
+    """The peer responded with an error, which is quoted in the message."""
 
 
 class ProtocolError(TransportError):
-    """The peer sent bytes that are not of this protocol. The connection is closed."""
+    """The peer sent data that violates the wire protocol. The connection is closed."""
 
 
 class WrongServerError(TransportError):
-    """Another server answered at this address. Its answers are ignored."""
+    """A different server than expected responded at this address. Its responses are ignored."""
 
 
 class PipelineNotSupportedError(TransportError):
-    """The transport declines pipelining; plain calls are used instead."""
+    """The transport does not support pipelining, so the node sends one request at a time."""
 
 
 class PipelineShutdownError(TransportError):
@@ -384,7 +421,7 @@ class PipelineShutdownError(TransportError):
 
 
 def origin(error: BaseException) -> str:
-    """Return where the user's code raised an error: the line that was called, and the last one."""
+    """Return `file:line` for the first and last frames of a traceback outside this package."""
     lines = [
         f"{frame.f_code.co_filename}:{line}"
         for frame, line in traceback.walk_tb(error.__traceback__)

@@ -1,8 +1,9 @@
-"""What the methods of `Raft` return: futures that are answered on every path.
+"""The futures that the methods of `Raft` return. Each is guaranteed to complete.
 
-They are `concurrent.futures.Future`s, so `result(timeout)`, `wait`, `as_completed` and
-`asyncio.wrap_future` work on them, with the original's accessors beside. They are born running:
-`cancel()` is always False. The first answer counts, a later one is ignored.
+They subclass `concurrent.futures.Future`, so they work with `wait`, `as_completed` and
+`asyncio.wrap_future`. They also have the accessors of hashicorp/raft's futures. A future starts in
+the running state, so `cancel()` always returns False. The first result or error completes a future,
+and later ones are ignored.
 """
 
 from __future__ import annotations
@@ -30,29 +31,30 @@ T = TypeVar("T")
 
 _log = get_logger(__name__)
 
-# The base class's words for a future without and with an answer.
+# The values of `_state` that `concurrent.futures.Future` uses before and after completion.
 _RUNNING, _FINISHED = "RUNNING", "FINISHED"
-_LONGEST_WAIT = 1e9  # seconds; platforms differ in how much longer they can wait
+# Timeouts are capped at this many seconds, because some platforms reject much longer waits.
+_LONGEST_WAIT = 1e9
 
 
 class FutureHost(Protocol):
-    """What a future needs of the node that made it."""
+    """The services that a future needs from the node that created it."""
 
     relay: Relay
-    """Wakes the callers."""
+    """The wake-up chain that wakes the threads waiting for this node's futures."""
 
     def gate(self) -> Gate:
-        """Return what a caller waits at."""
+        """Return a new wake-up signal for a caller to wait on."""
 
     def run_callback(self, callback: Callable[[], None]) -> None:
         """Run user code on the node's events thread."""
 
     def check_may_wait(self) -> None:
-        """Raise where waiting for this node could never end."""
+        """Raise an exception if waiting for this node on the calling thread would block forever."""
 
 
 class _Standalone:
-    """The host of futures that belong to no node."""
+    """The host for futures that do not belong to a node. It runs callbacks inline."""
 
     relay = Relay()
 
@@ -62,68 +64,78 @@ class _Standalone:
     def run_callback(self, callback: Callable[[], None]) -> None:
         try:
             callback()
-        except Exception:  # noqa: BLE001 - user code, and the base class logs it as well
+        # Log errors from user callbacks, as `concurrent.futures.Future` does.
+        except Exception:  # noqa: BLE001
             _log.exception("callback failed")
 
     def check_may_wait(self) -> None:
-        """Somebody else answers."""
+        """Allow every wait, because a standalone future does not depend on a node's threads."""
 
 
 STANDALONE: FutureHost = _Standalone()
 
 
 class Future(concurrent.futures.Future[T], Generic[T]):
-    """The answer to one request, given exactly once.
+    """The eventual result of one request. It completes exactly once.
 
-    Callbacks run on the node's events thread, never on one that consensus needs. A signal handler
-    may do everything with a future: neither those who wait nor the one who answers hold a lock.
+    Callbacks run on the node's events thread, so they cannot delay consensus. All methods are safe
+    to call from a signal handler, because neither waiting for a future nor completing it holds a
+    lock.
     """
 
     _state = _RUNNING
     _result: Any = None
     _exception: BaseException | None = None
-    _is_shared = False  # somebody waits by the base class's means, or did
+    # True once `concurrent.futures.wait` or `as_completed` has been used on this future.
+    _is_shared = False
 
     def __init__(self, host: FutureHost = STANDALONE) -> None:
-        # The base class's `__init__` would cost more than all the rest, see `__getattr__`.
+        # `super().__init__()` is skipped, because it would cost more than everything else here.
+        # `__getattr__` creates the base class's attributes on demand.
         self._host = host
-        self._unanswered = [True]  # the first answer takes it
-        self._followers: list[Callable[[], object]] = []  # to be called once there is an answer
+        # The first thread to pop this token completes the future. `pop` is atomic, so no lock is
+        # needed.
+        self._unanswered = [True]
+        self._followers: list[Callable[[], object]] = []  # called when the future completes
 
     def __getattr__(self, name: str) -> Any:
-        """Make what `concurrent.futures.wait` and its like need, when they ask for it first."""
+        """Create `_condition` and `_waiters` when `concurrent.futures` first accesses them."""
         if name not in ("_condition", "_waiters"):
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         self._is_shared = True
         made = getattr(concurrent.futures.Future(), name)
-        return self.__dict__.setdefault(name, made)  # in one step: all get the same
+        # `setdefault` is atomic, so racing threads all get the same object.
+        return self.__dict__.setdefault(name, made)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} at {id(self):#x} state={self._state.lower()}>"
 
     def done(self) -> bool:
-        """Tell whether there is an answer."""
+        """Return True if the future has completed with a result or an error."""
         return self._state == _FINISHED
 
     def cancelled(self) -> bool:
-        """Return False; see `cancel`."""
+        """Return False, because these futures cannot be cancelled."""
         return False
 
     def running(self) -> bool:
-        """Tell whether there is no answer yet: a future is running from its birth on."""
+        """Return True until the future completes. It is running from the moment it is created."""
         return not self.done()
 
     def cancel(self) -> bool:
-        """Return False: a request that was handed over cannot be taken back."""
+        """Return False, because a request cannot be withdrawn once it has been submitted."""
         return False
 
     def result(self, timeout: float | None = None) -> T:
-        """Wait for the answer and return it, or raise it if it is an error.
+        """Wait for the request to complete, and return its result or raise its error.
 
-        `timeout` is the caller's own, in seconds (0: do not wait, None: no limit): its
-        `ResultTimeoutError`, a `TimeoutError`, ends only this wait, and the request goes on. On the
-        FSM thread an unanswered future raises `DeadlockError`, in a forked child
-        `ForkedProcessError`.
+        `timeout` is in seconds: 0 does not wait, and None waits without a limit. It limits only
+        this call and does not cancel the request.
+
+        Raises:
+            ResultTimeoutError: The timeout expired. This is a subclass of `TimeoutError`.
+            DeadlockError: The future is not done, and the caller is the node's state machine.
+            ForkedProcessError: The future is not done, and the caller is in a forked child.
         """
         if self._state != _FINISHED:
             self._wait(timeout)
@@ -133,40 +145,43 @@ class Future(concurrent.futures.Future[T], Generic[T]):
             value: T = self._result
             return value
         finally:
-            del self  # a traceback that refers to us, and we to it, would live on
+            del self  # Break the reference cycle between this future and the exception's traceback.
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Wait for the answer and return the error, or None."""
+        """Wait for the request to complete, and return its error, or None if it succeeded."""
         if self._state != _FINISHED:
             self._wait(timeout)
         return self._exception
 
     def error(self, timeout: float | None = None) -> BaseException | None:
-        """Wait for the answer and return the error, or None (the original's accessor)."""
+        """Wait like `exception`, and return the error or None. This is hashicorp/raft's name."""
         return self.exception(timeout)
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[T]], object]) -> None:
-        """Have `fn(self)` called on the node's events thread once there is an answer."""
+        """Schedule `fn(self)` to run on the node's events thread once the future is done."""
         self._followers.append(partial(self._host.run_callback, partial(_call, fn, self)))
         if self.done():
             self._tell_followers()
 
     def set_result(self, result: T) -> None:
-        """Answer with a value, for the first time."""
+        """Complete the future with a result. Raise `InvalidStateError` if it is already done."""
         if not self.respond(result):
             raise concurrent.futures.InvalidStateError(f"{self!r} has an answer")
 
     def set_exception(self, exception: BaseException | None) -> None:
-        """Answer with an error, for the first time."""
+        """Complete the future with an error. Raise `InvalidStateError` if it is already done."""
         if not self._answer(None, exception):
             raise concurrent.futures.InvalidStateError(f"{self!r} has an answer")
 
     def respond(self, value: T) -> bool:
-        """Complete with a result; return False if the future was done already."""
+        """Complete the future with a result. Return False if it was already done."""
         return self._answer(value, None)
 
     def fail(self, error: BaseException) -> bool:
-        """Answer with an error, or a copy; return False if there was an answer already."""
+        """Complete the future with an error. Return False if it was already done.
+
+        A `RaftError` is copied, so that the same instance can be used to fail many futures.
+        """
         return self._answer(None, own_copy(error))
 
     def _answer(self, value: T | None, error: BaseException | None) -> bool:
@@ -176,12 +191,13 @@ class Future(concurrent.futures.Future[T], Generic[T]):
             return False
         self._result, self._exception = value, error
         self._state = _FINISHED
-        # A thread that comes to wait from now on sees the state. The others have left a trace.
+        # A thread that starts waiting after this point sees the new state. Earlier waiters have
+        # already registered themselves, and are notified below.
         if self._followers:
             self._tell_followers()
         if self._is_shared:
-            # They are told under the base class's lock. The thread that holds it may be in the
-            # midst of a signal handler that waits for the thread we are on.
+            # Notifying `concurrent.futures` waiters requires the base class's lock. Do not block on
+            # it: its holder may be running a signal handler that is waiting for this thread.
             if self._condition.acquire(False):
                 self._tell_waiters()
             else:
@@ -189,7 +205,10 @@ class Future(concurrent.futures.Future[T], Generic[T]):
         return True
 
     def _tell_waiters_later(self) -> None:
-        """Have a thread of its own wait for the lock: all others may be waited for."""
+        """Notify the waiters from a new thread, which can safely block on the base class's lock.
+
+        The lock's holder could be waiting for any of the existing threads.
+        """
 
         def run() -> None:
             self._condition.acquire()
@@ -197,11 +216,11 @@ class Future(concurrent.futures.Future[T], Generic[T]):
 
         try:
             THREADS.spawn("raft-answer", run)
-        except RuntimeError:  # the system has no thread left
+        except RuntimeError:  # the system is out of threads
             self._host.run_callback(run)
 
     def _tell_waiters(self) -> None:
-        """Tell those who wait by the base class's means; holding its lock, which is released."""
+        """Notify `concurrent.futures` waiters, then release the caller's lock on `_condition`."""
         try:
             for waiter in self._waiters:
                 if self._exception is None:
@@ -216,11 +235,14 @@ class Future(concurrent.futures.Future[T], Generic[T]):
             try:
                 follower = self._followers.pop(0)
             except IndexError:
-                return  # somebody else had it first
+                return  # another thread took the last listener
             follower()
 
     def _wait(self, timeout: float | None) -> None:
-        """Wait for the answer; raises `ResultTimeoutError`, or at once where no wait can end."""
+        """Block until the future is done, or raise `ResultTimeoutError` after `timeout` seconds.
+
+        If the wait could never end, raise an error immediately.
+        """
         if sys.is_finalizing():
             raise ShutdownOutcomeUnknownError(
                 "Python is ending, and runs no other thread any more: nobody can answer. Leave the"
@@ -233,7 +255,8 @@ class Future(concurrent.futures.Future[T], Generic[T]):
         wake = partial(relay.open, place)
         try:
             self._followers.append(wake)
-            if self._state != _FINISHED:  # or it came meanwhile, from one who did not see us
+            # Check again, because the future may have completed before `wake` was registered.
+            if self._state != _FINISHED:
                 gate.wait(None if timeout is None else min(max(timeout, 0.0), _LONGEST_WAIT))
         finally:
             relay.leave(place)
@@ -241,21 +264,23 @@ class Future(concurrent.futures.Future[T], Generic[T]):
             try:
                 self._followers.remove(wake)
             except ValueError:
-                pass  # it is being answered
+                pass  # another thread is completing the future right now
             raise ResultTimeoutError("no answer yet: the request goes on, its outcome is not known")
 
 
 def _keep(_: object) -> None:
-    """Undo nothing."""
+    """Do nothing. This is the default `undo` callback of `aside`."""
 
 
 def aside(
     work: Callable[[], T], runtime: Runtime = THREADS, undo: Callable[[T], object] = _keep
 ) -> T:
-    """Do what takes a lock, or several steps, where no signal handler can interrupt it.
+    """Call `work` on a thread that signal handlers cannot interrupt, and return its result.
 
-    The program's first thread has another one do it, and waits. So a handler may call whatever
-    needs the lock. If it raises, the work is done all the same, and `undo` gets what came of it.
+    Use this for work that takes a lock or must not stop halfway. Signal handlers run on the
+    interpreter's main thread, so that thread delegates to a helper thread and waits. A handler can
+    then safely call code that needs the same lock. If a handler raises during the wait, the work
+    still finishes, and its result is passed to `undo`.
     """
     if not may_run_handlers(runtime):
         return work()
@@ -264,7 +289,7 @@ def aside(
     def run() -> None:
         try:
             outcome = work()
-        except BaseException as error:  # noqa: BLE001 - it is the caller's
+        except BaseException as error:  # noqa: BLE001 - the future passes it on to the caller
             future.fail(error)
         else:
             if not future.respond(outcome):
@@ -273,7 +298,7 @@ def aside(
     try:
         try:
             start_thread("raft-aside", run)
-        except RuntimeError:  # the system has no thread left, or Python is ending
+        except RuntimeError:  # the system is out of threads, or the interpreter is exiting
             return work()
         return future.result()
     except BaseException:
@@ -289,45 +314,51 @@ def _call(fn: Callable[[Any], object], future: Future[Any]) -> None:
 
 
 class IndexFuture(Future[T]):
-    """A future of something that takes a place in the log."""
+    """A future for a request that appends an entry to the log."""
 
     _index = NO_INDEX
 
     def index(self) -> int:
-        """Return the log index, 0 until one is given; meaningful once answered."""
+        """Return the entry's log index, or 0 if it has none yet. Final once the future is done."""
         return self._index
 
     def set_index(self, index: int) -> None:
-        """Record the log index; the leader does, when it dispatches the entry."""
+        """Record the entry's log index. The leader calls this when it dispatches the entry."""
         self._index = index
 
 
 class ApplyFuture(IndexFuture[Any]):
-    """The future of `Raft.apply`."""
+    """The future that `Raft.apply` returns."""
 
     def response(self) -> Any:
-        """Return what `FSM.apply` returned, or what it raised; waits for the answer."""
+        """Wait for the command, and return the result of `FSM.apply`.
+
+        If the command failed, return the exception instead of raising it.
+        """
         error = self.exception()
         return error if error is not None else self.result()
 
 
 class ConfigurationFuture(IndexFuture[Configuration]):
-    """The future of `Raft.get_configuration`."""
+    """The future that `Raft.get_configuration` returns."""
 
     def configuration(self) -> Configuration:
-        """Return the configuration; waits for the answer."""
+        """Wait for the request to complete, and return the cluster configuration."""
         return self.result()
 
 
 class SnapshotFuture(Future[str]):
-    """The future of `Raft.snapshot`; its result is the snapshot's id."""
+    """The future that `Raft.snapshot` returns. Its result is the snapshot's id."""
 
     def __init__(self, host: FutureHost = STANDALONE) -> None:
         super().__init__(host)
         self._opener: Callable[[], tuple[SnapshotMeta, SnapshotReader]] | None = None
 
     def open(self) -> tuple[SnapshotMeta, SnapshotReader]:
-        """Open the snapshot just taken; works once, as in the original. Waits for the answer."""
+        """Wait until the snapshot has been taken, and return its metadata and a reader.
+
+        As in hashicorp/raft, this works only once. A second call raises `SnapshotError`.
+        """
         self.result()
         opener, self._opener = self._opener, None
         if opener is None:
@@ -335,5 +366,5 @@ class SnapshotFuture(Future[str]):
         return opener()
 
     def set_opener(self, opener: Callable[[], tuple[SnapshotMeta, SnapshotReader]]) -> None:
-        """Record how to open the snapshot."""
+        """Set the function that `open` calls to open the snapshot."""
         self._opener = opener

@@ -1,11 +1,13 @@
-"""The contracts between Raft and what is plugged into it: state machine, stores, transport.
+"""The interfaces between a node and its pluggable parts: state machine, stores and transport.
 
-Most are `Protocol`s: a class fits by having the methods. Optional abilities are contracts of their
-own, recognised once, where the object comes in. Names and meaning follow the original; what is
-added beyond it says so. `raft.testing.contracts` has tests that any implementation can run.
+Most are protocols, so a class only needs to have the methods. Each optional feature has its own
+interface, which the node checks for once, when it receives the object. Names and semantics follow
+hashicorp/raft unless a docstring says otherwise. `raft.testing.contracts` has test suites that any
+implementation can run.
 
-An optional contract of the state machine that is no `Protocol` counts where a class inherits from
-it. Applications have methods of such names for themselves, so new ones are made this way.
+Some optional state machine interfaces are base classes, and take effect only through inheritance.
+New ones must be defined that way, because an application's state machine may already have an
+unrelated method of the same name.
 """
 
 from __future__ import annotations
@@ -41,173 +43,213 @@ from raft.metrics import Metrics
 from raft.runtime import Queue
 from raft.types import Configuration, EntryID, Log, ServerAddress, ServerID, SnapshotMeta
 
-# ---- the application ----
+# ---- state machines ----
 
 
 class FSM(Protocol):
-    """The application's state machine. Every method is called on the node's FSM thread.
+    """The application's state machine. The node calls every method on its FSM thread.
 
-    `apply` must be deterministic, what it raises included. docs/state-machines.md is the guide.
+    `apply` must be deterministic, including the exceptions that it raises. See
+    docs/state-machines.md for a guide.
     """
 
     def apply(self, log: Log) -> Any:
-        """Apply one committed command, in log order; what it returns answers the caller.
+        """Apply one committed command, and return the result for its caller.
 
-        An exception is the answer to that command on every replica: the future's `result()` raises
-        it, and the node goes on. These name this machine and halt the node instead, before anything
-        later is applied (`Config.fsm_halt_on` replaces the list): `MemoryError`; `FSMHaltError`;
-        `SystemExit` and `KeyboardInterrupt`; an `OSError` with one of the numbers EIO, ENOSPC,
-        EDQUOT, EROFS, EMFILE, ENFILE, ENOMEM, ENODEV, ENXIO, ESTALE, EACCES, EPERM; a `sqlite3`
-        error that says busy, locked, out of memory, read-only, I/O error, corrupt, full, cannot
-        open or protocol; another driver's `OperationalError`, `InternalError` or `InterfaceError`.
+        Commands are applied in log order. An exception normally becomes the command's result on
+        every replica: the future's `result()` raises it, and the node keeps running.
+
+        The following exceptions indicate a problem with the local server instead. They halt the
+        node before it applies another entry. `Config.fsm_halt_on` replaces this list.
+
+        - `FSMHaltError`, `MemoryError`, `SystemExit` and `KeyboardInterrupt`.
+        - An `OSError` whose errno is EIO, ENOSPC, EDQUOT, EROFS, EMFILE, ENFILE, ENOMEM, ENODEV,
+          ENXIO, ESTALE, EACCES or EPERM.
+        - A `sqlite3` error for one of these conditions: busy, locked, out of memory, read-only, I/O
+          error, corrupt, full, cannot open, or protocol.
+        - An `OperationalError`, `InternalError` or `InterfaceError` of another database driver.
         """
 
     def snapshot(self) -> FSMSnapshot | bytes:
-        """Return the state as of now: in bytes if it is small, else a view that `persist` writes.
+        """Return a snapshot of the current state.
 
-        No command is applied until this returns.
+        Return bytes if the state is small. Otherwise return an `FSMSnapshot`, a point-in-time view
+        that the node writes out on another thread. No command is applied until this method returns.
         """
 
     def restore(self, reader: BinaryIO) -> None:
-        """Replace the whole state by what a snapshot holds; drop all old state first.
+        """Discard the current state, and replace it with the snapshot in `reader`.
 
-        The reader is a buffered file that cannot seek: `pickle.load`, `io.TextIOWrapper` and
-        `for line in reader` take it. It is closed when this returns.
+        `reader` is a buffered binary file that is not seekable. It works with `pickle.load`,
+        `io.TextIOWrapper` and `for line in reader`. The node closes it when this method returns.
         """
 
 
 @runtime_checkable
 class BatchingFSM(Protocol):
-    """An FSM that takes several entries at once; `apply` is then not called."""
+    """A state machine that applies entries in batches. The node then does not call `apply`."""
 
     def apply_batch(self, logs: Sequence[Log]) -> Sequence[Any]:
-        """Apply commands in order, one answer each; configuration entries come along.
+        """Apply entries in order, and return one result for each.
 
-        Look at `log.type`. Raising, or a wrong number of answers, halts the node: catch what a
-        command raises, and return it as the answer.
+        The batch can include configuration entries, so check `log.type`. The node halts if this
+        method raises or returns the wrong number of results. If a command fails, catch the
+        exception and return it as that command's result.
         """
 
 
 @runtime_checkable
 class ConfigurationStore(Protocol):
-    """An FSM that wants to know the membership, too."""
+    """A state machine that is also notified of changes to the cluster's membership."""
 
     def store_configuration(self, index: int, configuration: Configuration) -> None:
-        """Take note of a committed configuration; raising halts the node.
+        """Record a committed configuration. If this raises, the node halts.
 
-        Each restore is followed by a call with what the snapshot says; raising there fails it.
+        It is also called after each restore, with the snapshot's configuration. An exception in
+        that call makes the restore fail.
         """
 
 
 @runtime_checkable
 class QueryableFSM(Protocol):
-    """An FSM that answers questions, for `Raft.query` (beyond the original)."""
+    """A state machine that serves read-only queries for `Raft.query` (not in hashicorp/raft)."""
 
     def query(self, question: bytes) -> Any:
-        """Answer a question about the state, and change nothing.
+        """Return the result of a read-only query. This method must not change the state.
 
-        It is called between two commands, so it needs no lock. Until it returns, no command is
-        applied. An exception goes to the one who asked. A `raft.Future` is an answer that comes
-        later: `apply` may give it, by `respond`. It is done when nobody waits for it any more.
+        It runs between commands, so it needs no lock, but no command is applied until it returns.
+        An exception is passed to the caller.
+
+        To respond later, return a `raft.Future` and call its `respond` method from `apply`. The
+        future also becomes done when the caller stops waiting for it.
         """
 
 
 class Wake(NamedTuple):
-    """When a state machine wants to be given a command, whoever else writes."""
+    """A command that a state machine wants the leader to append at a given time."""
 
     term: int
-    """Of the latest entry that it has applied."""
+    """The term of the last entry that the state machine has applied."""
     at: int
-    """In nanoseconds, as `Log.appended_at`; at once if another term has begun."""
+    """When to append the command, in nanoseconds on the clock of `Log.appended_at`.
+
+    If a term later than `term` has begun, the command is appended immediately.
+    """
     command: bytes
 
 
 class TimedFSM(ABC):
-    """To inherit from: an FSM for which time passes, by the entries of the log."""
+    """Base class for a state machine with timers that run on the timestamps of log entries."""
 
     @abstractmethod
     def wake(self) -> Wake | None:
-        """Return what the leader is to put into the log, and when; any thread, never blocks."""
+        """Return the next command for the leader to append and its time, or None.
+
+        Can be called from any thread, and must not block.
+        """
 
 
 class FarewellFSM(ABC):
-    """To inherit from: an FSM that gives things to clients, and takes them back when these end."""
+    """Base class for a state machine that releases a client's resources when the client exits."""
 
     @abstractmethod
     def farewell(self, session: bytes) -> bytes:
-        """Return the command for the end of a client; its session stands in `Log.extensions`."""
+        """Return the command to apply when the client that owns `session` has exited.
+
+        `session` is the session name that the client's entries carry in `Log.extensions`.
+        """
 
     def absence(self, who: bytes) -> bytes:
-        """Return the command for clients that may have ended, or nothing; any thread, never blocks.
+        """Return the command to apply when clients may have exited, or `b""` for no command.
 
-        `who` is the session of a client whose connection has closed, or the `name_in_log` of a
-        server that has not answered the leader for two seconds.
+        `who` is either the session of a client whose connection has closed, or the `name_in_log` of
+        a server that has not responded to the leader for two seconds. Can be called from any
+        thread, and must not block.
         """
         return b""
 
 
 class VersionedFSM(ABC):
-    """To inherit from: an FSM whose `apply` changes from one program to the next.
+    """Base class for a state machine whose `apply` changes between releases of the application.
 
-    All servers go by the old rules until every voter has the new program, and then change at the
-    same entry. docs/state-machines.md is the guide.
+    During a rolling upgrade, all servers keep the old behavior until every voter runs the new code.
+    Then they all switch at the same log entry. See docs/state-machines.md for a guide.
     """
 
     version: int
-    """What this program knows. Raise it by one whenever `apply` learns or changes something."""
+    """The highest version that this code supports. Add one whenever `apply` changes behavior."""
 
     @abstractmethod
     def use_version(self, version: int) -> None:
-        """Go by the rules of a version from now on; 0 stands for those before the first.
+        """Switch to the behavior of `version`. Version 0 is the behavior from before versioning.
 
-        It is called at the start, at the entry that raises the version, and before and after
-        `restore`. The library stores the version: it is not part of your state.
+        The node calls this at startup, at the entry that raises the version, and before and after
+        `restore`. The library stores the version, so do not include it in your state.
         """
 
 
 class PartsFSM(ABC):
-    """The state machine of `raft.shared`, as a node sees it. Any thread calls, but for `use`."""
+    """The node's interface to the state machine of `raft.shared`.
+
+    All methods except `use` can be called from any thread.
+    """
 
     newest: int
-    """The version that this release knows."""
+    """The highest version of the shared primitives that this release supports."""
 
     @abstractmethod
     def use(self, version: int) -> None:
-        """Take the commands of a version, and of those before it."""
+        """Accept the commands of `version` and of all earlier versions from now on."""
 
     @abstractmethod
     def is_used(self) -> bool:
-        """Tell whether no server can do without the parts."""
+        """Return True if the shared primitives are in use, so that every server must have them."""
 
     @abstractmethod
     def fault_of(self, command: bytes) -> str:
-        """Return why a command could halt servers; empty if it cannot, or is not for the parts."""
+        """Return the reason to reject a command that could halt servers, or an empty string.
+
+        Commands that are not addressed to the shared primitives are never rejected.
+        """
 
     @abstractmethod
     def functions(self) -> dict[str, dict[str, Any]]:
-        """Return the numbers of each durable function: runs by state, workers, and events."""
+        """Return statistics for each durable function: runs by state, workers, and event counts."""
 
     @abstractmethod
     def highest_token(self, entries: int) -> int:
-        """Return the highest token ahead of the log's time, after so many more entries."""
+        """Return the highest fencing token that `entries` more entries could issue.
+
+        Tokens also rise with the log's timestamps. The result covers the case that they are already
+        ahead of those timestamps.
+        """
 
     @abstractmethod
     def behind_restore(self, token: int, now: int) -> bytes:
-        """Return the command after which tokens are above one; empty if none is needed."""
+        """Return the command to append after a restore, so that new fencing tokens exceed `token`.
+
+        `now` is the leader's time in nanoseconds. Return `b""` if no command is needed.
+        """
 
     def advance_clock(self, passed: int, stamp: int) -> bytes:
-        """Return the command that says: `passed` nanoseconds are over, and it is now `stamp`."""
+        """Return a command that advances the state machine's clock by `passed` nanoseconds.
+
+        `stamp` is the log timestamp that corresponds to the new time.
+        """
         return b""
 
 
 class WrappingFSM:
-    """To inherit from: an FSM round another one, whose inherited contracts count, too."""
+    """Base class for a state machine that wraps another one, which is stored in `fsm`.
+
+    The node also looks for optional base classes, such as `VersionedFSM`, on the wrapped one.
+    """
 
     fsm: FSM
 
 
 def layers(fsm: FSM) -> Iterator[FSM]:
-    """Yield a state machine, and those inside it."""
+    """Yield `fsm` and each state machine that it wraps, outermost first."""
     yield fsm
     if isinstance(fsm, WrappingFSM):
         yield from layers(fsm.fsm)
@@ -215,41 +257,42 @@ def layers(fsm: FSM) -> Iterator[FSM]:
 
 @runtime_checkable
 class ComparableFSM(Protocol):
-    """An FSM whose replicas are compared, by `Raft.compare_replicas` (beyond the original)."""
+    """A state machine that supports `Raft.compare_replicas` (not in hashicorp/raft)."""
 
     def digest(self) -> bytes:
         """Return bytes that are equal on all servers that have applied the same commands.
 
-        They may be a hash of the state, or all of it. If `snapshot` returns such bytes,
-        `digest = snapshot` will do. No command is applied until this returns. An exception is
-        logged, and this server takes no part in the comparison.
+        The bytes can be a hash of the state or the entire state. If `snapshot` already returns such
+        bytes, `digest = snapshot` is enough. No command is applied until this method returns. If it
+        raises, the exception is logged and this server is left out of the comparison.
         """
 
 
 class FSMSnapshot(Protocol):
-    """A view of the state machine's state at one index."""
+    """A point-in-time view of a state machine's state, returned by `FSM.snapshot`."""
 
     def persist(self, sink: SnapshotSink) -> None:
-        """Write the state to the sink, on the snapshot thread, while `apply` goes on.
+        """Write the state to `sink`. This runs on the snapshot thread, concurrently with `apply`.
 
-        When this returns the snapshot is complete, unless the sink was cancelled; raise if not.
-        The sink need not be closed. Must not wait for a future of its own node (`DeadlockError`).
+        Returning marks the snapshot as complete, unless the sink was cancelled. To report a
+        failure, raise an exception. You do not need to close the sink. Waiting for a future of the
+        same node raises `DeadlockError`.
 
-        Other threads of the process run only when this one lets the interpreter go. One call into C
-        that works for longer than `Config.leader_lease_timeout` (`json.dumps` of a large
-        structure: a million keys a second) costs a leader its office. Write in pieces, or use
-        `pickle.Pickler(sink).dump`; docs/performance.md has the figures.
+        Avoid long calls into C code, which hold the GIL and block the node's other threads. A call
+        that takes longer than `Config.leader_lease_timeout` makes a leader lose its leadership. For
+        example, `json.dumps` takes about a second per million keys. Write the state in chunks, or
+        use `pickle.Pickler(sink).dump`. See docs/performance.md for measurements.
         """
 
     def release(self) -> None:
-        """Let go of the view; called once, whether `persist` succeeded or not.
+        """Release the view's resources. Called once, whether or not `persist` succeeded.
 
-        What it raises is only logged.
+        An exception from this method is logged and otherwise ignored.
         """
 
 
 class _WholeState:
-    """A view of a state that is in bytes already."""
+    """An `FSMSnapshot` for a state that `FSM.snapshot` has already serialized to bytes."""
 
     def __init__(self, state: bytes) -> None:
         self._state = state
@@ -258,11 +301,11 @@ class _WholeState:
         sink.write(self._state)
 
     def release(self) -> None:
-        """There is nothing to let go of."""
+        """Do nothing, because bytes hold no resources."""
 
 
 def take_view(fsm: FSM) -> FSMSnapshot:
-    """Return a view of an FSM's state, whichever of the two `FSM.snapshot` returns."""
+    """Call `fsm.snapshot()` and return an `FSMSnapshot`, wrapping the result if it is bytes."""
     found = fsm.snapshot()
     if isinstance(found, bytes):
         return _WholeState(found)
@@ -278,36 +321,37 @@ def take_view(fsm: FSM) -> FSMSnapshot:
 
 
 class LogStore(Protocol):
-    """Durable log entries. Thread-safe; the node makes one write at a time, from several threads.
+    """Durable storage for log entries.
 
-    When a method that writes has returned, what it wrote survives the loss of power.
+    Implementations must be thread-safe. The node makes one write at a time, but not always from the
+    same thread. Once a write method returns, its changes must survive a power failure.
     """
 
     def first_index(self) -> int:
-        """Return the first index stored, 0 when empty."""
+        """Return the index of the first stored entry, or 0 if the log is empty."""
 
     def last_index(self) -> int:
-        """Return the last index stored, 0 when empty."""
+        """Return the index of the last stored entry, or 0 if the log is empty."""
 
     def get_log(self, index: int) -> Log:
-        """Return one entry, or raise `LogNotFoundError`."""
+        """Return the entry at `index`, or raise `LogNotFoundError`."""
 
     def store_log(self, log: Log) -> None:
         """Store one entry."""
 
     def store_logs(self, logs: Sequence[Log]) -> None:
-        """Store entries, all or none; entries of the same index are replaced."""
+        """Store entries atomically, replacing any existing entries with the same indexes."""
 
     def delete_range(self, first: int, last: int) -> None:
-        """Delete the entries from `first` to `last`, both included. Missing ones are not an error.
+        """Delete the entries from `first` to `last` inclusive, ignoring any that are missing.
 
-        All or none: of a log given up for a snapshot, an end that a crash has left would be taken
-        for what follows the snapshot.
+        The deletion must be atomic. When a snapshot replaces the whole log, entries left over by a
+        crash would be mistaken for the entries that follow the snapshot.
         """
 
 
 def oldest_log(store: LogStore) -> Log:
-    """Return the entry of the lowest index, or raise `LogNotFoundError`; for the age of the log."""
+    """Return the first entry in the store, or raise `LogNotFoundError` if the log is empty."""
     while True:
         first = store.first_index()
         try:
@@ -315,120 +359,141 @@ def oldest_log(store: LogStore) -> Log:
         except LogNotFoundError:
             if store.first_index() == first:
                 raise
-            # Compaction was faster: look again.
+            # Compaction deleted the entry between the two calls, so try again.
 
 
 @runtime_checkable
 class SuffixReplacingLogStore(Protocol):
-    """A log store that truncates and appends in one transaction (beyond the original)."""
+    """A log store that can truncate and append in one transaction (not in hashicorp/raft)."""
 
     def replace_suffix(self, first: int, logs: Sequence[Log]) -> None:
-        """Delete all entries from `first` on and store `logs`, all of it or nothing."""
+        """Atomically delete all entries from index `first` on and store `logs` in their place."""
 
 
 @runtime_checkable
 class RangeLogStore(Protocol):
-    """A log store that reads many entries at once (beyond the original)."""
+    """A log store that can read a range of entries in one call (not in hashicorp/raft)."""
 
     def get_range(self, first: int, last: int, max_bytes: int) -> list[Log]:
-        """Return entries from `first` on, cut at `last` and `max_bytes`, always at least one.
+        """Return consecutive entries from `first` to `last` inclusive, up to `max_bytes` in total.
 
-        Raises `LogNotFoundError` when `first` is absent; stops before a gap.
+        The result stops before a gap, and always includes the first entry, even if that exceeds
+        `max_bytes`. Raise `LogNotFoundError` if there is no entry at `first`.
         """
 
 
 @runtime_checkable
 class MonotonicLogStore(Protocol):
-    """A log store that may refuse gaps."""
+    """A log store that may require consecutive indexes."""
 
     def is_monotonic(self) -> bool:
-        """Tell whether a gap between indexes is an error."""
+        """Return True if the store rejects gaps between indexes."""
 
 
 @runtime_checkable
 class CommitTrackingLogStore(Protocol):
-    """A log store that remembers how far the log is committed."""
+    """A log store that also persists the commit index."""
 
     def stage_commit_index(self, index: int) -> None:
-        """Remember the commit index; it becomes durable with the next `store_logs` only."""
+        """Stage the commit index. It becomes durable only with the next call of `store_logs`."""
 
     def get_commit_index(self) -> int:
-        """Return the durable commit index, 0 for none; never above the last index."""
+        """Return the durable commit index, or 0 if there is none. Never exceeds the last index."""
 
 
 @runtime_checkable
 class MaintainedStore(Protocol):
-    """A store with housekeeping to do between writes (beyond the original)."""
+    """A store that needs maintenance between writes (not in hashicorp/raft)."""
 
     def maintain(self) -> None:
-        """Do a few milliseconds of upkeep; called on the disk thread, within 50 ms after writes."""
+        """Do at most a few milliseconds of maintenance.
+
+        The node calls this on its disk thread, within 50 ms after a write.
+        """
 
 
 @runtime_checkable
 class MeasuredStore(Protocol):
-    """A store that knows what it takes on its disk, for metrics (beyond the original)."""
+    """A store that reports its disk usage for metrics (not in hashicorp/raft)."""
 
     def stats(self) -> Mapping[str, int]:
-        """Return bytes: `live_bytes` in use, `free_bytes` in the file, `wal_bytes` besides;
-        `room_bytes` are left on the disk.
+        """Return the store's disk usage in bytes.
 
-        Any of them may be missing. Called every ten seconds, on a thread that may wait for it.
+        The node calls this every ten seconds, on a thread that can afford to block. Each of these
+        keys is optional:
+
+        - `live_bytes`: used space in the store's file.
+        - `free_bytes`: unused space in the store's file.
+        - `wal_bytes`: the size of the write-ahead log.
+        - `room_bytes`: free space on the disk.
         """
 
 
 @runtime_checkable
 class ReopenableStore(Protocol):
-    """A store that can start over after a failed write (beyond the original)."""
+    """A store that can recover from a failed write by reopening (not in hashicorp/raft)."""
 
     def reopen(self) -> None:
-        """Open the files anew and make everything in them durable, or raise."""
+        """Reopen the store's files and make their contents durable. Raise if that fails."""
 
 
 @runtime_checkable
 class ReservingStore(Protocol):
-    """A store that can tell in time that its disk gets full (not in hashicorp/raft)."""
+    """A store that reports a nearly full disk before writes fail (not in hashicorp/raft)."""
 
     def is_full(self) -> bool:
-        """Tell whether client entries shall be refused; asked within 50 ms after writes.
+        """Return True if the node should reject client commands because disk space is low.
 
-        Votes, no-ops, memberships and compaction go on, so some space is to be kept for them.
+        The node calls this within 50 ms after a write. It still writes votes, no-ops and membership
+        changes and compacts the log, so the store should reserve some space for those.
         """
 
 
 class StableStore(Protocol):
-    """Durable keys and values. Thread-safe; a write that returned survives the loss of power."""
+    """Durable key-value storage for the node's own state, such as its term and vote.
+
+    Implementations must be thread-safe. Once a write method returns, its changes must survive a
+    power failure.
+    """
 
     def set(self, key: bytes, value: bytes) -> None:
-        """Store a value."""
+        """Store `value` under `key`."""
 
     def get(self, key: bytes) -> bytes:
-        """Return a value, or raise `KeyNotFoundError`."""
+        """Return the value stored under `key`, or raise `KeyNotFoundError`."""
 
     def set_uint64(self, key: bytes, value: int) -> None:
-        """Store a number from 0 to 2**64-1; numbers have keys of their own."""
+        """Store an integer from 0 to 2**64-1. Its key is independent of the keys of `set`."""
 
     def get_uint64(self, key: bytes) -> int:
-        """Return a number, or raise `KeyNotFoundError`."""
+        """Return the integer stored under `key`, or raise `KeyNotFoundError`."""
 
 
 class SnapshotSink(Protocol):
-    """A snapshot being written. `close` or `cancel` after the first of either does nothing."""
+    """A snapshot that is being written.
+
+    Only the first call of `close` or `cancel` has an effect. Later calls of either do nothing.
+    """
 
     def write(self, data: bytes, /) -> int:
-        """Append bytes to the snapshot."""
+        """Append `data` to the snapshot, and return the number of bytes written."""
 
     def close(self) -> None:
-        """Make the snapshot durable and visible."""
+        """Finish the snapshot, making it durable and visible in the store."""
 
     def cancel(self) -> None:
-        """Throw the snapshot away."""
+        """Discard the unfinished snapshot."""
 
     def id(self) -> str:
-        """Return the snapshot's id, known from the start."""
+        """Return the snapshot's id, which is available as soon as the sink is created."""
 
 
 class SnapshotStore(Protocol):
-    """Durable snapshots. Thread-safe; reading one never blocks creating another."""
+    """Durable storage for snapshots.
+
+    Implementations must be thread-safe, and reading one snapshot must not block the creation of
+    another.
+    """
 
     def create(
         self,
@@ -440,44 +505,47 @@ class SnapshotStore(Protocol):
         *,
         unsettled: bool = False,
     ) -> SnapshotSink:
-        """Begin a snapshot; it is listed once its sink is closed.
+        """Start a new snapshot and return its sink. The store lists it once the sink is closed.
 
-        An `unsettled` one may yet turn out never to have happened: it takes no other's place, and
-        no other takes its, until `settle` or `remove`.
+        `unsettled` marks a snapshot from `Raft.restore` that is not committed yet and may be rolled
+        back. Until `settle` or `remove` is called for it, the store must neither delete it in favor
+        of another snapshot nor delete another snapshot in favor of it.
         """
 
     def list(self) -> Sequence[SnapshotMeta]:
-        """Return the snapshots kept, newest first: by term, index, id."""
+        """Return the metadata of all snapshots, newest first (by term, then index, then id)."""
 
     def open(self, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
-        """Return a snapshot's metadata and content, its checksum verified; else raise."""
+        """Return a snapshot's metadata and a reader. Raise if it is missing or corrupt."""
 
     def settle(self, snapshot_id: str) -> None:
-        """Take the mark off an unsettled snapshot, durably; one without it stays as it is."""
+        """Durably clear a snapshot's `unsettled` flag. Do nothing if the flag is not set."""
 
     def remove(self, snapshot_id: str) -> None:
-        """Remove a snapshot; one that is absent does not matter."""
+        """Remove a snapshot. Do nothing if it does not exist."""
 
 
 @runtime_checkable
 class WithLostSnapshots(Protocol):
-    """A snapshot store that can tell what it has lost; such snapshots are not listed."""
+    """A snapshot store that reports the snapshots that are too corrupt to be listed."""
 
     def lost(self) -> Sequence[EntryID]:
-        """Return where finished snapshots ended that the disk has spoiled beyond listing.
+        """Return the last entry covered by each finished snapshot that is too corrupt to list.
 
-        A node that has nothing else up to there does not lead before it has it again.
+        A node that has no other copy of the state up to such an entry does not become leader until
+        it has received that state again.
         """
 
 
 @runtime_checkable
 class WithRoom(Protocol):
-    """A snapshot store that knows how much it could take."""
+    """A snapshot store that can check in advance whether a snapshot fits on its disk."""
 
     def check_room(self, size: int) -> None:
-        """Raise `SnapshotError` if a snapshot of so many bytes would leave too little to others.
+        """Raise `SnapshotError` if storing `size` more bytes would leave too little free space.
 
-        Asked before one of a peer's or a user's is taken in, with the size that was announced.
+        The node calls this with the announced size before it accepts a snapshot from a peer or from
+        `Raft.restore`.
         """
 
 
@@ -485,36 +553,38 @@ class WithRoom(Protocol):
 
 
 class AppendPipeline(Protocol):
-    """Several AppendEntries under way to one peer, answered in order.
+    """A stream of AppendEntries requests to one peer, with several in flight at once.
 
-    One thread sends and one other receives; both calls end soon after `close`.
+    Responses arrive in the order of the requests. One thread sends and another receives. Blocked
+    calls on both must return or raise soon after `close`.
     """
 
     def append_entries(self, request: AppendEntriesRequest) -> None:
-        """Send a request without waiting for its answer; raises `TransportError`."""
+        """Send a request without waiting for its response. Raise `TransportError` on failure."""
 
     def receive(self, timeout: float | None = None) -> AppendEntriesResponse:
-        """Return the answer to the oldest request not yet answered; raises `TransportError`."""
+        """Wait for the response to the oldest request in flight, or raise `TransportError`."""
 
     def close(self) -> None:
-        """Close the connection; may be called twice and from any thread."""
+        """Close the pipeline's connection. Idempotent and thread-safe."""
 
 
 class Transport(Protocol):
-    """How nodes talk. Calls block until answered and raise `TransportError`; thread-safe.
+    """The interface through which a node exchanges RPCs with other nodes.
 
-    `timeout` is in seconds, None for the transport's default. An answer of another
-    server than `server_id` is a `WrongServerError`.
+    Implementations must be thread-safe. Each RPC method blocks until the response arrives, and
+    raises `TransportError` on failure. `timeout` is in seconds, and None selects the transport's
+    default. If a server other than `server_id` responds, the method raises `WrongServerError`.
     """
 
     def local_addr(self) -> ServerAddress:
-        """Return the address that others reach this transport at."""
+        """Return the address at which other servers can reach this transport."""
 
     def consumer(self) -> Queue[RPC]:
-        """Return the queue of requests that came in."""
+        """Return the queue of incoming requests."""
 
     def set_heartbeat_handler(self, handler: Callable[[RPC], None] | None) -> None:
-        """Have heartbeats given to `handler` on the transport's thread, not to the consumer."""
+        """Pass heartbeats to `handler` on the transport's thread, bypassing the consumer queue."""
 
     def append_entries(
         self,
@@ -527,7 +597,7 @@ class Transport(Protocol):
     def append_entries_pipeline(
         self, server_id: ServerID, address: ServerAddress
     ) -> AppendPipeline:
-        """Open a pipeline, or raise `PipelineNotSupportedError`."""
+        """Open an AppendEntries pipeline to a peer, or raise `PipelineNotSupportedError`."""
 
     def request_vote(
         self,
@@ -545,7 +615,10 @@ class Transport(Protocol):
         reader: SnapshotReader,
         timeout: float | None = None,
     ) -> InstallSnapshotResponse:
-        """Send a snapshot of `request.size` bytes; `timeout` bounds a stall, not the whole."""
+        """Send a snapshot of `request.size` bytes from `reader`.
+
+        `timeout` limits how long the transfer can stall, not its total duration.
+        """
 
     def timeout_now(
         self,
@@ -558,7 +631,7 @@ class Transport(Protocol):
 
 @runtime_checkable
 class WithPreVote(Protocol):
-    """A transport that knows pre-votes; without it the node does without them."""
+    """A transport that supports pre-votes. With other transports, the node skips the pre-vote."""
 
     def request_pre_vote(
         self,
@@ -571,7 +644,10 @@ class WithPreVote(Protocol):
 
 @runtime_checkable
 class WithForwarding(Protocol):
-    """A transport that takes clients' commands to the leader (`Raft.call`; beyond the original)."""
+    """A transport that can forward commands and reads to the leader (not in hashicorp/raft).
+
+    `Raft.call` needs this to work on a follower.
+    """
 
     def forward(
         self,
@@ -580,7 +656,10 @@ class WithForwarding(Protocol):
         request: ForwardRequest,
         timeout: float | None = None,
     ) -> ForwardResponse:
-        """Send commands, never twice; `PeerUnreachableError` says that nothing was sent."""
+        """Send commands to the leader. The transport must never resend them.
+
+        Raise `PeerUnreachableError` only if nothing was sent.
+        """
 
     def read_index(
         self,
@@ -589,12 +668,12 @@ class WithForwarding(Protocol):
         request: ReadIndexRequest,
         timeout: float | None = None,
     ) -> ReadIndexResponse:
-        """Ask how far a member must have applied to be read as of now."""
+        """Ask the leader for the index that a server must apply to serve a linearizable read."""
 
 
 @runtime_checkable
 class WithSettings(Protocol):
-    """A transport that takes settings to members (`Raft.reload_all`; beyond the original)."""
+    """A transport that can send settings for `Raft.reload_all` (not in hashicorp/raft)."""
 
     def change_settings(
         self,
@@ -607,7 +686,10 @@ class WithSettings(Protocol):
 
 @runtime_checkable
 class WithErrands(Protocol):
-    """A transport that takes changes to the leader (`raft.ipc.admin`; beyond the original)."""
+    """A transport that can forward admin requests to the leader (not in hashicorp/raft).
+
+    See `raft.ipc.admin`.
+    """
 
     def run_errand(
         self,
@@ -627,123 +709,144 @@ class WithClose(Protocol):
 
 @runtime_checkable
 class WithDelivery(Protocol):
-    """A transport that can hand requests over directly, saving a thread (beyond the original)."""
+    """A transport that can pass requests directly to the node (not in hashicorp/raft).
+
+    This saves the thread that would otherwise read the consumer queue.
+    """
 
     def deliver_to(self, put: Callable[[RPC], None]) -> None:
-        """Give every request to `put`, which never blocks, instead of the consumer queue."""
+        """Pass incoming requests to `put`, which never blocks, instead of the consumer queue."""
 
 
 @runtime_checkable
 class WithIdentity(Protocol):
-    """A transport whose handshake names the servers and the cluster (beyond the original)."""
+    """A transport whose handshake identifies servers and their cluster (not in hashicorp/raft)."""
 
     def identify(self, local_id: ServerID, cluster_id: Callable[[], str | None]) -> None:
-        """Learn who the local node is, before the first call; `cluster_id` may be asked often."""
+        """Set the local server's id and the function that returns the current cluster id.
+
+        The node calls this before its first RPC. The transport can call `cluster_id` as often as it
+        needs to.
+        """
 
 
 @runtime_checkable
 class WithStrangers(Protocol):
-    """A transport that can tell who may connect. Nodes do not ask: programs may."""
+    """A transport that reports whether it restricts which servers can connect.
+
+    This is for applications. The node itself does not use it.
+    """
 
     def admits_strangers(self) -> bool:
-        """Tell whether servers can connect that nobody has named to this transport."""
+        """Return True if servers can connect without having been explicitly authorized."""
 
 
 @runtime_checkable
 class WithStoreBelow(Protocol):
-    """A log store that wraps another one, so that the node can tell whose that is."""
+    """A log store that wraps another store.
+
+    The node unwraps it to check whether another node is already using the underlying store.
+    """
 
     def store_below(self) -> object:
-        """Return the store that is wrapped."""
+        """Return the wrapped store."""
 
 
 @runtime_checkable
 class WithAddressCheck(Protocol):
-    """A transport, or stream layer, that knows what an address is (beyond the original).
+    """A transport or stream layer that can validate addresses (not in hashicorp/raft).
 
-    A new server counts for the majority at once, so a mistyped address can cost a cluster's.
+    A new voter counts toward the quorum immediately, so a mistyped address can cost the cluster its
+    majority.
     """
 
     def check_address(self, address: ServerAddress) -> None:
-        """Raise `ValueError` for an address that cannot be dialed; looks nothing up."""
+        """Raise `ValueError` if `address` cannot be dialed. Must not do a DNS lookup."""
 
 
 @runtime_checkable
 class WithCertificate(Protocol):
-    """A transport that shows a certificate which ends one day (beyond the original)."""
+    """A transport that reports when its certificate expires (not in hashicorp/raft)."""
 
     def certificate_end(self) -> float | None:
-        """Return when it ends, in seconds since 1970, None if nobody knows; any thread."""
+        """Return the certificate's expiry as a Unix timestamp, or None if unknown. Thread-safe."""
 
 
 @runtime_checkable
 class WithFiles(Protocol):
-    """A transport that can read its certificates again while it runs (beyond the original)."""
+    """A transport that can reload its certificates while running (not in hashicorp/raft)."""
 
     def reload_files(self) -> None:
-        """Use what the files hold now; `InvalidConfigError` if nobody would accept that."""
+        """Reload the certificate files. Raise `InvalidConfigError` if peers would reject them."""
 
 
 @runtime_checkable
 class WithRevocations(Protocol):
-    """A transport that accepts nobody once its list of revoked certificates has ended."""
+    """A transport that rejects all peers once its certificate revocation list has expired."""
 
     def revocations_end(self) -> float | None:
-        """Return when it ends, in seconds since 1970, None without one; any thread."""
+        """Return the revocation list's expiry as a Unix timestamp, or None if there is no list.
+
+        Can be called from any thread.
+        """
 
 
 @runtime_checkable
 class WithDoubts(Protocol):
-    """A transport that knows whether it is used safely (beyond the original)."""
+    """A transport that can warn about its own insecure settings (not in hashicorp/raft)."""
 
     def doubts(self) -> list[str]:
-        """Return what its user should change, in sentences for `Raft.explain`; any thread."""
+        """Return warnings for `Raft.explain`, as sentences that say what to change. Thread-safe."""
 
 
 @runtime_checkable
 class WithMetrics(Protocol):
-    """A transport that has something to measure (beyond the original)."""
+    """A transport that emits its own metrics (not in hashicorp/raft)."""
 
     def measure_with(self, metrics: Metrics) -> None:
-        """Emit through `metrics`, from any thread; called before the first request is taken in."""
+        """Set the object through which the transport emits metrics, from any thread.
+
+        The node calls this before it accepts the first request.
+        """
 
 
 @runtime_checkable
 class WithQueueBound(Protocol):
-    """A transport that sends large messages no faster than a link takes them (beyond the original).
+    """A transport that paces large messages to the network's speed (not in hashicorp/raft).
 
-    Heartbeats go the same way and would stand behind them.
+    Without pacing, heartbeats would be delayed behind large messages in the network's queues.
     """
 
     def bound_queues(self, seconds: float) -> None:
-        """Let no more stand in a link's queue than it carries in so many seconds.
+        """Limit the data queued in the network to the amount that it can carry in `seconds`.
 
-        Called before the first call.
+        The node calls this before its first RPC.
         """
 
 
 @runtime_checkable
 class WithProgress(Protocol):
-    """A pipeline that knows how much of a large request has arrived (beyond the original)."""
+    """A pipeline that reports the progress of a large request (not in hashicorp/raft)."""
 
     def acknowledged(self) -> int:
-        """Return how many bytes have arrived at the peer since it was opened; any thread."""
+        """Return how many bytes the peer has received since the pipeline opened. Thread-safe."""
 
 
 @runtime_checkable
 class PromptPipeline(AppendPipeline, Protocol):
-    """A pipeline that knows whether `append_entries` would have to wait (beyond the original)."""
+    """A pipeline that can predict whether `append_entries` would block (not in hashicorp/raft)."""
 
     def has_room(self, size: int) -> bool:
-        """Tell whether a request of so many bytes can leave at once; the sending thread asks.
+        """Return True if a request of `size` bytes can be sent without blocking.
 
-        If so the next `append_entries` does not wait; it fails instead.
+        Called on the sending thread. After a result of True, the next `append_entries` must fail
+        rather than block.
         """
 
 
 @runtime_checkable
 class WithPeers(Protocol):
-    """A transport whose connections are made by hand, for tests."""
+    """A transport for tests, whose peers are connected and disconnected explicitly."""
 
     def connect(self, address: ServerAddress, transport: Any) -> None: ...
     def disconnect(self, address: ServerAddress) -> None: ...
@@ -751,7 +854,10 @@ class WithPeers(Protocol):
 
 
 class ServerAddressProvider(Protocol):
-    """Finds a server's current address by its id; for clusters whose addresses move."""
+    """Resolves a server's id to its current address, for clusters whose addresses change."""
 
     def server_addr(self, server_id: ServerID) -> ServerAddress:
-        """Return the address, or raise; the configured address is then used."""
+        """Return the server's current address.
+
+        If this raises, the transport uses the address in the cluster configuration.
+        """

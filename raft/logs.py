@@ -1,11 +1,13 @@
-"""The way of log records: from any thread into a queue, and from there to their handlers.
+"""Non-blocking logging: records go through a queue to a background thread.
 
-Handlers, filters and formatters are user code, and a handler may wait for ever: nobody reads a full
-pipe. So no thread of a node runs them. The caller only sees whether the level lets a record
-through, and puts what it consists of into a bounded queue; one thread of the process makes the
-record, with the caller's time and thread, and hands it to the logger. Nothing waits for that thread
-but `flush`, within a bound. When the queue is full, records are dropped, and counted: the log says
-how many once half of the queue has been written. A record whose handler or filter raises is lost.
+Handlers, filters and formatters are user code, and a handler can block forever, for example on a
+full pipe. A node's threads therefore never run them. The calling thread only checks the level and
+puts the record's fields on a bounded queue. One writer thread per process builds the record, with
+the caller's timestamp and thread name, and passes it to the logger. Only `flush` and the exit hook
+wait for the writer, and both have a timeout.
+
+When the queue is full, new records are dropped. Their number is logged once the queue is half empty
+again. A record is also lost if its handler or filter raises.
 """
 
 from __future__ import annotations
@@ -20,15 +22,16 @@ from typing import Any, NamedTuple, TypeAlias
 from raft.compat.names import FORMER
 from raft.runtime import THREADS, Event, LateThread, SimpleQueue, may_run_handlers
 
-_LIMIT = 4096  # records that wait to be written
-_EXIT_LIMIT = 2.0  # seconds that the end of the interpreter waits for the last records
+_LIMIT = 4096  # Log records are dropped while this many are waiting to be written.
+_EXIT_LIMIT = 2.0  # seconds to wait for queued records when the interpreter exits
 
-ErrorInfo: TypeAlias = bool | BaseException | None  # True: the exception that is being handled
-_Triple: TypeAlias = Any  # as `sys.exc_info` returns it
+# As for `exc_info` in the standard library, True means the exception that is being handled.
+ErrorInfo: TypeAlias = bool | BaseException | None
+_Triple: TypeAlias = Any  # the tuple that `sys.exc_info` returns, or None
 
 
 class _Item(NamedTuple):
-    """What a record will be made of."""
+    """The fields of a log record, captured on the calling thread."""
 
     logger: logging.Logger
     level: int
@@ -44,7 +47,7 @@ class _Item(NamedTuple):
 
 
 class Logger:
-    """Says things by a logger of the standard library; none of its methods waits or raises."""
+    """A wrapper around `logging.Logger` that queues records, and neither blocks nor raises."""
 
     __slots__ = ("_target",)
 
@@ -52,7 +55,7 @@ class Logger:
         self._target = target
 
     def prefix(self) -> str:
-        """Return what stands before each message."""
+        """Return the text to prepend to each message. Subclasses can override this."""
         return ""
 
     def debug(self, message: str, *args: object, exc_info: ErrorInfo = None) -> None:
@@ -104,38 +107,48 @@ class Logger:
                     thread.ident,
                 )
             )
-        except Exception:  # as short of memory: the caller has more to do than talk
+        # A failure to log, such as a `MemoryError`, must not interrupt the caller's work.
+        except Exception:
             if may_run_handlers(THREADS):
-                raise  # a signal handler's, perhaps: a time limit, say
+                # The exception may come from a signal handler, such as one that enforces a time
+                # limit.
+                raise
             _writer().dropped += 1
 
 
 def get_logger(name: str) -> Logger:
-    """Return the logger of a module."""
+    """Return the non-blocking logger for the module `name`.
+
+    A module that has moved keeps its logger name from 0.1.0 (see `raft.compat.names`).
+    """
     return Logger(logging.getLogger(FORMER.get(name, name)))
 
 
 def flush(timeout: float) -> bool:
-    """Wait until all that was said so far is written, at most `timeout` seconds.
+    """Wait up to `timeout` seconds until all records logged so far have been written.
 
-    Return whether it is. For programs that are about to read what was logged, as tests are.
+    Return False if the wait timed out. Call this before you read the log output, for example in a
+    test.
     """
     return _writer().flush(timeout)
 
 
 def write_directly(is_direct: bool = True) -> None:
-    """Have each record written before the caller goes on; for programs that run one thread.
+    """Write each log record synchronously, on the calling thread.
 
-    Then a handler may hold up a node, and what it raises is still lost.
+    This is meant for single-threaded programs, because a slow handler can then block the node.
+    Exceptions from handlers still do not reach the caller. Pass False to use the background thread
+    again.
     """
     global _is_direct
     _is_direct = is_direct
 
 
 def _is_enabled(logger: logging.Logger, level: int) -> bool:
-    """Tell what `Logger.isEnabledFor` does, without the lock that it takes now and then.
+    """Return the same result as `logger.isEnabledFor(level)`, without taking a lock.
 
-    `logging.config` holds that lock while it waits for handlers.
+    `isEnabledFor` sometimes takes the logging module's lock, which `logging.config` holds while it
+    waits for handlers.
     """
     if logger.disabled or logger.manager.disable >= level:
         return False
@@ -143,19 +156,20 @@ def _is_enabled(logger: logging.Logger, level: int) -> bool:
 
 
 class Writer:
-    """The thread that writes. It starts with the first record, and anew in a forked child.
+    """The background thread that passes queued log records to their handlers.
 
-    Takes no lock that a signal handler could find taken.
+    The thread starts with the first record, and a forked child gets its own writer. The methods
+    take no lock, so a signal handler can call them without risking a deadlock.
     """
 
     def __init__(self) -> None:
-        self.dropped = 0  # about: two threads may count one
+        self.dropped = 0  # approximate, because increments from two threads can race
         self._queue: SimpleQueue[_Item | Event | None] = SimpleQueue()
         self._thread = LateThread("raftlog-writer", self._run)
         self._has_ended = False
 
     def put(self, item: _Item) -> None:
-        """Have a record written, soon; drop it when too many wait."""
+        """Queue a record for the writer thread, or drop it if the queue is full."""
         if self._has_ended or self._queue.qsize() >= _LIMIT:
             self.dropped += 1
         else:
@@ -175,13 +189,15 @@ class Writer:
         return written.wait(timeout)
 
     def end(self) -> None:
-        """Write the last records, within a bound; what comes later is dropped.
+        """Write the remaining records, with a timeout, and drop any that are logged later.
 
-        A thread that is in the midst of a line when the interpreter ends could abort the process.
+        Called at exit, because a daemon thread that is still writing when the interpreter shuts
+        down can abort the process.
         """
         self._has_ended = True
         self._queue.put(None)
-        self._thread.run()  # if the system had no thread for us, nobody else can write it now
+        # If the writer thread could not be started, write the remaining records on this thread.
+        self._thread.run()
         thread = self._thread.chosen()
         if thread is not None and thread is not THREADS.current():
             thread.join(_EXIT_LIMIT)
@@ -190,10 +206,10 @@ class Writer:
         try:
             self._thread.start()
         except RuntimeError:
-            pass  # the system has no thread left: tried again with the next record
+            pass  # The system is out of threads. The next record tries to start the writer again.
 
     def _run(self) -> None:
-        """Run the loop of the writer."""
+        """Write queued records and signal waiting `flush` calls until the writer is closed."""
         queue = self._queue
         while (item := queue.get()) is not None:
             if isinstance(item, _Item):
@@ -212,12 +228,14 @@ class Writer:
                 item.set()
 
 
-_writers: dict[int, Writer] = {}  # by process: what waits in a parent is the parent's to write
+# Writers are keyed by process id, so that a forked child does not write its parent's queued
+# records.
+_writers: dict[int, Writer] = {}
 _is_direct = False
 
 
 def _writer() -> Writer:
-    """Return the writer of this process, the same to all who ask."""
+    """Return this process's writer, creating it on first use. Thread-safe."""
     pid = os.getpid()
     return _writers.get(pid) or _writers.setdefault(pid, Writer())
 
@@ -230,7 +248,7 @@ def _put(item: _Item) -> None:
 
 
 def _write(item: _Item) -> None:
-    """Make a record and have it handled, all of which is the user's code."""
+    """Build the log record and pass it to the logger. This runs user code, and never raises."""
     try:
         logger = item.logger
         record = logger.makeRecord(
@@ -250,16 +268,17 @@ def _write(item: _Item) -> None:
         if logging.logThreads:
             record.thread, record.threadName = item.thread_id, item.thread_name
         logger.handle(record)
-    except BaseException:  # noqa: BLE001 - user code: the record is lost, the next is tried
+    # A failing handler loses only this record, and must not stop the writer.
+    except BaseException:  # noqa: BLE001
         _complain()
 
 
 def _complain() -> None:
-    """Say why a record was lost, as the handlers of the standard library do."""
+    """Print the current exception to stderr, as `logging.Handler.handleError` does."""
     try:
         if logging.raiseExceptions:
             traceback.print_exc()
-    except BaseException:  # noqa: BLE001 - nobody is left to hear
+    except BaseException:  # noqa: BLE001 - there is nowhere left to report the failure
         pass
 
 

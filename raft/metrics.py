@@ -1,8 +1,11 @@
-"""Metrics: what a node tells a sink of yours, by the original's names (docs/metrics.md).
+"""The metric definitions, the sink interface, and helpers that emit metrics.
 
-`METRICS` says of each name what kind it is, and of what. Without a sink (`Config.metrics`) nothing
-is measured: no clock is read and nothing is made. Code that emits asks first whether there are
-`Metrics`, or uses `count`, `measure` and `timed`, which do.
+`METRICS` lists each metric with its kind, unit and description. Names follow hashicorp/raft, and
+are documented in docs/metrics.md.
+
+Without a sink (`Config.metrics`), metrics cost nothing: no clock is read and no object is
+allocated. Code that emits a metric must first check that its `Metrics` is not None, or use `count`,
+`measure` or `timed`, which check for it.
 """
 
 from __future__ import annotations
@@ -28,37 +31,42 @@ R = TypeVar("R")
 _log = get_logger(__name__)
 
 Labels: TypeAlias = tuple[tuple[str, str], ...]
-"""Names and values that tell series of one metric apart, in the order of `Metric.labels`."""
+"""The (name, value) pairs that identify one series of a metric, ordered as in `Metric.labels`."""
 
 NO_LABELS: Labels = ()
 
 
 @runtime_checkable
 class MetricsSink(Protocol):
-    """Where metrics go. Called on the threads of consensus: it must not block.
+    """The interface for objects that receive a node's metrics.
 
-    Several threads call at once, none of them under a lock of the node's. If your own threads share
-    a lock with the sink, a signal handler that calls the node may have interrupted one that holds
-    it: the node must not wait for it then (`InmemSink`). What the sink raises is logged once and
-    else ignored. Names have dots, as in the original ("raft.commitTime"); a timer is a sample in
+    The node's consensus threads call a sink concurrently, so it must be thread-safe and must not
+    block. They hold none of the node's locks during the call. The first exception from a sink is
+    logged, and later ones are ignored.
+
+    A sink should not wait for a lock that the application's threads also take. A signal handler
+    could interrupt the lock's holder and then wait for the node, which would deadlock. `InmemSink`
+    shows how to avoid this.
+
+    Names are dotted, as in hashicorp/raft ("raft.commitTime"). Timers are reported as samples, in
     milliseconds.
     """
 
     def set_gauge(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
-        """Take the value that something has now."""
+        """Set a gauge to its current value."""
 
     def incr_counter(self, name: str, value: float = 1.0, labels: Labels = NO_LABELS) -> None:
-        """Add to what has been counted."""
+        """Add `value` to a counter."""
 
     def add_sample(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
-        """Take one of many values, of whose distribution one wants to know."""
+        """Record one sample of a distribution, such as a latency."""
 
 
-# ---- what there is ----
+# ---- metric definitions ----
 
 
 class Kind(Enum):
-    """What can be done with the values of a metric."""
+    """The type of a metric, which determines how its values are aggregated."""
 
     COUNTER = "counter"
     GAUGE = "gauge"
@@ -66,7 +74,7 @@ class Kind(Enum):
 
 
 class Unit(Enum):
-    """What the values of a metric are."""
+    """The unit of a metric's values."""
 
     NUMBER = "number"
     MILLISECONDS = "ms"
@@ -76,7 +84,7 @@ class Unit(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """What is known of one name."""
+    """The definition of one metric: its kind, description, unit and label names."""
 
     kind: Kind
     about: str
@@ -154,7 +162,7 @@ METRICS: Mapping[str, Metric] = {
     "raft.net.rpcDecode": _timer("reading a request", "rpcType"),
     "raft.net.rpcEnqueue": _timer("handing a request over", "rpcType"),
     "raft.net.rpcRespond": _timer("waiting for the answer to a request", "rpcType"),
-    # Beyond the original:
+    # The remaining metrics do not exist in hashicorp/raft.
     "raft.role": _gauge("0 follower, 1 candidate, 2 leader, 3 shut down"),
     "raft.halted": _counter("times that an error has ended this node"),
     "raft.leaderKnown": _gauge("1 if a leader is known here, else 0"),
@@ -192,8 +200,11 @@ METRICS: Mapping[str, Metric] = {
     "raft.store.walBytes": _gauge("bytes of the log store's write-ahead log", Unit.BYTES),
     "raft.store.roomBytes": _gauge("bytes that the log store's disk has left", Unit.BYTES),
 }
-"""All names, but for the legacy ones: the original's with the label `peer_id` come again with the
-peer's id as their last part and without the label, unless `Config.no_legacy_telemetry` is set."""
+"""The definition of every metric by name, excluding legacy names.
+
+Each hashicorp/raft metric with a `peer_id` label is also emitted under a legacy name, which ends in
+the peer's id and has no label. `Config.no_legacy_telemetry` turns that off.
+"""
 
 
 BUCKETS = {
@@ -201,38 +212,40 @@ BUCKETS = {
     Unit.RATIO: (0.05, 0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 1),
     Unit.NUMBER: (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024),
 }
-"""Upper bounds for histograms of samples."""
+"""The upper bounds of the histogram buckets for samples, by unit."""
 
 
 _WORD_BEGINS = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 
 def snake_case(name: str) -> str:
-    """Return a name with its words parted by underscores, for systems that want no capitals."""
+    """Convert a camelCase metric name to snake_case, for systems that use lower-case names."""
     return _WORD_BEGINS.sub("_", name).lower()
 
 
 def rpc_labels(request: Request) -> Labels:
-    """Return the label that tells the types of requests apart."""
+    """Return the `rpcType` label for a request."""
     if isinstance(request, AppendEntriesRequest) and request.is_heartbeat():
         return (("rpcType", "Heartbeat"),)
     return (("rpcType", type(request).__name__.removesuffix("Request")),)
 
 
-# ---- emitting ----
+# ---- emitting metrics ----
 
 
 class Metrics:
-    """A sink as the node calls it: one that raises harms nobody. Itself a `MetricsSink`.
+    """A wrapper around the user's `MetricsSink` that catches its exceptions and adds timers.
 
-    Any thread, but never under a lock: the sink is foreign code. Moments are those of `now`.
+    It can be called from any thread, but never while holding a lock, because the sink is user code.
+    The start times passed to its methods must come from `now`.
     """
 
     def __init__(self, sink: MetricsSink, runtime: Runtime, *, legacy: bool = True) -> None:
         self._sink = sink
         self._legacy = legacy
         self._has_failed = False
-        self.calls: deque[tuple[str, Labels]] = deque()  # counted with what is emitted next
+        # Counter increments deferred by `count_later`. They are sent with the next metric.
+        self.calls: deque[tuple[str, Labels]] = deque()
         self.now = runtime.monotonic
 
     def set_gauge(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
@@ -253,7 +266,7 @@ class Metrics:
                 self._emit("incr_counter", called, 1.0, called_labels)
         try:
             getattr(self._sink, method)(name, value, labels)
-        except Exception as error:  # noqa: BLE001 - foreign code
+        except Exception as error:  # noqa: BLE001 - a faulty sink must not affect the node
             self._failed(name, error)
 
     def _failed(self, name: str, error: Exception) -> None:
@@ -264,18 +277,18 @@ class Metrics:
             )
 
     def since(self, name: str, began: float, labels: Labels = NO_LABELS) -> None:
-        """Emit a timer that began at a moment."""
+        """Emit the time since `began` as a timer sample, in milliseconds."""
         self.add_sample(name, (self.now() - began) * 1000.0, labels)
 
     def peer_since(self, name: str, began: float, peer: ServerID) -> None:
-        """Emit a timer of one peer, and its legacy duplicate."""
+        """Emit the time since `began` with a `peer_id` label, and under its legacy name."""
         milliseconds = (self.now() - began) * 1000.0
         self.add_sample(name, milliseconds, (("peer_id", peer),))
         if self._legacy:
             self.add_sample(f"{name}.{peer}", milliseconds)
 
     def appended(self, peer: ServerID, began: float, entries: int) -> None:
-        """Note that a peer answered AppendEntries with so many entries."""
+        """Emit the duration and entry count of an AppendEntries call that a peer responded to."""
         self.peer_since("raft.replication.appendEntries.rpc", began, peer)
         name = "raft.replication.appendEntries.logs"
         self.incr_counter(name, entries, (("peer_id", peer),))
@@ -284,7 +297,7 @@ class Metrics:
 
 
 class _Measure:
-    """Emits how long a block took, however it ended."""
+    """A context manager that emits the duration of its block, even if the block raises."""
 
     __slots__ = ("_began", "_metrics", "_name")
 
@@ -308,12 +321,12 @@ _UNMEASURED = nullcontext()
 
 
 def measure(metrics: Metrics | None, name: str) -> AbstractContextManager[None]:
-    """Return what emits a timer for a `with` block, whether it raises or not."""
+    """Return a context manager that emits the duration of its block, even if the block raises."""
     return _UNMEASURED if metrics is None else _Measure(metrics, name)
 
 
 def timed(metrics: Metrics | None, name: str, function: Callable[P, R]) -> Callable[P, R]:
-    """Return a function that emits a timer for each call; without metrics, the function itself."""
+    """Wrap `function` to emit the duration of each call. Return it unchanged if metrics are off."""
     if metrics is None:
         return function
 
@@ -325,7 +338,10 @@ def timed(metrics: Metrics | None, name: str, function: Callable[P, R]) -> Calla
 
 
 def timed_steps(metrics: Metrics | None, name: str, step: Callable[[], bool]) -> Callable[[], bool]:
-    """Return a job in steps that emits, at its last one, the time of all of them together."""
+    """Wrap the step function of a multi-step job to emit the total time of all its steps.
+
+    `step` returns True while work remains. The timer is emitted when it returns False.
+    """
     if metrics is None:
         return step
     spent = 0.0
@@ -343,24 +359,25 @@ def timed_steps(metrics: Metrics | None, name: str, step: Callable[[], bool]) ->
 
 
 def count(metrics: Metrics | None, name: str, **labels: str) -> None:
-    """Count one, if there is a sink: `count(metrics, "raft.replication.failed", peer_id=peer)`."""
+    """Increment a counter if metrics are enabled. Keyword arguments become labels."""
     if metrics is not None:
         metrics.incr_counter(name, 1.0, tuple(labels.items()))
 
 
 def count_later(metrics: Metrics | None, name: str, **labels: str) -> None:
-    """Count one on a caller's thread, which runs no foreign code: a thread of the node tells it.
+    """Queue a counter increment for one of the node's threads to emit later.
 
-    What a signal handler raises in the midst of a sink would be taken for the sink's own error.
+    Use this on application threads, which must not call the sink. If a signal handler raised during
+    that call, its exception would be mistaken for a sink error and swallowed.
     """
     if metrics is not None:
         metrics.calls.append((name, tuple(labels.items())))
 
 
 class Laps:
-    """A stopwatch for what one thread does again and again, step by step.
+    """A stopwatch that times the consecutive steps of a loop on one thread.
 
-    `labels` go with every step until the next start.
+    `labels` are attached to every lap until the next call of `start`.
     """
 
     def __init__(self, metrics: Metrics) -> None:
@@ -368,21 +385,22 @@ class Laps:
         self.start()
 
     def start(self) -> None:
-        """Begin the first step now."""
+        """Start timing the first step, and clear the labels."""
         self.labels = NO_LABELS
         self._began = self._metrics.now()
 
     def lap(self, name: str) -> None:
-        """Emit how long the step took that ends now; the next one begins."""
+        """Emit the duration of the current step under `name`, and start timing the next step."""
         self._metrics.since(name, self._began, self.labels)
         self._began = self._metrics.now()
 
 
 class Saturation:
-    """How much of its time a thread works instead of waiting for something to do; that thread's.
+    """Measures the fraction of time that a thread is busy. Only that thread may use it.
 
-    Reports a ratio from 0 to 1 at most once in `interval` seconds, when the thread goes to sleep or
-    wakes up. Time between two calls of the same method is not counted: nobody knows what it was.
+    It reports a ratio from 0 to 1 at most once per `interval` seconds, when the thread goes to
+    sleep or wakes up. The time between two consecutive calls of the same method is excluded,
+    because the thread's state during that time is unknown.
     """
 
     def __init__(
@@ -396,11 +414,11 @@ class Saturation:
         self._slept = self._lost = 0.0
 
     def sleeping(self) -> None:
-        """Say that the thread has nothing to do."""
+        """Record that the thread is about to wait for work."""
         self._turn(is_asleep=True)
 
     def working(self) -> None:
-        """Say that the thread has something to do."""
+        """Record that the thread has started working."""
         self._turn(is_asleep=False)
 
     def _turn(self, *, is_asleep: bool) -> None:
@@ -420,7 +438,7 @@ class Saturation:
             self._report(round(ratio, 2))
 
     def asleep_in(self, wait: Callable[P, R]) -> Callable[P, R]:
-        """Return a function that counts as sleep and does what `wait` does."""
+        """Wrap the blocking function `wait` so that the time spent in it counts as idle."""
 
         def watched(*args: P.args, **kwargs: P.kwargs) -> R:
             self.sleeping()
@@ -432,21 +450,21 @@ class Saturation:
 
 
 def thread_saturation(metrics: Metrics | None, thread: str) -> Saturation | None:
-    """Return what watches one of the node's threads, by its short name."""
+    """Return a `Saturation` for the thread "main" or "fsm", or None if metrics are off."""
     if metrics is None:
         return None
     name = f"raft.thread.{thread}.saturation"
     return Saturation(lambda ratio: metrics.add_sample(name, ratio), metrics.now)
 
 
-# ---- a sink in memory ----
+# ---- in-memory sink ----
 
 Key: TypeAlias = tuple[str, Labels]
 
 
 @dataclass(slots=True)
 class Aggregate:
-    """What became of many values."""
+    """Summary statistics for a series of values."""
 
     count: int = 0
     sum: float = 0.0
@@ -455,7 +473,7 @@ class Aggregate:
     last: float = 0.0
 
     def add(self, value: float) -> None:
-        """Take one more value."""
+        """Include `value` in the statistics."""
         self.count += 1
         self.sum += value
         self.min = min(self.min, value)
@@ -468,9 +486,10 @@ _NOTHING = Aggregate()
 
 @dataclass(slots=True)
 class Interval:
-    """What came in one interval, which began at `began` (seconds, monotonic), by name and labels.
+    """The metrics received during one interval, keyed by name and labels.
 
-    Of a counter `count` says how often it was incremented, and `sum` by how much in all.
+    `began` is the start of the interval, in seconds on the monotonic clock. For a counter, `count`
+    is the number of increments and `sum` is their total.
     """
 
     began: float
@@ -480,9 +499,10 @@ class Interval:
 
 
 class InmemSink:
-    """Keeps the metrics of the last `retain` seconds in memory, by intervals; for a status page.
+    """A sink that keeps the last `retain` seconds of metrics in memory, such as for a status page.
 
-    Any thread. A gauge is known from the interval on in which it was set, and only there.
+    Values are aggregated in intervals of `interval` seconds. A gauge appears only in the intervals
+    in which it was set. Thread-safe.
     """
 
     def __init__(
@@ -522,7 +542,11 @@ class InmemSink:
         return self._intervals[-1]
 
     def intervals(self) -> list[Interval]:
-        """Return copies, oldest first; the last one is still filling. Without any, nothing came."""
+        """Return copies of the retained intervals, oldest first.
+
+        The last interval may still be receiving values. The list is empty until the first metric
+        arrives.
+        """
         return [
             Interval(each.began, dict(each.gauges), _copies(each.counters), _copies(each.samples))
             for each in list(self._intervals)
@@ -530,7 +554,7 @@ class InmemSink:
 
 
 def _add(aggregates: dict[Key, Aggregate], key: Key, value: float) -> None:
-    """Put one that has the value, too, in the place of an aggregate: others may be reading it."""
+    """Add `value` to an aggregate by replacing it with a copy, since readers hold no lock."""
     new = _copy(aggregates.get(key, _NOTHING))
     new.add(value)
     aggregates[key] = new

@@ -1,7 +1,7 @@
-"""What a node tells its application about itself, without ever waiting for it.
+"""Observers, through which a node reports events to the application without blocking.
 
-Observers, their filters and the callbacks of futures are user code: all run on the node's events
-thread, so that none of them can hold up consensus.
+Observer filters and future callbacks are user code. They run on the node's events thread, so they
+cannot delay consensus.
 """
 
 from __future__ import annotations
@@ -19,13 +19,15 @@ from raft.types import RaftState, Server, ServerAddress, ServerID
 
 _log = get_logger(__name__)
 
-_MOST_WAITING = 65_536  # observations kept for a blocking observer that does not read
-_ESCAPE_PERIOD = 0.1  # seconds between looks at the stop flag while an observer blocks
+# Observations are dropped while this many are queued, as when a blocking observer stops reading.
+_MOST_WAITING = 65_536
+# How often to check for shutdown or deregistration while an observer's queue is full, in seconds.
+_ESCAPE_PERIOD = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderObservation:
-    """The known leader changed; empty strings if no leader is known."""
+    """The leader known to this node has changed. Both fields are empty if no leader is known."""
 
     leader_address: ServerAddress
     leader_id: ServerID
@@ -33,7 +35,7 @@ class LeaderObservation:
 
 @dataclass(frozen=True, slots=True)
 class PeerObservation:
-    """The leader began, or ended (`removed`), to replicate to a server."""
+    """The leader started replicating to `peer`, or stopped if `removed` is True."""
 
     removed: bool
     peer: Server
@@ -41,7 +43,11 @@ class PeerObservation:
 
 @dataclass(frozen=True, slots=True)
 class FailedHeartbeatObservation:
-    """A heartbeat failed; `last_contact` is the runtime's monotonic clock, in seconds."""
+    """A heartbeat to a peer failed.
+
+    `last_contact` is the time of the last contact with the peer, in seconds on the runtime's
+    monotonic clock.
+    """
 
     peer_id: ServerID
     last_contact: float
@@ -49,16 +55,17 @@ class FailedHeartbeatObservation:
 
 @dataclass(frozen=True, slots=True)
 class ResumedHeartbeatObservation:
-    """The first heartbeat was answered after some that failed."""
+    """A peer responded to a heartbeat again after one or more heartbeats had failed."""
 
     peer_id: ServerID
 
 
 @dataclass(frozen=True, slots=True)
 class FailedCommandObservation:
-    """The FSM answered the command at `index` with an exception, which it must do on every node.
+    """The state machine raised an exception for the command at `index`.
 
-    `is_answered`: a caller on this node got it.
+    A deterministic state machine raises the same exception on every node. `is_answered` is True if
+    a caller on this node received the exception.
     """
 
     index: int
@@ -69,9 +76,9 @@ class FailedCommandObservation:
 
 @dataclass(frozen=True, slots=True)
 class VoterReplacedObservation:
-    """A voter has another data directory than the one counted on: it counts no more.
+    """A voter has a different data directory than before, so it no longer counts for the quorum.
 
-    Remove the server and add it again.
+    Remove the server from the cluster and add it again.
     """
 
     server_id: ServerID
@@ -81,9 +88,9 @@ class VoterReplacedObservation:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDivergedObservation:
-    """The state machine of a server differs from the others, at this entry or before.
+    """A server's state machine has diverged from the others, at or before the entry `index`.
 
-    Only the leader notices it. See `Raft.compare_replicas`.
+    Only the leader reports this. See `Raft.compare_replicas`.
     """
 
     server_id: ServerID
@@ -106,17 +113,21 @@ ObservationData: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """One thing that happened at `raft`, the node."""
+    """An event reported to an observer. `raft` is the node, and `data` describes the event."""
 
     raft: Any
     data: ObservationData
 
 
 class Observer:
-    """Puts observations into a queue of the application.
+    """A subscription that puts a node's observations on the application's queue, `channel`.
 
-    With `blocking` the events thread waits until there is room, which delays other observers and
-    callbacks but nothing else; without, what finds no room is dropped and counted.
+    If `filter` is given, only the observations for which it returns True are delivered.
+
+    If the queue is full and `blocking` is True, the events thread waits for room. This delays other
+    observers and future callbacks, but not consensus. If `blocking` is False, the observation is
+    dropped. The attributes `observed` and `dropped` count the delivered and the dropped
+    observations.
     """
 
     def __init__(
@@ -133,15 +144,16 @@ class Observer:
 
 
 class Events:
-    """The events thread: runs user code in the order it was handed over, and survives it.
+    """The events thread, which runs observers and future callbacks in submission order.
 
-    Without a lock, see `raft.util.lockfree`.
+    Exceptions from that user code are logged and do not stop the thread. The class takes no lock,
+    so that signal handlers can use it (see `raft.util.lockfree`).
     """
 
     def __init__(self, runtime: Runtime) -> None:
-        self._news = runtime.gate()  # for the events thread
+        self._news = runtime.gate()  # wakes the events thread
         self._waiting: deque[Callable[[], None]] = deque()
-        self._observers: dict[int, Observer] = {}  # by identity
+        self._observers: dict[int, Observer] = {}  # keyed by id(observer)
         self._closed = False
         self._has_ended = False
 
@@ -150,11 +162,11 @@ class Events:
         self._observers[id(observer)] = observer
 
     def deregister(self, observer: Observer) -> None:
-        """Remove an observer; one that is absent does not matter."""
+        """Remove an observer. Do nothing if it is not registered."""
         self._observers.pop(id(observer), None)
 
     def emit(self, observation: Observation) -> None:
-        """Hand an observation to the observers; never blocks."""
+        """Queue an observation for delivery to all observers. Never blocks."""
         if not self._observers or self._closed:
             return
         if len(self._waiting) >= _MOST_WAITING:
@@ -165,7 +177,7 @@ class Events:
         self._news.open()
 
     def run_callback(self, callback: Callable[[], None]) -> None:
-        """Run a future's callback on the events thread, or here once that is to end."""
+        """Run a future's callback on the events thread, or on the calling thread after `close`."""
         if self._closed:
             self._run_one(callback)
             return
@@ -175,31 +187,32 @@ class Events:
             self._run_all()
 
     def close(self) -> None:
-        """Let the thread end once everything handed over has run."""
+        """Make the events thread exit after it has run all queued callbacks."""
         self._closed = True
         self._news.open()
 
     def run(self) -> None:
-        """Run the loop of the events thread."""
+        """Run queued callbacks until `close` is called. This is the events thread's main loop."""
         while not self._closed:
             self._run_all()
             self._news.wait()
         self._run_all()
         self._has_ended = True
-        self._run_all()  # what came at the last moment, from one who did not know that
+        # Run any callback that another thread queued just before `_has_ended` was set.
+        self._run_all()
 
     def _run_all(self) -> None:
         while self._waiting:
             try:
                 callback = self._waiting.popleft()
             except IndexError:
-                return  # somebody else runs it
+                return  # another thread took the last callback
             self._run_one(callback)
 
     def _run_one(self, callback: Callable[[], None]) -> None:
         try:
             callback()
-        except BaseException as error:  # noqa: BLE001 - user code: report, go on
+        except BaseException as error:  # noqa: BLE001 - user code must not stop the thread
             let_pass(error)
             _log.exception("callback or observer failed")
 
@@ -221,7 +234,9 @@ class Events:
                 channel.put(observation, observer.blocking, _ESCAPE_PERIOD)
             except QueueFull:
                 if observer.blocking and self._is_registered(observer):
-                    continue  # one taken off the list has nobody left who reads
+                    # Keep waiting only while the observer is registered. After that, its queue may
+                    # have no reader.
+                    continue
                 observer.dropped += 1
             else:
                 observer.observed += 1
@@ -232,10 +247,10 @@ class Events:
 
 
 class LatestValue:
-    """Holds the latest value of a flag: `put` replaces an unread value and never blocks.
+    """A channel that holds only the latest value of a flag.
 
-    A consumer always gets the latest value; one that missed a change and its reversal gets the
-    same value again.
+    `put` replaces an unread value and never blocks. A consumer that misses a change and its
+    reversal therefore receives the same value twice in a row.
     """
 
     def __init__(self, runtime: Runtime = THREADS) -> None:
@@ -244,12 +259,15 @@ class LatestValue:
         self._values: deque[bool] = deque(maxlen=1)
 
     def put(self, value: bool) -> None:
-        """Replace the value."""
+        """Store `value`, replacing any unread value. Never blocks."""
         self._values.append(value)
         self._news.open()
 
     def get(self, block: bool = True, timeout: float | None = None) -> bool:
-        """Take the value, waiting up to `timeout` seconds for one; else raise `QueueEmpty`."""
+        """Remove and return the value, waiting up to `timeout` seconds if there is none.
+
+        Raise `queue.Empty` if the timeout expires, or immediately if `block` is False.
+        """
         deadline = Deadline(self._runtime, timeout if block else 0.0)
         while True:
             try:

@@ -1,12 +1,13 @@
-"""Metrics for Prometheus: the extra `prometheus`, `pip install 'raft-threads[prometheus]'`.
+"""Export metrics to Prometheus. Requires `pip install 'raft-threads[prometheus]'`.
 
     sink = PrometheusSink("node1")
     Config(local_id="node1", metrics=sink, ...)
     prometheus_client.start_http_server(9100, registry=sink.registry)
 
-Names follow Prometheus as far as they stay recognisable: `raft.leader.oldestLogAge`, milliseconds,
-is `raft_leader_oldest_log_age_seconds`. Counters end in `_total`, samples are histograms. Legacy
-names, which hold a peer's id, are not exported: the same values have the label `peer_id`.
+Names and units are converted to Prometheus conventions. For example, `raft.leader.oldestLogAge`, in
+milliseconds, becomes `raft_leader_oldest_log_age_seconds`. Counters end in `_total`, and samples
+become histograms. Legacy names, which contain a peer's id, are not exported, because the same
+values are available with the `peer_id` label.
 """
 
 from __future__ import annotations
@@ -25,24 +26,25 @@ Family: TypeAlias = Counter | Gauge | Histogram
 F = TypeVar("F", Counter, Gauge, Histogram)
 
 NODE_LABEL = "node_id"
-"""The label that tells the nodes of one process apart."""
+"""The label that distinguishes several nodes in one process."""
 
 
 def prometheus_name(name: str) -> str:
-    """Return the name of a metric of `METRICS` as Prometheus has it, without `_total`."""
+    """Return the Prometheus name of a metric in `METRICS`, without the `_total` suffix."""
     snake = snake_case(name.replace(".", "_"))
     return f"{snake}_seconds" if METRICS[name].unit is Unit.MILLISECONDS else snake
 
 
 class PrometheusSink:
-    """A `MetricsSink` that a Prometheus server can scrape from `registry`; any thread.
+    """A thread-safe `MetricsSink` that exposes metrics in a Prometheus registry.
 
-    `registry` is the caller's, `prometheus_client.REGISTRY` for one, or else a new one. Every
-    series has the label `node_id`. A second node of the same process takes `sink.for_node("node2")`
-    so that both are in one registry. Names that `METRICS` does not list are ignored.
+    Pass your own `registry`, such as `prometheus_client.REGISTRY`, or let the sink create one. It
+    is available as the attribute `registry`. Every series has a `node_id` label. For a second node
+    in the same process, use `sink.for_node("node2")`, so that both share the registry. Metrics that
+    are not listed in `METRICS` are ignored.
 
     Raises:
-        InvalidConfigError: the registry has metrics of these names already.
+        InvalidConfigError: The registry already has metrics with the same names.
     """
 
     def __init__(self, node_id: ServerID, registry: CollectorRegistry | None = None) -> None:
@@ -51,7 +53,7 @@ class PrometheusSink:
         self._families = _register(self.registry)
 
     def for_node(self, node_id: ServerID) -> PrometheusSink:
-        """Return a sink for another node, in the same registry."""
+        """Return a sink for another node that shares this sink's registry."""
         other = copy(self)
         other._node_id = node_id
         return other
@@ -79,7 +81,7 @@ class PrometheusSink:
 
 
 def _register(registry: CollectorRegistry) -> Mapping[str, Family]:
-    """Make all families and register them, or none of them."""
+    """Create and register a collector for every metric. On a name conflict, register none."""
     families = {name: _made(name, metric) for name, metric in METRICS.items()}
     done: list[Family] = []
     try:
@@ -108,5 +110,5 @@ def _made(name: str, metric: Metric) -> Family:
 
 
 def _scaled(name: str, value: float) -> float:
-    """Return a value in the unit of its Prometheus name: seconds for milliseconds."""
+    """Convert a value to the unit that Prometheus expects: milliseconds become seconds."""
     return value / 1000.0 if METRICS[name].unit is Unit.MILLISECONDS else value

@@ -1,11 +1,12 @@
-"""The seam between Raft and the world: threads, waiting, clocks and chance.
+"""An abstraction over threads, synchronization, clocks and randomness.
 
-The only module of `raft` that imports `threading`, `queue`, `time`, `random` and `secrets`. The
-engine asks a `Runtime` for whatever it needs of these; `ThreadRuntime` hands out the plain
-standard-library objects, so the seam costs nothing per operation, and `raft.testing` has a second
-one that runs the same code on one thread, in virtual time, from one seed.
+This is the only module of `raft` that imports `threading`, `queue`, `time`, `random` and `secrets`.
+The engine gets all of these through a `Runtime`. `ThreadRuntime` returns plain standard library
+objects, so the abstraction adds no cost per operation. `raft.testing` provides a second runtime,
+which runs the same code deterministically: on one thread, in virtual time, from one seed.
 
-Nothing in `raft` may block but on objects made here (sockets and disks have simulated twins).
+Code in `raft` may block only on objects that a runtime has created, or on sockets and disks, which
+have their own simulated versions.
 """
 
 from __future__ import annotations
@@ -38,15 +39,15 @@ if os.name != "posix":
 T = TypeVar("T")
 
 QueueEmpty = queue.Empty
-"""Raised by `Queue.get` when its timeout is over."""
+"""Raised by `Queue.get` if the queue is still empty when the timeout expires."""
 QueueFull = queue.Full
-"""Raised by `Queue.put` when its timeout is over."""
+"""Raised by `Queue.put` if the queue is still full when the timeout expires."""
 SimpleQueue = queue.SimpleQueue
-"""A queue without bound whose `put` may also be called in a signal handler."""
+"""An unbounded queue whose `put` is safe to call from a signal handler."""
 
 
 class Lock(Protocol):
-    """What `threading.Lock` offers and the engine uses."""
+    """The subset of `threading.Lock` that the engine uses."""
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool: ...
     def release(self) -> None: ...
@@ -60,7 +61,7 @@ class Lock(Protocol):
 
 
 class Condition(Lock, Protocol):
-    """What `threading.Condition` offers and the engine uses."""
+    """The subset of `threading.Condition` that the engine uses."""
 
     def wait(self, timeout: float | None = None) -> bool: ...
     def notify(self, n: int = 1) -> None: ...
@@ -68,7 +69,7 @@ class Condition(Lock, Protocol):
 
 
 class Event(Protocol):
-    """What `threading.Event` offers and the engine uses."""
+    """The subset of `threading.Event` that the engine uses."""
 
     def set(self) -> None: ...
     def is_set(self) -> bool: ...
@@ -76,28 +77,28 @@ class Event(Protocol):
 
 
 class Gate(Protocol):
-    """What one thread waits at until another lets it through.
+    """A wake-up signal that resets automatically: one thread waits, and another opens the gate.
 
-    Nobody holds a gate, so that a signal handler, too, may open it at any time. That is how a
-    program's own threads hand something over: a lock that one of them holds while a handler
-    interrupts it would stop the node's threads, for which that handler may wait.
+    Unlike a lock, a gate has no owner, so even a signal handler can open it at any time.
+    Application threads use gates to hand work to the node. With a lock, a signal handler could
+    interrupt the holder and then wait for the node's threads, which would be blocked on that lock.
     """
 
     def open(self) -> None:
-        """Let one through: who waits, or else who comes next. Never blocks."""
+        """Wake one waiting thread, or let the next `wait` return immediately. Never blocks."""
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the gate is open, and shut it behind; False when the time was over first."""
+        """Wait until the gate is open, and close it again. Return False on timeout."""
 
 
 class GateLock(Lock, Protocol):
-    """A lock that can be looked at, as `threading.Lock` can."""
+    """A lock with a `locked` method, like `threading.Lock`."""
 
     def locked(self) -> bool: ...
 
 
 class LockGate:
-    """A gate made of a lock, which is taken while the gate is shut."""
+    """A `Gate` implemented with a lock, which is held while the gate is closed."""
 
     __slots__ = ("_lock",)
 
@@ -106,18 +107,18 @@ class LockGate:
         lock.acquire()
 
     def open(self) -> None:
-        if self._lock.locked():  # an exception would take longer
+        if self._lock.locked():  # checking is cheaper than catching the RuntimeError
             try:
                 self._lock.release()
             except RuntimeError:
-                pass  # somebody else has just opened it
+                pass  # another thread opened the gate first
 
     def wait(self, timeout: float | None = None) -> bool:
         return self._lock.acquire(True, -1 if timeout is None else timeout)
 
 
 class Queue(Protocol, Generic[T]):
-    """What `queue.Queue` offers and the engine uses."""
+    """The subset of `queue.Queue` that the engine uses."""
 
     def put(self, item: T, block: bool = True, timeout: float | None = None) -> None: ...
     def get(self, block: bool = True, timeout: float | None = None) -> T: ...
@@ -125,7 +126,7 @@ class Queue(Protocol, Generic[T]):
 
 
 class Task(Protocol):
-    """A running thread, or its simulated twin."""
+    """A handle for a real or simulated thread."""
 
     name: str
 
@@ -134,18 +135,18 @@ class Task(Protocol):
 
 
 class Runtime(Protocol):
-    """What a node needs of the world. Every method may be called from any thread."""
+    """The source of a node's threads, locks, clocks and randomness. All methods are thread-safe."""
 
     def spawn(self, name: str, target: Callable[[], None]) -> Task:
-        """Start `target` on a new daemon thread of this name."""
+        """Run `target` on a new daemon thread called `name`."""
 
     def current(self) -> object:
-        """Return an identity of the calling thread, good for `is` and nothing else."""
+        """Return an opaque object that identifies the calling thread. Compare it with `is`."""
 
     def lock(self) -> Lock: ...
 
     def condition(self, lock: Lock | None = None) -> Condition:
-        """Return a condition variable, on a lock of its own or on one that several share."""
+        """Return a condition variable that uses `lock`, or a new lock if none is given."""
 
     def event(self) -> Event: ...
 
@@ -154,29 +155,33 @@ class Runtime(Protocol):
     def queue(self, maxsize: int = 0) -> Queue[Any]: ...
 
     def monotonic(self) -> float:
-        """Return seconds on a clock that never goes back; for timers, contact and leases."""
+        """Return the monotonic time in seconds, for timers, last-contact times and leases."""
 
     def elapsed(self) -> float:
-        """Return seconds on a clock that goes on while the machine is suspended; for promises."""
+        """Return seconds on a monotonic clock that keeps running while the machine is suspended.
+
+        Lease reads depend on this clock.
+        """
 
     def wall_time_ns(self) -> int:
-        """Return nanoseconds since the epoch; for stamps that people read, never for decisions."""
+        """Return nanoseconds since the Unix epoch, for timestamps but not for Raft's decisions."""
 
     def random(self) -> float:
-        """Return a number in [0, 1); for jitter."""
+        """Return a random number in [0, 1), for jitter."""
 
     def random_bytes(self, count: int) -> bytes:
-        """Return unpredictable bytes; for ids."""
+        """Return `count` unpredictable bytes, for generating ids."""
 
 
-# Linux stops CLOCK_MONOTONIC while the machine is suspended, and macOS does not.
+# On Linux, CLOCK_MONOTONIC stops while the machine is suspended, so CLOCK_BOOTTIME is needed. On
+# macOS, CLOCK_MONOTONIC keeps running.
 _ELAPSED = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-# The clock behind `time.monotonic`: macOS has the first, other systems the second.
+# The clock that `time.monotonic` uses: CLOCK_UPTIME_RAW on macOS, and CLOCK_MONOTONIC elsewhere.
 _MONOTONIC = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 
 
 class ThreadRuntime:
-    """The runtime of real programs: the standard library's own objects."""
+    """The production `Runtime`, which uses the standard library's threads and clocks."""
 
     def spawn(self, name: str, target: Callable[[], None]) -> Task:
         thread = threading.Thread(target=target, name=name, daemon=True)
@@ -191,11 +196,14 @@ class ThreadRuntime:
     monotonic = staticmethod(partial(time.clock_gettime, _MONOTONIC))
     elapsed = staticmethod(partial(time.clock_gettime, _ELAPSED))
     wall_time_ns = staticmethod(partial(time.clock_gettime_ns, time.CLOCK_REALTIME))
-    random = staticmethod(random.SystemRandom().random)  # a program's random.seed() ties no nodes
+    # `SystemRandom` ignores `random.seed()`, which would otherwise give all nodes the same
+    # timeouts.
+    random = staticmethod(random.SystemRandom().random)
     random_bytes = staticmethod(secrets.token_bytes)
 
     def condition(self, lock: Lock | None = None) -> Condition:
-        # Ours is any lock with the methods that a condition uses; the stub names those it knows.
+        # `threading.Condition` works with any lock-like object, but its type stub accepts only the
+        # standard library's lock classes.
         return threading.Condition(threading.Lock() if lock is None else lock)  # type: ignore[arg-type]
 
     def gate(self) -> Gate:
@@ -206,9 +214,9 @@ class ThreadRuntime:
 
 
 def start_thread(name: str, target: Callable[[], object]) -> None:
-    """Start a daemon thread in one step, which no signal handler can interrupt half-way.
+    """Start a daemon thread atomically, so that a signal handler cannot interrupt the start.
 
-    `Thread.start` has several, and a thread whose start was interrupted may never run.
+    `Thread.start` takes several steps, and a thread whose start was interrupted may never run.
     """
     _thread.start_new_thread(_run_named, (name, target))
 
@@ -216,15 +224,16 @@ def start_thread(name: str, target: Callable[[], object]) -> None:
 def _run_named(name: str, target: Callable[[], object]) -> None:
     try:
         threading.Thread(target=target, name=name, daemon=True).start()
-    except RuntimeError:  # the system has no thread left but this one
+    except RuntimeError:  # the system is out of threads, so use this one
         target()
 
 
 class LateThread:
-    """A daemon thread that whoever needs it first starts.
+    """A daemon thread that is started on first use, without a lock.
 
-    A signal handler may interrupt that one, to raise or to need the thread itself. So those who
-    come before it runs each start one, and all but one of these end at once.
+    A signal handler can interrupt the caller of `start`, and then raise or need the thread itself.
+    So every `start` creates a thread until one of them is running. The first to run calls `target`,
+    and the others exit immediately.
     """
 
     def __init__(self, name: str, target: Callable[[], None]) -> None:
@@ -233,35 +242,36 @@ class LateThread:
         self._chosen: dict[str, threading.Thread] = {}
 
     def start(self) -> None:
-        """Start the thread, unless it runs or has run. `RuntimeError` if the system has none."""
+        """Start the thread unless it has already started. Raise `RuntimeError` if that fails."""
         if not self._chosen:
             start_thread(self._name, self.run)
 
     def run(self) -> None:
-        """Do the thread's work on this one, unless another does."""
+        """Call `target` on the current thread, unless another thread has already claimed it."""
         me = threading.current_thread()
         if self._chosen.setdefault("", me) is me:
             self._target()
 
     def chosen(self) -> threading.Thread | None:
-        """Return the thread that runs, or has run."""
+        """Return the thread that is running or has run `target`, or None if there is none yet."""
         return self._chosen.get("")
 
 
 class ThreadEnd(BaseException):
-    """Unwinds a simulated thread whose world has ended."""
+    """Raised in a simulated thread to unwind its stack when the simulation stops it."""
 
 
 def let_pass(error: BaseException) -> None:
-    """Raise an error again if it ends the thread, and did not come from the user's code."""
-    if isinstance(error, ThreadEnd) or type(error).__name__ == "GreenletExit":  # as of gevent
+    """Re-raise `error` if it is a request to exit the thread and not an error in user code."""
+    # gevent stops a greenlet by raising `GreenletExit` in it.
+    if isinstance(error, ThreadEnd) or type(error).__name__ == "GreenletExit":
         raise error
 
 
 def refuse_green_threads() -> None:
-    """Raise `InvalidConfigError` under eventlet, under which a node stands still.
+    """Raise `InvalidConfigError` if eventlet has monkey-patched the threading module.
 
-    Its threads are all on a real one, and what waits there holds up all others.
+    Green threads share one OS thread, so a blocking call in any of them would stall the whole node.
     """
     patcher = sys.modules.get("eventlet.patcher")
     if patcher is not None and patcher.is_monkey_patched("thread"):
@@ -273,14 +283,15 @@ def refuse_green_threads() -> None:
 
 
 THREADS: Runtime = ThreadRuntime()
-"""The runtime used when none is given."""
+"""The default runtime, which uses real threads and clocks."""
 
 
 def frozen_time_ns() -> int | None:
     """Return the time that a test has set with freezegun, or None outside `freeze_time`.
 
-    This asks freezegun's `datetime`, because its `time.time` returns the real time to callers near
-    the root of a thread. freezegun leaves this module alone with `ignore=["raft"]`.
+    This reads freezegun's fake `datetime`, because its fake `time.time` returns the real time to
+    callers near the bottom of a thread's stack. With `ignore=["raft"]`, freezegun does not patch
+    this module, and the result is None.
     """
     clock = datetime  # read once: another thread may end the freeze
     if clock.__module__ != "freezegun.api":
@@ -299,29 +310,36 @@ def calendar_time() -> float:
 
 
 def slowness(runtime: Runtime) -> float:
-    """Return how many times as long as in simulations it takes until threads run that were woken.
+    """Return the factor by which to scale short waits for other threads to wake up.
 
-    Not a part of `Runtime`: programs have runtimes of their own.
+    Real threads wake up more slowly than simulated ones, for which the factor is 1. This is not a
+    method of `Runtime`, because that would break the runtimes that applications have written.
     """
-    return 2.0 if isinstance(runtime, ThreadRuntime) else 1.0  # on two busy cores
+    # The factor for real threads was chosen for a machine with two busy cores.
+    return 2.0 if isinstance(runtime, ThreadRuntime) else 1.0
 
 
 def has_one_core(runtime: Runtime) -> bool:
-    """Tell whether the threads share a core, where none wakes up while another one runs."""
-    cores = getattr(os, "sched_getaffinity", None)  # other systems than Linux do not say
+    """Return True if the process can use only one CPU core, so threads cannot run in parallel."""
+    cores = getattr(os, "sched_getaffinity", None)  # only available on Linux
     return isinstance(runtime, ThreadRuntime) and cores is not None and len(cores(0)) == 1
 
 
 def may_run_handlers(runtime: Runtime) -> bool:
-    """Tell whether signal handlers run on the calling thread, in the midst of whatever it does."""
+    """Return True on the interpreter's main thread, which signal handlers can interrupt."""
     return runtime.current() is threading.main_thread()
 
 
-_LONGEST_WAIT = 1e9  # seconds, 31 years; platforms differ in how much longer they can wait
+# A timeout above this many seconds (31 years) means no limit, because some platforms reject much
+# longer waits.
+_LONGEST_WAIT = 1e9
 
 
 class Deadline:
-    """A moment on a runtime's monotonic clock; `timeout=None` and decades mean no limit."""
+    """A deadline on a runtime's monotonic clock.
+
+    If `timeout` is None or more than about 31 years, the deadline never expires.
+    """
 
     __slots__ = ("_runtime", "at")
 
@@ -332,37 +350,39 @@ class Deadline:
         self.at = None if timeout is None else runtime.monotonic() + timeout
 
     def remaining(self) -> float | None:
-        """Return the seconds left, at least 0, or None for no limit."""
+        """Return the seconds left (0 after the deadline), or None if there is no limit."""
         return None if self.at is None else max(0.0, self.at - self._runtime.monotonic())
 
     def is_over(self) -> bool:
-        """Tell whether the moment has passed."""
+        """Return True if the deadline has passed."""
         return self.at is not None and self._runtime.monotonic() >= self.at
 
 
 def was_stalled(late: float, lease: float) -> bool:
-    """Tell whether the process did not run for a while, by how late a timer went off.
+    """Return True if a timer fired so late that the process must have been stalled.
 
-    A held GIL or a pause of the machine does that. What came meanwhile has yet to be read, so it is
-    too early to say that nothing came.
+    A long hold on the GIL or a paused machine causes this. Messages that arrived during the stall
+    have not been read yet, so the caller must not conclude that its peers were silent. `late` is
+    the timer's delay and `lease` is the leader lease timeout, both in seconds.
     """
     return late > lease / 5
 
 
 def random_timeout(runtime: Runtime, shortest: float) -> float:
-    """Return a duration from `shortest` up to twice as long, so that nodes do not tie (§5.2)."""
+    """Return a random duration from `shortest` to twice that, to avoid split votes (§5.2)."""
     return shortest * (1.0 + runtime.random())
 
 
 def backoff(base: float, failures: int, cap: float) -> float:
-    """Return how long to wait after so many failures in a row: doubling from `base` up to `cap`."""
+    """Return the delay after `failures` consecutive failures: `base`, doubling up to `cap`."""
     return min(cap, base * 2.0 ** min(max(failures - 1, 0), 30))
 
 
 class Throttle:
-    """Lets the first of many alike through, then one in `period` seconds, and counts the rest.
+    """A rate limiter that allows one event per `period` seconds and counts the suppressed ones.
 
-    For log records that could come by the thousand. One thread only.
+    The first event is always allowed. Use it for log messages that could repeat thousands of times.
+    Not thread-safe.
     """
 
     def __init__(self, runtime: Runtime, period: float) -> None:
@@ -372,7 +392,7 @@ class Throttle:
         self._held_back = 0
 
     def admits(self) -> bool:
-        """Tell whether this one may pass."""
+        """Return True if this event is allowed. Otherwise count it as suppressed."""
         now = self._runtime.monotonic()
         if self._next and now < self._next:
             self._held_back += 1
@@ -381,16 +401,16 @@ class Throttle:
         return True
 
     def taken(self) -> int:
-        """Return how many were held back since this was last asked."""
+        """Return the number of events suppressed since the last call, and reset the count."""
         held_back, self._held_back = self._held_back, 0
         return held_back
 
 
-_COMPLAINT_PERIOD = 10.0  # seconds
+_COMPLAINT_PERIOD = 10.0  # minimum seconds between warnings that a thread could not start
 
 
 def no_thread(name: str, cause: RuntimeError) -> NoThreadError:
-    """Return the error for a thread that the system did not start."""
+    """Return a `NoThreadError`, with advice, for a thread that could not be started."""
     if threading.main_thread().is_alive():
         cure = "See the limits of the process or container"
     else:
@@ -399,9 +419,9 @@ def no_thread(name: str, cause: RuntimeError) -> NoThreadError:
 
 
 class ThreadGroup:
-    """The threads of one node: named, watched and joined.
+    """Starts and tracks the threads of one node, so that shutdown can join them.
 
-    Invariant: no thread dies in silence; `on_crash` gets whatever escapes one, on that thread.
+    No thread dies silently: an uncaught exception is passed to `on_crash`, on the failing thread.
     """
 
     def __init__(self, runtime: Runtime, prefix: str) -> None:
@@ -409,22 +429,26 @@ class ThreadGroup:
         self.prefix = prefix
         self._lock = runtime.lock()  # guards _tasks
         self._tasks: list[Task] = []
-        self.complaints = Throttle(runtime, _COMPLAINT_PERIOD)  # the main thread's, of lacking some
+        # Rate-limits the warnings that a thread could not be started. Only the node's main thread
+        # uses it.
+        self.complaints = Throttle(runtime, _COMPLAINT_PERIOD)
         self.on_crash: Callable[[str, BaseException], None] = lambda _name, _error: None
 
     def spawn(self, name: str, target: Callable[[], None]) -> Task:
-        """Start `target` on a thread called `<prefix>-<name>`.
+        """Run `target` on a new thread called `<prefix>-<name>`.
 
-        Raises `NoThreadError` when the system has none left: what was to be done failed, no more.
+        Raise `NoThreadError` if the system is out of threads. That fails only the caller's
+        operation, and the node can keep running.
         """
 
         def run() -> None:
             try:
                 target()
-            except BaseException as error:  # noqa: BLE001 - a thread's root: report, never vanish
+            except BaseException as error:  # noqa: BLE001 - report every crash of a thread
                 self.on_crash(name, error)
 
-        with self._lock:  # also while it starts: nobody may join all but this one
+        # Hold the lock while the thread starts, so that a concurrent `join_all` cannot miss it.
+        with self._lock:
             try:
                 task = self._runtime.spawn(f"{self.prefix}-{name}", run)
             except RuntimeError as exc:
@@ -434,7 +458,7 @@ class ThreadGroup:
         return task
 
     def join_all(self, deadline: Deadline) -> list[str]:
-        """Wait for every thread but the calling one; return the names of those still running."""
+        """Join all threads except the caller's. Return the names of any alive at the deadline."""
         me = self._runtime.current()
         with self._lock:
             tasks = [task for task in self._tasks if task is not me]
@@ -443,17 +467,18 @@ class ThreadGroup:
         return [task.name for task in tasks if task.is_alive()]
 
 
-# ---- fork ----
-# Threads do not survive a fork. What holds a file or a socket registers here how to let go of it in
-# the child. The hook is the one piece of global state; the first store or node installs it. A fork
-# that runs no hooks is noticed when the child uses something of its parent's.
+# ---- fork handling ----
+# Threads do not survive a fork. An object that holds a file or a socket registers a method here to
+# release it in the child. The fork hook is global state, and the first store or node installs it.
+# If a fork bypasses Python's hooks, `ForkGuard` detects it when the child uses an inherited object.
 
-_in_child: list[tuple[int, weakref.WeakMethod[Callable[[], None]]]] = []  # with the process
+# The methods to call in a forked child, each with the id of the process that registered it.
+_in_child: list[tuple[int, weakref.WeakMethod[Callable[[], None]]]] = []
 _hook_installed = False
 
 
 def after_fork_in_child(method: Callable[[], None]) -> None:
-    """Have a bound method called in every child forked while its object lives."""
+    """Register a bound method to be called in each child forked while its object is alive."""
     _install_hook()
     _in_child[:] = [entry for entry in _in_child if entry[1]() is not None]
     _in_child.append((os.getpid(), weakref.WeakMethod(method)))
@@ -467,7 +492,7 @@ def _install_hook() -> None:
 
 
 def _run_child_hooks() -> None:
-    """Run what was registered in another process than this one."""
+    """Call and remove the fork callbacks that were inherited from a parent process."""
     pid = os.getpid()
     foreign = [ref for owner, ref in _in_child if owner != pid]
     _in_child[:] = [entry for entry in _in_child if entry[0] == pid]
@@ -477,24 +502,28 @@ def _run_child_hooks() -> None:
 
 
 def _memory_of_this_process() -> mmap.mmap | None:
-    """Return a byte that is 1 here and 0 in forked children, None where the system has none."""
+    """Return a one-byte mapping that reads 1 in this process and 0 in a forked child.
+
+    Return None if the system does not support `MADV_WIPEONFORK`.
+    """
     try:
         memory = mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         memory.madvise(_MADV_WIPEONFORK)
-    except (OSError, AttributeError, ValueError):  # other systems have no such advice
+    except (OSError, AttributeError, ValueError):  # MADV_WIPEONFORK is not supported here
         return None
     memory[0] = 1
     return memory
 
 
-_MADV_WIPEONFORK = 18  # since Linux 4.14
+_MADV_WIPEONFORK = 18  # the `madvise` flag that zeroes memory in a forked child (Linux 4.14+)
 
 
 class ForkGuard:
-    """Remembers in which process an object was made.
+    """Detects that an object is being used in a forked child of the process that created it.
 
-    Not every fork runs the hooks of Python (uWSGI's with a master). To ask for the process id takes
-    a system call, a microsecond on some machines, and each command asks.
+    Fork hooks are not enough, because some forks bypass them, such as those of uWSGI's master
+    process. The check runs for every command, and `os.getpid` can take a microsecond. So where
+    possible, the guard reads a byte of memory that the kernel clears on fork.
     """
 
     __slots__ = ("_memory", "_pid", "_what")
@@ -506,10 +535,10 @@ class ForkGuard:
         self._what = what
 
     def check(self) -> None:
-        """Raise `ForkedProcessError` when called in another process than the maker's."""
+        """Raise `ForkedProcessError` unless this is the process that created the guard."""
         memory = self._memory
         if not (os.getpid() == self._pid if memory is None else memory[0]):
-            _run_child_hooks()  # those that are left
+            _run_child_hooks()  # in case the fork bypassed Python's hooks
             raise ForkedProcessError(
                 f"{self._what} was made in process {self._pid} and cannot be used in its forked"
                 f" child {os.getpid()}: create it after the fork (gunicorn: in post_fork, without"

@@ -1,21 +1,26 @@
-"""Commands that take effect once, however often they are sent: client sessions (thesis 6.3).
+"""Client sessions, which make a command take effect once even if it is retried (thesis 6.3).
 
     node = Raft(config, ExactlyOnce(Shop()), ...)
-    node.call(b"order 17")                          # sent again until there is an answer
-    node.call(b"order 18", operation_id="order-18")  # and once, even if a user clicks twice
+    node.call(b"order 17")                           # retried until it has a result
+    node.call(b"order 18", operation_id="order-18")  # applied once, even if a user clicks twice
 
-Each server opens a session for its callers, by an entry of the log. Every command of a session has
-a number, and says below which number its sender needs no answers any more. The state machine keeps
-the other answers, and gives them again if a command is in the log twice. A session that was not
-used for an hour is forgotten. Its commands are then refused, because nobody knows whether they were
-applied before. All servers forget at the same entry. So the time is that of the log: entries carry
-their leader's, and a step of more than a minute counts as a minute, because a clock may be wrong.
-And the hour is that of the sessions: each has its server's `lifetime` in its name, and the longest
-of those that are known counts for all.
+Each server opens a session for its callers by appending a log entry. Every command in a session
+carries a sequence number, and the lowest number whose result the sender still needs. The state
+machine caches the results from that number on, and returns the cached result if a command appears
+in the log again.
 
-All this stands in `Log.extensions`: `once/<sender>/<session>/<number>/<needed from>/<id>`. The
-leader sees to it that each server names itself there, so no server can use another one's session.
-After a NUL comes what the caller adds (`Raft.call`).
+A session expires when it has been idle for its lifetime, an hour by default. Its commands are then
+rejected, because it is no longer known whether they were applied. All servers must expire a session
+at the same entry, so expiry depends only on the log:
+
+- Time is measured by the leader's timestamps in the entries. A jump of more than a minute counts as
+  one minute, because a clock may be wrong.
+- Each session's name includes the `lifetime` of the server that opened it. The longest lifetime of
+  any open session applies to all of them.
+
+`Log.extensions` holds the session fields as `once/<sender>/<session>/<number>/<needed from>/<id>`.
+The leader checks that `<sender>` is the server that sent the command, so no server can use another
+server's session. Extensions that the caller passes to `Raft.call` follow after a NUL byte.
 """
 
 from __future__ import annotations
@@ -49,9 +54,10 @@ from raft.interfaces import (
 from raft.types import NO_INDEX, Log, ServerID
 
 OPERATION_MARK = b"once/"
-"""Extensions that begin so belong to an operation."""
+"""The prefix of `Log.extensions` in entries that open a session or belong to one."""
 
-# Anything else is refused, on all servers alike: it would have to fit into a snapshot, too.
+# Every server rejects session entries that do not match these patterns. The length limits ensure
+# that the fields also fit in a snapshot.
 _OPENING = re.compile(rb"once/([^/]{1,3072})/open/([0-9a-f]{1,32})")
 _OPERATION = re.compile(
     rb"once/([^/]{1,3072}/\d{1,18}-[0-9a-f]{1,32})/(\d{1,18})/(\d{1,18})/([^\0]{0,1024})(?:\0.*)?",
@@ -59,69 +65,82 @@ _OPERATION = re.compile(
 )
 
 SNAPSHOT_MARK = b"\x00raft.sessions 1\n"
-"""Snapshots with a table of sessions begin so, and no others."""
+"""The magic bytes at the start of a snapshot that contains a session table."""
 PARTS_MARK = b"\x00raft.shared 1\n"
-"""The state of `raft.shared` begins so, behind that table."""
-_PIECE = struct.Struct(">I")  # length of a piece of the table; 0 for its end
-_PIECE_ROWS, _PIECE_BYTES = 1000, 1 << 20  # encoding holds the interpreter's lock
-_MOST_ITEMS = 10 * _PIECE_ROWS  # in a piece; a row has up to seven
-_LONGEST_STEP = 60 * 10**9  # nanoseconds that the log's clock may go on from one entry to the next
+"""The magic bytes that start the state of `raft.shared`, which follows the session table."""
+# The length prefix of each chunk of a table in a snapshot. A length of 0 ends the table.
+_PIECE = struct.Struct(">I")
+# Tables are encoded in chunks of limited rows and bytes, because encoding a chunk holds the GIL.
+_PIECE_ROWS, _PIECE_BYTES = 1000, 1 << 20
+# The limit on values when decoding one chunk. A row has at most seven.
+_MOST_ITEMS = 10 * _PIECE_ROWS
+# The session clock advances by at most this many nanoseconds per entry, in case a leader's clock
+# jumps.
+_LONGEST_STEP = 60 * 10**9
 _DIGEST_BYTES = 16
-_MOST_SESSIONS = 64  # of a server, which uses one, and opens another when it starts
-_MOST_ANSWERS = 10_000  # of a session; who has more commands under way has lost the oldest
+# The maximum number of sessions per server. A server uses one, and opens a new one at each restart.
+_MOST_SESSIONS = 64
+# The maximum number of cached results per session. Beyond it, the oldest are discarded.
+_MOST_ANSWERS = 10_000
 
 
 class Operation(NamedTuple):
-    """Which command of which session an entry holds."""
+    """The session fields of a log entry, which identify one command within one session."""
 
     session: str
-    """Its name begins with that of the server which has opened it."""
+    """The session's name, which starts with the name of the server that opened it."""
     number: int
     needed_from: int
-    """The sender has the answers to all commands before this one, or does not want them."""
+    """The lowest sequence number whose result the sender still needs."""
     key: str = ""
-    """The operation id that a caller has given, if there is one."""
+    """The `operation_id` that the caller passed, or an empty string."""
 
     def encode(self) -> bytes:
-        """Return it as an entry's extensions."""
+        """Return the operation encoded for `Log.extensions`."""
         return (
             OPERATION_MARK + f"{self.session}/{self.number}/{self.needed_from}/{self.key}".encode()
         )
 
 
 def extend(call_id: bytes, extensions: bytes) -> bytes:
-    """Return the extensions of an entry: the node's own, which may be empty, then a caller's.
+    """Join the node's `call_id`, which may be empty, and a caller's extensions for a log entry.
 
-    The NUL between them keeps a caller's from passing for the id of another server's command.
+    The NUL separator prevents a caller's extensions from being mistaken for the id of another
+    server's command.
     """
     return call_id + b"\0" + extensions if extensions else call_id
 
 
 def session_in(extensions: bytes) -> bytes:
-    """Return the session that an entry belongs to, b"" for none."""
+    """Return the name of the session in an entry's extensions, or `b""` if there is none."""
     if not extensions.startswith(OPERATION_MARK):
         return b""
     return b"/".join(extensions.split(b"/", 3)[1:3])
 
 
 def name_in_log(server_id: ServerID) -> bytes:
-    """Return how a server names itself in the extensions of its commands; without any slash."""
+    """Return a server's id as it appears in `Log.extensions`: URL-quoted, so it has no slash."""
     return urllib.parse.quote(server_id, safe="").encode()
 
 
 def encode_opening(server_id: ServerID, chance: bytes, lifetime: float) -> bytes:
-    """Return the extensions of an entry that opens a session; `chance` has four bytes."""
+    """Return the extensions of an entry that opens a session. `chance` is four random bytes."""
     tail = f"{chance.hex()}{round(lifetime * 1000):012x}"
     return OPERATION_MARK + name_in_log(server_id) + f"/open/{tail}".encode()
 
 
 def _lifetime_in(name: str) -> int:
-    """Return the nanoseconds in the name of a session; early versions wrote none: 0."""
+    """Return the lifetime encoded in a session's name, in nanoseconds.
+
+    Return 0 for a session opened by a release before 0.0.3, which did not encode a lifetime.
+    """
     tail = name.rpartition("-")[2]
     return int(tail[8:], 16) * 10**6 if len(tail) == _TAIL else 0
 
 
-_TAIL = 20  # digits: eight of chance, and the lifetime in milliseconds
+# A session's name ends in this many hex digits: 8 random ones, and 12 for its lifetime in
+# milliseconds.
+_TAIL = 20
 
 
 def _decode(extensions: bytes) -> Operation:
@@ -133,24 +152,24 @@ def _decode(extensions: bytes) -> Operation:
 
 
 class Refused(NamedTuple):
-    """The answer to a command that was not applied by this entry."""
+    """The result of a session entry that was not applied and has no cached result to return."""
 
     reason: str
     is_applied: bool = False
-    """Whether it took effect before, and only its answer is gone."""
+    """True if an earlier entry applied the command, and only its result is lost."""
     is_forgotten: bool = False
-    """Whether its session is, so that nobody knows."""
+    """True if the session is gone, so it is unknown whether the command was applied earlier."""
     is_another: bool = False
-    """Whether its operation id belongs to another command."""
+    """True if the operation id was already used for a different command."""
 
 
 class _Kept:
-    """The answer to one command. It is empty while the state machine applies the command."""
+    """The cached result of one command. `packed` is empty until the command has been applied."""
 
     __slots__ = ("index", "packed")
 
     def __init__(self, index: int, packed: bytes = b"") -> None:
-        self.index = index  # of the entry that was applied
+        self.index = index  # the log index at which the command was applied
         self.packed = packed
 
     def keep(self, answer: Any) -> None:
@@ -162,7 +181,7 @@ class _Kept:
     def again(self) -> Any:
         try:
             return unpack_answer(self.packed)
-        except Exception:  # noqa: BLE001 - the answer was not plain data, or is damaged
+        except Exception:  # noqa: BLE001 - the result was not plain data, or is corrupt
             return Refused(f"its answer, at {self.index}, was not kept", is_applied=True)
 
 
@@ -170,7 +189,7 @@ class _Session:
     __slots__ = ("answers", "needed_from", "used_at")
 
     def __init__(self, used_at: int, needed_from: int = 0) -> None:
-        self.used_at = used_at  # by the log's clock
+        self.used_at = used_at  # nanoseconds on the session clock
         self.needed_from = needed_from
         self.answers: dict[int, _Kept] = {}
 
@@ -184,14 +203,15 @@ class _Session:
 
 
 class ExactlyOnce(WrappingFSM):
-    """A state machine that applies each operation once, round one that does not look.
+    """A wrapper that makes a state machine apply each command once, even if it is retried.
 
-    Use it on all servers: `Raft.call` then sends a command again until it has an answer. A running
-    cluster takes it up server by server. `call` on those waits until the last voter has it, too.
+    Use it on all servers. `Raft.call` then retries a command until it has a result. You can add the
+    wrapper to a running cluster one server at a time. On the servers that have it, `call` waits
+    until every voter has it.
 
-    What `apply` returns or raises is kept until the caller has it, if it is plain data as
-    `raft.encoding.results` defines it. `lifetime` is in seconds: for so long an `operation_id` is known, and
-    a session that nobody uses.
+    The value that `apply` returns, or the exception that it raises, is cached until the caller has
+    received it. Only plain data, as defined in `raft.encoding.results`, can be cached. `lifetime`
+    is how long an `operation_id` and an idle session are remembered, in seconds.
     """
 
     _most_sessions = _MOST_SESSIONS
@@ -201,14 +221,15 @@ class ExactlyOnce(WrappingFSM):
             raise InvalidConfigError(f"lifetime must be above 0 seconds, not {lifetime!r}")
         self.fsm = fsm
         self.lifetime = lifetime
-        self._now = 0  # nanoseconds on the log's clock: it only goes on
-        self._stamp = 0  # of the last operation, by its leader's clock
-        self._sessions: dict[str, _Session] = {}  # the one that was used last stands last
-        self._longest = _MOST_NUMBER  # nanoseconds; the lifetime that counts
-        # By operation id: since when it is known, a digest of the command, and the answer. The
-        # oldest stands first.
+        self._now = 0  # the session clock, in nanoseconds; it never goes backward
+        self._stamp = 0  # the leader's timestamp in the last session entry
+        self._sessions: dict[str, _Session] = {}  # ordered from least to most recently used
+        self._longest = _MOST_NUMBER  # the longest lifetime of any session, in nanoseconds
+        # Maps each operation id to (time of first use, digest of the command, cached result),
+        # oldest first.
         self._keys: dict[str, tuple[int, bytes, _Kept]] = {}
-        # The optional abilities of a state machine show by their methods.
+        # The node detects optional interfaces by their methods, so expose only those that the
+        # wrapped state machine has.
         if isinstance(fsm, BatchingFSM):
             self._batching = fsm
             self.apply_batch = self._apply_batch
@@ -221,11 +242,17 @@ class ExactlyOnce(WrappingFSM):
 
     @property
     def most_clients(self) -> int:
-        """How many clients of a server can have a session each: the rest is for ended ones."""
+        """The maximum number of clients per server that can each have their own session.
+
+        The rest of the server's sessions are reserved for clients that have exited.
+        """
         return self._most_sessions // 2
 
     def is_used(self) -> bool:
-        """Tell whether a session was ever opened, so that no server can do without; any thread."""
+        """Return True if a session was ever opened, so that every server needs this wrapper.
+
+        Can be called from any thread.
+        """
         return self._now > 0 or bool(self._sessions)
 
     def _parts(self) -> list[PartsFSM]:
@@ -234,7 +261,7 @@ class ExactlyOnce(WrappingFSM):
     # ---- commands ----
 
     def apply(self, log: Log) -> Any:
-        """Apply a command, or return the answer that it had before."""
+        """Apply a new command, or return the cached result of a duplicate."""
         if not log.extensions.startswith(OPERATION_MARK):
             return self.fsm.apply(log)
         found = self._find(log)
@@ -256,7 +283,7 @@ class ExactlyOnce(WrappingFSM):
         return answer
 
     def _apply_batch(self, logs: Sequence[Log]) -> Sequence[Any]:
-        """Apply what is new, in one batch; then answer the rest."""
+        """Apply the new commands in one batch, and use cached results for the duplicates."""
         found = [
             self._find(log) if log.extensions.startswith(OPERATION_MARK) else _Kept(log.index)
             for log in logs
@@ -277,9 +304,11 @@ class ExactlyOnce(WrappingFSM):
         return [answers[log.index] for log in logs]
 
     def _find(self, log: Log) -> Any:
-        """Return the `_Kept` of an operation, or what answers the entry instead.
+        """Update the session table for an entry, and look up the entry's result.
 
-        It is the entry's own if its index is the entry's: then the command is new.
+        For a command, return its `_Kept`. The command is new if that object's index equals
+        `log.index`, and a duplicate otherwise. For an entry that opens a session, return the
+        session's name. For a rejected entry, return a `Refused`.
         """
         step, self._stamp = log.appended_at - self._stamp, log.appended_at
         self._now += min(max(step, 0), _LONGEST_STEP)
@@ -315,9 +344,10 @@ class ExactlyOnce(WrappingFSM):
         return kept
 
     def _by_key(self, key: str, log: Log) -> _Kept:
-        """Return what the first command with an operation id has.
+        """Return the cached result for the operation id `key`, or a new one for a new command.
 
-        If this is another command, what it has is of no entry: it never takes effect.
+        If the id was first used for a different command, the result has the index `NO_INDEX`, and
+        this command is never applied.
         """
         if not key:
             return _Kept(log.index)
@@ -326,7 +356,7 @@ class ExactlyOnce(WrappingFSM):
         return kept if digest == expected else _Kept(NO_INDEX)
 
     def _forget(self) -> None:
-        """Forget what was not used for too long, by what all servers know."""
+        """Remove expired sessions and operation ids. Uses only replicated state."""
         oldest = self._now - self._longest
         while self._sessions:
             name, session = next(iter(self._sessions.items()))
@@ -341,14 +371,19 @@ class ExactlyOnce(WrappingFSM):
             del self._keys[key]
 
     def _look_at_lifetimes(self) -> None:
-        """Take the longest lifetime of a session; without any nothing is forgotten."""
-        own = int(self.lifetime * 1e9)  # of a session that an early version has opened
+        """Recompute the longest lifetime of any session. Without sessions, nothing expires."""
+        # Sessions opened by a release before 0.0.3 have no lifetime, so they use this server's.
+        own = int(self.lifetime * 1e9)
         self._longest = max([_lifetime_in(i) or own for i in self._sessions], default=_MOST_NUMBER)
 
     # ---- snapshots ----
 
     def snapshot(self) -> FSMSnapshot:
-        """Return a view of the state, with the sessions; while there are none, any program's."""
+        """Return a snapshot of the session table and the wrapped state machine.
+
+        Until sessions or shared primitives are used, the table is omitted, so that servers without
+        this wrapper can read the snapshot.
+        """
         if not self.is_used() and not any(parts.is_used() for parts in self._parts()):
             return take_view(self.fsm)
         rows = list(self._rows())
@@ -364,7 +399,10 @@ class ExactlyOnce(WrappingFSM):
             yield ("key", key, since, digest, kept.index, kept.packed)
 
     def restore(self, reader: BinaryIO) -> None:
-        """Restore the state and the sessions; a snapshot without any is taken as it is."""
+        """Restore the sessions and the wrapped state machine from a snapshot.
+
+        A snapshot without a session table is passed to the wrapped state machine unchanged.
+        """
         begin = reader.read(len(SNAPSHOT_MARK))
         if begin == SNAPSHOT_MARK:
             rows = _read_table(reader)
@@ -378,7 +416,7 @@ class ExactlyOnce(WrappingFSM):
         self._take(rows)
 
     def restore_sessions(self, reader: BinaryIO) -> None:
-        """Restore the sessions alone: the state machine has kept its state by itself."""
+        """Restore only the sessions, for a state machine that persists its own state."""
         has_table = reader.read(len(SNAPSHOT_MARK)) == SNAPSHOT_MARK
         self._take(_read_table(reader) if has_table else [])
 
@@ -401,7 +439,7 @@ class ExactlyOnce(WrappingFSM):
 
 
 def _check_row(row: Any) -> None:
-    """Raise `SnapshotError` for a row that `_rows` has not written: it would fail much later."""
+    """Raise `SnapshotError` for a malformed row, which would otherwise fail much later."""
     types = tuple(type(value) for value in row) if isinstance(row, list) else ()
     if not types or types != _ROWS.get(row[0]):
         raise SnapshotError("the table of sessions is damaged: it has a row of another kind")
@@ -415,7 +453,9 @@ _ROWS: dict[object, tuple[type, ...]] = {
     "answer": (str, int, int, bytes),
     "key": (str, str, int, bytes, int, bytes),
 }
-_MOST_NUMBER = 1 << 62  # nothing that is added to it makes more than 64 bits
+# The limit on integers in the session table. It leaves room for additions without overflowing 64
+# bits.
+_MOST_NUMBER = 1 << 62
 
 
 def _read_table(reader: BinaryIO) -> list[Any]:
@@ -426,7 +466,7 @@ def _read_table(reader: BinaryIO) -> list[Any]:
 
 
 def read_rows(reader: BinaryIO, load: Callable[[bytes], Any]) -> Iterator[Any]:
-    """Yield the rows that `SnapshotWithRows` has written; the reader is after its mark."""
+    """Yield the rows that `SnapshotWithRows` wrote. `reader` must be just past the magic bytes."""
     while size := _PIECE.unpack(_read(reader, _PIECE.size))[0]:
         yield from load(_read(reader, size))
 
@@ -439,7 +479,7 @@ def _read(reader: BinaryIO, size: int) -> bytes:
 
 
 class SnapshotWithRows:
-    """A view of a state machine, and a table that comes before it."""
+    """An `FSMSnapshot` that writes magic bytes and a table of rows before another snapshot."""
 
     def __init__(self, mark: bytes, rows: Callable[[], Iterable[Any]], view: FSMSnapshot) -> None:
         self._mark = mark
@@ -448,7 +488,7 @@ class SnapshotWithRows:
         self.release = view.release
 
     def persist(self, sink: SnapshotSink) -> None:
-        """Write the table in pieces, then the state."""
+        """Write the table in chunks, followed by the wrapped snapshot."""
         sink.write(self._mark)
         for some in _in_pieces(self._rows()):
             piece = dump_value(some)
@@ -458,7 +498,7 @@ class SnapshotWithRows:
 
 
 def _in_pieces(rows: Iterable[Any]) -> Iterator[list[Any]]:
-    """Yield rows together, until they are many or large."""
+    """Group rows into chunks that are limited by row count and by size in bytes."""
     piece, size = [], 0
     for row in rows:
         piece.append(row)
@@ -471,7 +511,7 @@ def _in_pieces(rows: Iterable[Any]) -> Iterator[list[Any]]:
 
 
 class Rejoined(io.RawIOBase):
-    """A stream of which the beginning has been read."""
+    """A stream that returns bytes already read from another stream, and then the rest of it."""
 
     def __init__(self, begin: bytes, rest: BinaryIO) -> None:
         self._begin = begin
