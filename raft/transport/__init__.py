@@ -1,4 +1,4 @@
-"""Transports: how nodes talk to each other."""
+"""Transports, which carry RPCs between servers: in memory, over TCP and over TLS."""
 
 from raft.transport.certificates import MutualTLS
 from raft.transport.inmem import InmemTransport

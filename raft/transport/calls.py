@@ -1,4 +1,4 @@
-"""The calls of a transport that one message asks and one message answers."""
+"""Base class for the RPCs of a transport that consist of one request and one response."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ R = TypeVar("R", bound=Response)
 
 
 class Calls(ABC):
-    """These methods of `raft.interfaces.Transport`, for a transport that has one way to call."""
+    """Implements the unary RPC methods of `raft.interfaces.Transport` on top of `_call`."""
 
     @abstractmethod
     def _call(
@@ -42,9 +42,10 @@ class Calls(ABC):
         kind: type[R],
         timeout: float | None,
     ) -> R:
-        """Send a request and return its answer; raise `TransportError` if that has another type.
+        """Send a request and block until its response arrives.
 
-        `timeout` is in seconds, None for the transport's default.
+        `timeout` is in seconds; None selects the transport's default. Raise `TransportError` if the
+        response is not an instance of `kind`.
         """
 
     def append_entries(
@@ -54,7 +55,7 @@ class Calls(ABC):
         request: AppendEntriesRequest,
         timeout: float | None = None,
     ) -> AppendEntriesResponse:
-        """Send AppendEntries and wait for the answer."""
+        """Send an AppendEntries RPC and wait for the response."""
         return self._call(server_id, address, request, AppendEntriesResponse, timeout)
 
     def request_vote(
@@ -64,7 +65,7 @@ class Calls(ABC):
         request: RequestVoteRequest,
         timeout: float | None = None,
     ) -> RequestVoteResponse:
-        """Ask for a vote and wait for the answer."""
+        """Send a RequestVote RPC and wait for the response."""
         return self._call(server_id, address, request, RequestVoteResponse, timeout)
 
     def request_pre_vote(
@@ -74,7 +75,7 @@ class Calls(ABC):
         request: RequestPreVoteRequest,
         timeout: float | None = None,
     ) -> RequestPreVoteResponse:
-        """Ask whether a vote could be won and wait for the answer."""
+        """Send a pre-vote RPC, which asks whether the peer would grant its vote, and wait."""
         return self._call(server_id, address, request, RequestPreVoteResponse, timeout)
 
     def timeout_now(
@@ -84,7 +85,7 @@ class Calls(ABC):
         request: TimeoutNowRequest,
         timeout: float | None = None,
     ) -> TimeoutNowResponse:
-        """Tell a server to campaign at once and wait until it has heard."""
+        """Ask a server to start an election immediately, and wait for its acknowledgment."""
         return self._call(server_id, address, request, TimeoutNowResponse, timeout)
 
     def forward(
@@ -94,7 +95,7 @@ class Calls(ABC):
         request: ForwardRequest,
         timeout: float | None = None,
     ) -> ForwardResponse:
-        """Send clients' commands to the leader, and wait until it has put them into its log."""
+        """Forward client commands to the leader, and wait until it has appended them to its log."""
         return self._call(server_id, address, request, ForwardResponse, timeout)
 
     def read_index(
@@ -104,7 +105,7 @@ class Calls(ABC):
         request: ReadIndexRequest,
         timeout: float | None = None,
     ) -> ReadIndexResponse:
-        """Ask the leader how far this server must have applied to be read as of now."""
+        """Ask the leader for the index that this server must apply before a linearizable read."""
         return self._call(server_id, address, request, ReadIndexResponse, timeout)
 
     def change_settings(
@@ -114,7 +115,7 @@ class Calls(ABC):
         request: SettingsRequest,
         timeout: float | None = None,
     ) -> SettingsResponse:
-        """Have a member change settings, and wait until they count."""
+        """Ask a member to change its settings, and wait until they have taken effect."""
         return self._call(server_id, address, request, SettingsResponse, timeout)
 
     def run_errand(
@@ -124,5 +125,5 @@ class Calls(ABC):
         request: ErrandRequest,
         timeout: float | None = None,
     ) -> ErrandResponse:
-        """Have the leader do what a client has asked this server for, or ask how far that is."""
+        """Forward a client's admin request to the leader, or poll for the request's result."""
         return self._call(server_id, address, request, ErrandResponse, timeout)

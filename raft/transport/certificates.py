@@ -1,8 +1,8 @@
-"""What a certificate says of a server, and the contexts that ask for one (docs/transports.md).
+"""Server ids in TLS certificates, and the SSL contexts for mutual TLS (docs/transports.md).
 
-What is bound is the server's id, not its host. An id stands in the certificate's subject
-alternative names, as a URI `raft:server:<id>` with the id percent-encoded, or in certificates
-without such a URI as a DNS name.
+A certificate is bound to a server id, not to a host name. The id is a subject alternative name:
+either the URI `raft:server:<id>` with the id percent-encoded or, if the certificate has no such
+URI, a DNS name.
 """
 
 from __future__ import annotations
@@ -23,38 +23,39 @@ from raft.types import ServerID
 from raft.util.files import warn_of_readers
 
 _URI_PREFIX = "raft:server:"
-_MOST_TURNS = 10  # of a handshake with oneself, which takes two
-_EARLY = "not yet valid"  # as OpenSSL says it of certificates and of lists
+_MOST_TURNS = 10  # limit on the rounds of an in-memory handshake, which normally needs two
+_EARLY = "not yet valid"  # appears in OpenSSL's errors for both certificates and CRLs
 _MOMENT = "%Y-%m-%d %H:%M:%S UTC"
 _NO_TLS = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "UNKNOWN_PROTOCOL")
 
 _Path = str | os.PathLike[str]
 
 
-# ---- ids in certificates ----
+# ---- server ids in certificates ----
 
 
 def server_uri(server_id: ServerID) -> str:
-    """Return the URI that names a server in a certificate; any id can be written so."""
+    """Return the URI that identifies a server in a certificate. Any server id can be encoded."""
     return _URI_PREFIX + quote(server_id, safe="")
 
 
 def certificate_ids(certificate: Mapping[str, Any]) -> frozenset[ServerID]:
-    """Return the ids that a certificate names, given as `ssl.SSLObject.getpeercert` does.
+    """Return the server ids in a certificate, as decoded by `ssl.SSLObject.getpeercert`.
 
-    URIs as `server_uri` writes them count, letter by letter. DNS names count only where there is no
-    such URI: every web server of the company has a certificate with one.
+    A URI is accepted only if it matches the output of `server_uri` exactly. DNS names are used only
+    if there is no server URI, because ordinary web server certificates contain DNS names too.
     """
     names = certificate.get("subjectAltName", ())
     uris = [n for kind, n in names if kind == "URI" and n.startswith(_URI_PREFIX)]
     if not uris:
         return frozenset(name for kind, name in names if kind == "DNS" and "*" not in name)
     ids = {uri: unquote(uri[len(_URI_PREFIX) :]) for uri in uris}
-    return frozenset(i for uri, i in ids.items() if i and server_uri(i) == uri)  # in one way only
+    # Accept only the canonical encoding of each id.
+    return frozenset(i for uri, i in ids.items() if i and server_uri(i) == uri)
 
 
 def doubt_of_name(certificate: Mapping[str, Any], server_id: ServerID) -> str:
-    """Return what to do if a certificate names a server by a DNS name alone, else ""."""
+    """Return a warning if the certificate identifies the server only by DNS name, otherwise ""."""
     if ("DNS", server_id) not in certificate.get("subjectAltName", ()):
         return ""
     if server_uri(server_id) in (name for _, name in certificate["subjectAltName"]):
@@ -65,32 +66,35 @@ def doubt_of_name(certificate: Mapping[str, Any], server_id: ServerID) -> str:
     )
 
 
-# ---- contexts ----
+# ---- SSL contexts ----
 
 
 @dataclass(frozen=True, slots=True)
 class MutualTLS:
-    """The two contexts of a server: one for those who dial it, one for those it dials.
+    """A server's pair of SSL contexts: `server` for inbound connections, `client` for outbound.
 
-    `from_files` makes them as a rule. Contexts of your own must ask the peer for a certificate,
-    leave host names alone and speak TLS 1.2 or later; a breach is an `InvalidConfigError`.
+    Usually created with `from_files`. Custom contexts must require a peer certificate, disable host
+    name checking and require TLS 1.2 or later; otherwise `InvalidConfigError` is raised.
     """
 
     server: ssl.SSLContext
     client: ssl.SSLContext
     revoked_until: float | None = None
-    """When the list of revoked certificates ends, in seconds since 1970, None without one.
+    """Unix time at which the certificate revocation list (CRL) expires, or None without a CRL.
 
-    From then on OpenSSL refuses every peer.
+    After this time OpenSSL rejects every peer.
     """
     read_again: Callable[[], MutualTLS] | None = field(default=None, repr=False, compare=False)
-    """Makes others from the same files, None for contexts of your own."""
+    """Builds new contexts by reading the same files again. None for custom contexts."""
 
     def __post_init__(self) -> None:
         self.check()
 
     def check(self) -> None:
-        """Raise `InvalidConfigError` unless both contexts want proof; a context can be changed."""
+        """Raise `InvalidConfigError` unless both contexts are configured for mutual TLS.
+
+        SSL contexts are mutable, so a check that has passed once may fail later.
+        """
         for side, foreign in (
             ("server", ssl.PROTOCOL_TLS_CLIENT),
             ("client", ssl.PROTOCOL_TLS_SERVER),
@@ -124,19 +128,19 @@ class MutualTLS:
         *,
         revoked: _Path | None = None,
     ) -> MutualTLS:
-        """Return contexts for TLS 1.3 from three PEM files, or four.
+        """Create TLS 1.3 contexts from PEM files.
 
         Args:
-            certificate: this server's, then those between it and the authority.
-            key: its private key, encrypted with `password` if that is given.
-            authority: the certificates whose word on peers counts. They need to be the cluster's
-                own: each server that they name is a member for TLS.
-            revoked: the authority's list of certificates that count no more (CRL). When that ends,
-                no peer is accepted: renew and reload it before.
+            certificate: this server's certificate, followed by any intermediate certificates.
+            key: the certificate's private key, encrypted with `password` if one is given.
+            authority: the CA certificates used to verify peers. Use a CA dedicated to the cluster,
+                because TLS accepts every server that the CA has certified.
+            revoked: the CA's certificate revocation list (CRL). Renew and reload it before it
+                expires; after that, no peer is accepted.
 
         Raises:
-            InvalidConfigError: a file cannot be read, or holds something else; or the certificate
-                has expired, is not valid yet, or is of another authority than the one given.
+            InvalidConfigError: a file is unreadable or has the wrong contents, or the certificate
+                has expired, is not yet valid, or was not issued by `authority`.
         """
         read = partial(cls.from_files, certificate, key, authority, password, revoked=revoked)
         made = replace(cls._load(certificate, key, authority, password, revoked), read_again=read)
@@ -166,13 +170,13 @@ class MutualTLS:
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         client.check_hostname = False
-        server.num_tickets = 0  # connections live long: nobody resumes a session
+        server.num_tickets = 0  # connections are long-lived, so sessions are never resumed
         for context in (server, client):
             context.verify_mode = ssl.CERT_REQUIRED
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             _limit_key_exchange(context)
             try:
-                # Without a password OpenSSL would ask for one at the terminal, and wait.
+                # If the password were None, OpenSSL would block on a prompt at the terminal.
                 context.load_cert_chain(certificate, key, password or "")
             except OSError as exc:
                 raise InvalidConfigError(
@@ -193,7 +197,8 @@ class MutualTLS:
                     raise InvalidConfigError(
                         f"list of revoked certificates {revoked} cannot be used: {reason_of(exc)}"
                     ) from exc
-                if context.cert_store_stats()["x509"] != trusted:  # they would be authorities, too
+                # Any certificate in the CRL file would be trusted as a CA.
+                if context.cert_store_stats()["x509"] != trusted:
                     raise InvalidConfigError(
                         f"list of revoked certificates {revoked} holds certificates: it must hold"
                         " the list alone"
@@ -201,10 +206,11 @@ class MutualTLS:
         return cls(server, client, None if revoked is None else end_of_list(revoked))
 
     def own_certificate(self) -> Mapping[str, Any]:
-        """Return this server's certificate, as one's peers see it who trust the same authority.
+        """Return this server's certificate, as seen by a peer that trusts the same CA.
 
         Raises:
-            InvalidConfigError: they would refuse it; it has expired, say, or is not valid yet.
+            InvalidConfigError: such a peer would reject the certificate, for example because it has
+                expired or is not yet valid.
         """
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
         client = self.client.wrap_bio(to_client, to_server, server_side=False)
@@ -216,7 +222,7 @@ class MutualTLS:
                         side.do_handshake()
                         waiting.remove(side)
                     except ssl.SSLWantReadError:
-                        pass  # the other one's turn
+                        pass  # this side needs data from the other side first
             return client.getpeercert() or {}
         except ssl.SSLError as exc:
             why = getattr(exc, "verify_message", None) or reason_of(exc)
@@ -238,7 +244,7 @@ class MutualTLS:
 
 
 def _why_not(certificate: _Path, key: _Path, password: str | None, error: OSError) -> str:
-    """Return why a certificate and its key cannot be used together."""
+    """Return an explanation of why a certificate and its key failed to load."""
     if mistake := mistake_in(certificate, "CERTIFICATE") or mistake_in(key, "KEY"):
         return mistake
     if isinstance(error, ssl.SSLError) and is_encrypted(key):
@@ -251,15 +257,18 @@ def _why_not(certificate: _Path, key: _Path, password: str | None, error: OSErro
 
 
 def _limit_key_exchange(context: ssl.SSLContext) -> None:
-    """Allow fast groups alone: with others, anybody could use 120 ms of CPU (CVE-2002-20001)."""
+    """Allow only key exchange groups that are cheap to compute.
+
+    With other groups, any client could consume 120 ms of CPU per handshake (CVE-2002-20001).
+    """
     context.set_ecdh_curve("prime256v1")
-    if hasattr(context, "set_groups"):  # Python 3.15 can allow a post-quantum one as well
-        with suppress(ssl.SSLError):  # OpenSSL has it since 3.5
+    if hasattr(context, "set_groups"):  # Python 3.15 can also enable a post-quantum group
+        with suppress(ssl.SSLError):  # this group requires OpenSSL 3.5
             context.set_groups("X25519MLKEM768:prime256v1")
 
 
 def reason_of(error: OSError) -> str:
-    """Return what OpenSSL says, in words."""
+    """Return a human-readable description of an OpenSSL or OS error."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason:
@@ -270,6 +279,6 @@ def reason_of(error: OSError) -> str:
 
 
 def end_of(certificate: Mapping[str, Any]) -> float | None:
-    """Return when a certificate ends, in seconds since 1970, None if it does not say."""
+    """Return a certificate's expiry as a Unix time, or None if it has no `notAfter` field."""
     until = certificate.get("notAfter")
     return None if until is None else float(ssl.cert_time_to_seconds(until))

@@ -1,14 +1,16 @@
-"""One connection of the native protocol: its handshake, and frames.
+"""The handshake and framing of the native wire protocol.
 
-Each side begins with a greeting: magic, length, CRC32, and a CBOR array of the lowest and highest
-protocol version it speaks, its cluster's id or null, its own id and the id it wants to talk to. The
-greeting's form never changes; the highest version common to both governs what follows. The side
-that was dialed speaks second and may refuse, with a kind and a text at the end of its greeting.
-Where the stream has proved who the peer is (`tls.py`), its id must be among those proved.
+Each side first sends a greeting: magic bytes, length, CRC32 and a CBOR array. The array holds the
+lowest and highest supported protocol versions, the cluster id or null, the sender's server id and
+the server id it expects to reach. The greeting format never changes; the rest of the connection
+uses the highest version that both sides support. The accepting side replies second, and may reject
+the connection by putting an error kind and message at the end of its greeting. If the stream
+authenticates the peer (`tls.py`), the peer's id must be one of the authenticated ids.
 
-Then come frames: length of the payload, type, CRC32 of both and the payload. Types below 128 are
-messages, their payload CBOR (`codec.py`); the rest is listed below. Whatever comes in may be
-hostile: memory grows with the bytes that came, never with a length announced.
+Frames follow the handshake. A frame consists of the payload length, the type, a CRC32 of the
+length, type and payload, and then the payload. Types below 128 are messages with a CBOR payload
+(`raft.codec`); the other types are defined below. All input is untrusted, so buffers grow with the
+bytes actually received, never with a declared length.
 """
 
 from __future__ import annotations
@@ -65,36 +67,45 @@ R = TypeVar("R", bound=Response)
 LOWEST_VERSION = LISTED
 HIGHEST_VERSION = PACKED
 
-MAX_FRAME = 64 * 1024 * 1024  # bytes of payload; above max_command_bytes (32 MiB) and its wrapping
-ERROR_FRAME = 128  # an error as the answer: CBOR [kind, text]
-CHUNK_FRAME = 129  # bytes of a snapshot, as they are
-LARGEST_CHUNK = 1024 * 1024  # bytes; four times what we send
-END_FRAME = 130  # the end of a snapshot; empty
-WORKING_FRAME = 131  # the receiver of a snapshot is still at it; empty
+# Maximum payload size in bytes. It leaves room for max_command_bytes (32 MiB) plus encoding
+# overhead.
+MAX_FRAME = 64 * 1024 * 1024
+ERROR_FRAME = 128  # an error response; the payload is CBOR [kind, text]
+CHUNK_FRAME = 129  # a chunk of raw snapshot data
+LARGEST_CHUNK = 1024 * 1024  # maximum snapshot chunk in bytes; four times the size that we send
+END_FRAME = 130  # marks the end of a snapshot; no payload
+WORKING_FRAME = 131  # keepalive from a receiver that is still installing a snapshot; no payload
 
-_MAGIC = b"RAFTPY\r\n"  # the line end shows whether something translates text on the way
-_TLS_HANDSHAKE = b"\x16\x03"  # what a TLS connection begins with
-SECRET_MARK = b"RAFTKEY\n"  # what a connection with a shared secret begins with (`secret.py`)
+_MAGIC = b"RAFTPY\r\n"  # the CRLF detects newline translation in transit
+_TLS_HANDSHAKE = b"\x16\x03"  # the first bytes of a TLS connection
+# The first bytes of a connection that uses a shared secret (`secret.py`).
+SECRET_MARK = b"RAFTKEY\n"
 _GREETING = struct.Struct(">8sHI")  # magic, length, CRC32
-_MAX_GREETING = 8 * 1024  # bytes; names of servers and clusters are short
-_HEAD = struct.Struct(">IB")  # length, type
+_MAX_GREETING = 8 * 1024  # maximum greeting size in bytes; server and cluster ids are short
+_HEAD = struct.Struct(">IB")  # payload length, frame type
 _CRC = struct.Struct(">I")
 _PREFIX = _HEAD.size + _CRC.size
-_BUFFER = 16 * 1024  # bytes a connection holds to receive into, at rest
-# Bytes, for frames of max_append_bytes. A larger buffer is given back once it is empty.
+_BUFFER = 16 * 1024  # initial size of the receive buffer, in bytes
+# A receive buffer larger than this many bytes is released once it is empty. The limit leaves room
+# for frames of max_append_bytes.
 BUFFER_KEPT = 2 * 1024 * 1024
-_JOINED = 64 * 1024  # bytes; up to here copying is cheaper than a second system call
-_PROMPT = 32 * 1024  # bytes on their way that the system takes in any case; its smallest is 87,040
-PART = 16 * 1024  # bytes of a frame that must come within one timeout
-_MAX_ERROR_TEXT = 2000  # characters
-# The largest honest payload of each type, in bytes: entries, a snapshot's metadata, commands
+# Payloads up to this many bytes are concatenated with their header, because the copy is cheaper
+# than a second system call.
+_JOINED = 64 * 1024
+# Bytes in flight that the kernel always accepts without blocking. Its smallest send buffer is
+# 87,040 bytes.
+_PROMPT = 32 * 1024
+PART = 16 * 1024  # a large frame must advance by this many bytes within each timeout
+_MAX_ERROR_TEXT = 2000  # error messages sent to a peer are truncated to this many characters
+# Maximum payload size in bytes, by frame type. Types 0, 2 and 5 are the AppendEntries,
+# InstallSnapshot and Forward requests.
 _LARGEST = {0: MAX_FRAME, 2: 2 * 1024 * 1024, 5: MAX_FRAME, CHUNK_FRAME: LARGEST_CHUNK}
 _LARGEST_OTHER = 64 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """What one side says about itself at the start, and the refusal it may add."""
+    """The handshake message: protocol versions, ids and, optionally, a rejection."""
 
     lowest: int
     highest: int
@@ -105,7 +116,7 @@ class Greeting:
     refusal_text: str = ""
 
     def encode(self) -> bytes:
-        """Return the bytes on the wire."""
+        """Return the greeting in its wire format."""
         payload = dumps(
             [
                 self.lowest,
@@ -121,7 +132,7 @@ class Greeting:
 
 
 def decode_greeting(payload: bytes) -> Greeting:
-    """Return what a greeting's payload says, or raise `ProtocolError`."""
+    """Decode the payload of a greeting. Raise `ProtocolError` if it is malformed."""
     fields = loads(payload, MOST_OTHER_ITEMS)
     kinds: tuple[Any, ...] = (int, int, str | None, str, str, str, str)
     if (
@@ -140,7 +151,10 @@ def decode_greeting(payload: bytes) -> Greeting:
 
 
 def common_version(ours: tuple[int, int], peer: Greeting) -> int:
-    """Return the highest version that both sides speak, or raise `UnsupportedProtocolError`."""
+    """Return the highest protocol version that both sides support.
+
+    Raise `UnsupportedProtocolError` if their version ranges do not overlap.
+    """
     version = min(ours[1], peer.highest)
     if version < max(ours[0], peer.lowest):
         raise UnsupportedProtocolError(
@@ -152,25 +166,28 @@ def common_version(ours: tuple[int, int], peer: Greeting) -> int:
 
 
 class Connection:
-    """A stream with frames on it. Its holder owns it (see `Stream` for the threads)."""
+    """Sends and receives frames over a stream. The threading rules of `Stream` apply."""
 
     def __init__(self, stream: Stream, runtime: Runtime) -> None:
         self.stream = stream
         self.version = 0
         self.said_cluster_id: str | None = None
         self.peer = Greeting(0, 0, None, "", "")
-        self.proven: frozenset[ServerID] | None = None  # ids of who dialed, if it proved any
-        self.round_trip = 0.0  # seconds, of the greetings; of the side that dialed
-        self.pace: Pace | None = None  # of large frames that are sent, where they have any
+        # The dialing peer's authenticated ids, if any.
+        self.proven: frozenset[ServerID] | None = None
+        self.round_trip = 0.0  # handshake round-trip time in seconds; set on the dialing side only
+        self.pace: Pace | None = None  # paces large frames; set on outbound connections only
         self._runtime = runtime
         self._buffer = bytearray(_BUFFER)
-        self._start = 0  # invariant: 0 <= _start <= _end <= len(_buffer);
-        self._end = 0  # what was received and not yet taken lies between them
-        self._taken = 0  # bytes of the frame that was taken last
-        self.on_growth: Callable[[], None] = lambda: None  # the buffer has become larger
+        # Received but unconsumed bytes are in _buffer[_start:_end]. Invariant: 0 <= _start <= _end
+        # <= len(_buffer).
+        self._start = 0
+        self._end = 0
+        self._taken = 0  # payload size of the most recently received frame
+        self.on_growth: Callable[[], None] = lambda: None  # called after the buffer is reallocated
 
     def close(self) -> None:
-        """Close the stream; any thread, any number of times."""
+        """Close the stream. Thread-safe and idempotent."""
         self.stream.close()
 
     # ---- handshake ----
@@ -182,13 +199,13 @@ class Connection:
         timeout: float,
         versions: tuple[int, int] = (LOWEST_VERSION, HIGHEST_VERSION),
     ) -> None:
-        """Do the dialing side's handshake; raises what keeps the two from talking."""
+        """Perform the client side of the handshake. Raise if the peer is wrong or incompatible."""
         deadline = Deadline(self._runtime, timeout)
         self.said_cluster_id = identity.cluster_id()
         mine = Greeting(*versions, self.said_cluster_id, identity.server_id, wanted)
         try:
             proven = self.stream.secure(timeout)
-            if wanted:  # before a stranger is told anything
+            if wanted:  # authenticate the peer before revealing anything to it
                 check_proof(proven, wanted, self.stream.peer)
             began = self._runtime.monotonic()
             self.stream.send(mine.encode(), deadline.remaining())
@@ -210,10 +227,11 @@ class Connection:
             self._tell_releases_apart(identity, deadline)
 
     def _tell_releases_apart(self, identity: Identity, deadline: Deadline) -> None:
-        """Find out whether a peer that speaks version 1 means version 2 by it.
+        """Detect a peer that advertises protocol version 1 but implements version 2.
 
-        One released state says 1 and reads entries in columns only. Its answers name an incarnation
-        always, and those of the state before it never. The question changes nothing at the peer.
+        One release advertises version 1 but can only read entries in the columnar format. Its
+        responses always include an incarnation, whereas those of the previous release never do. The
+        probe is a pre-vote request, which does not change the peer's state.
         """
         header = RPCHeader(identity.server_id)
         question = RequestPreVoteRequest(header, NO_TERM, NO_INDEX, NO_TERM)
@@ -228,7 +246,7 @@ class Connection:
         timeout: float,
         versions: tuple[int, int] = (LOWEST_VERSION, HIGHEST_VERSION),
     ) -> None:
-        """Do the dialed side's handshake; a refusal is sent to the peer and raised here."""
+        """Perform the server side of the handshake. Send any rejection, then raise it."""
         deadline = Deadline(self._runtime, timeout)
         proven = self.proven = self.stream.secure(timeout)
         self.peer = self._receive_greeting(deadline)
@@ -252,7 +270,8 @@ class Connection:
             raise refusal
 
     def _receive_greeting(self, deadline: Deadline) -> Greeting:
-        # The magic is judged first: a peer of another protocol may never send more than that.
+        # Check the magic bytes first: a peer that speaks another protocol may never send a full
+        # header.
         magic = self._take(len(_MAGIC), deadline, drop=False)
         if magic.startswith(_TLS_HANDSHAKE):
             raise ProtocolError(f"{self.stream.peer} begins with TLS, which this side does not use")
@@ -276,7 +295,8 @@ class Connection:
     def send_message(self, message: Request | Response, timeout: float | None) -> None:
         """Send a request or a response.
 
-        Raises `PeerUnreachableError`, and sends nothing, if the peer does not know the request.
+        If the peer's protocol version does not support the request, raise `PeerUnreachableError`
+        without sending anything.
         """
         try:
             code, payload = encode_message(message, self.version)
@@ -288,12 +308,12 @@ class Connection:
         self.send(code, payload, timeout)
 
     def send_error(self, error: BaseException, timeout: float | None) -> None:
-        """Send an error as the answer."""
+        """Send an error response."""
         text = describe(error)[:_MAX_ERROR_TEXT]
         self.send(ERROR_FRAME, dumps([error_kind(error), text]), timeout)
 
     def send(self, code: int, payload: bytes, timeout: float | None) -> None:
-        """Send one frame; `timeout` bounds each time without progress, not the whole."""
+        """Send one frame. `timeout` limits each stall, not the total time."""
         if len(payload) > MAX_FRAME:
             raise TransportError(f"a message of {len(payload)} bytes is too large to send")
         head = _HEAD.pack(len(payload), code)
@@ -302,7 +322,7 @@ class Connection:
         self.send_data(*pieces, timeout=timeout)
 
     def send_data(self, *pieces: bytes, timeout: float | None) -> None:
-        """Send bytes as they are, no faster than the link has been seen to carry them."""
+        """Send raw bytes, pacing large writes to the measured throughput of the link."""
         pace = self.pace
         before = 0 if pace is None else pace.sent
         try:
@@ -318,31 +338,31 @@ class Connection:
             raise self._stalled(exc, "sent", arrived, sum(map(len, pieces)), timeout) from exc
 
     def show_life(self, timeout: float | None) -> None:
-        """Tell the sender of a snapshot that this side is still at it."""
+        """Send a keepalive to tell the sender of a snapshot that it is still being installed."""
         self.send(WORKING_FRAME, b"", timeout)
 
     def has_room(self, size: int, *, is_idle: bool) -> bool:
-        """Tell whether a frame of so many bytes can leave without waiting for the peer.
+        """Return True if a frame of `size` bytes can be sent without blocking.
 
-        `is_idle` says that nothing is on its way.
+        Pass `is_idle=True` if no data is in flight; this saves a system call.
         """
         window = _PROMPT if self.pace is None else min(_PROMPT, self.pace.window)
         return size <= window and (is_idle or size <= window - unacknowledged(self.stream))
 
     def acknowledged(self) -> int:
-        """Return how many bytes of paced frames, and those between, have arrived; any thread."""
+        """Return the total bytes acknowledged by the peer, or 0 without pacing. Thread-safe."""
         return 0 if self.pace is None else self.pace.acknowledged()
 
     def is_pacing(self) -> bool:
-        """Tell whether a paced frame may be on its way yet; any thread."""
+        """Return True if a paced frame may still be in flight. Thread-safe."""
         return self.pace is not None and self.pace.is_flying
 
     def receive(self, timeout: float | None, *, is_answer: bool = False) -> tuple[int, bytes]:
-        """Return the type and the payload of the next frame; an answer is never large.
+        """Receive the next frame and return its type and payload.
 
-        `timeout` bounds the frame, and of a large one each part of it. After `RPCTimeoutError` the
-        call may be repeated and goes on where it was; after any other error the connection is of no
-        more use.
+        `is_answer` applies the smaller size limit for responses. For a large frame, `timeout`
+        restarts after every `PART` bytes. After `RPCTimeoutError` the call can be retried and
+        resumes where it stopped; any other error leaves the connection unusable.
         """
         self._taken = 0
         self._fill(_PREFIX, Deadline(self._runtime, timeout))
@@ -365,18 +385,18 @@ class Connection:
         return code, payload
 
     def receive_request(self, timeout: float | None) -> Request:
-        """Return the next request of the side that dialed."""
+        """Receive and decode the next request from the dialing peer."""
         command = decode_message(*self.receive(timeout))
         if type(command) not in RPC_TYPES:
             raise ProtocolError(f"a {type(command).__name__} came as a request")
         return cast(Request, command)
 
     def check_caller(self, cluster_id: str | None) -> None:
-        """Raise `ClusterMismatchError` unless the side that dialed is of this cluster."""
+        """Raise `ClusterMismatchError` unless the dialing peer belongs to this cluster."""
         check_caller(cluster_id, self.peer.cluster_id, "the sender")
 
     def receive_response(self, kind: type[R], timeout: float | None) -> R:
-        """Return the next answer, which must be of this kind; one that is an error is raised."""
+        """Receive the next response, of type `kind`. Raise the peer's error, if any."""
         response = decode_message(*self.receive_answer(timeout))
         if not isinstance(response, kind):
             request = kind.__name__.removesuffix("Response")
@@ -384,35 +404,36 @@ class Connection:
         return response
 
     def receive_answer(self, timeout: float | None) -> tuple[int, bytes]:
-        """Return the next frame; one that is an error is raised."""
+        """Receive the next response frame. If it is an error frame, raise the peer's error."""
         code, payload = self.receive(timeout, is_answer=True)
         if code == ERROR_FRAME:
             raise_error(payload)
         return code, payload
 
     def has_input(self) -> bool:
-        """Tell whether bytes, or the end of the stream, are there to be received; does not wait."""
+        """Return True if data or EOF is ready to be read. Does not block."""
         return self._end > self._start or self.stream.wait_readable(0)
 
     def await_input(self, timeout: float | None) -> bool:
-        """Wait for the first bytes of the next frame; return False when the peer has ended.
+        """Wait for the first bytes of the next frame. Return False on EOF.
 
-        Raises `RPCTimeoutError` when neither came in time.
+        Raise `RPCTimeoutError` if neither data nor EOF arrives within `timeout`.
         """
         return self._end > self._start or self._receive_some(timeout) > 0
 
     def memory(self) -> int:
-        """Return how many bytes it keeps busy beyond those at rest; any thread.
+        """Return the bytes of memory in use beyond the initial buffer. Thread-safe.
 
-        A frame that was taken counts until the next one: it is being decoded, and handled.
+        The last frame received is counted until the next `receive`, because it is still being
+        decoded and handled.
         """
         return len(self._buffer) - _BUFFER + self._taken
 
     def held(self) -> int:
-        """Return how many bytes have come of what is being received; any thread."""
+        """Return the number of bytes received but not yet consumed. Thread-safe."""
         return self._end - self._start
 
-    # ---- the buffer ----
+    # ---- receive buffer ----
 
     def _take(self, count: int, deadline: Deadline, *, drop: bool = True) -> bytes:
         self._fill(count, deadline)
@@ -422,13 +443,17 @@ class Connection:
         return data
 
     def _fill(self, count: int, deadline: Deadline) -> None:
-        """Receive until so many bytes are there to be taken."""
+        """Receive until at least `count` unconsumed bytes are buffered."""
         while self._end - self._start < count:
             if self._receive_some(deadline.remaining()) == 0:
                 raise ConnectionLostError(f"{self.stream.peer} closed the connection")
 
     def _fill_frame(self, size: int, timeout: float | None) -> None:
-        """Receive a whole frame; each part of it has the timeout to itself, so a trickle ends."""
+        """Buffer a complete frame of `size` bytes.
+
+        The timeout restarts after every `PART` bytes. This allows large frames on slow links, but
+        still cuts off a peer that only trickles data.
+        """
         try:
             while (held := self._end - self._start) < size:
                 self._fill(min(size, held + PART), Deadline(self._runtime, timeout))
@@ -439,7 +464,7 @@ class Connection:
     def _stalled(
         self, error: RPCTimeoutError, what: str, count: int, size: int, timeout: float | None
     ) -> RPCTimeoutError:
-        """Return the error of a frame that is stuck, with what is known of it."""
+        """Return the timeout error for a stalled frame, with byte counts for a large frame."""
         if size <= PART:
             return error
         return RPCTimeoutError(
@@ -457,7 +482,8 @@ class Connection:
 
     def _make_room(self) -> None:
         held = self._end - self._start
-        # Doubles, and only once it is full: a length announced costs nothing until bytes follow.
+        # The buffer doubles only after it has filled up, so a declared frame length costs no memory
+        # until the data arrives.
         size = len(self._buffer) * (2 if held > len(self._buffer) // 2 else 1)
         buffer = bytearray(min(size, _PREFIX + MAX_FRAME))
         buffer[:held] = memoryview(self._buffer)[self._start : self._end]
@@ -473,7 +499,7 @@ class Connection:
 
 
 def raise_error(payload: bytes) -> None:
-    """Raise what an error frame says."""
+    """Decode the payload of an error frame and raise the corresponding exception."""
     fields = loads(payload, MOST_OTHER_ITEMS)
     if not isinstance(fields, list) or len(fields) < 2:
         raise ProtocolError("an error frame is malformed")

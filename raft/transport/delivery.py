@@ -1,8 +1,8 @@
-"""What every transport does alike: hand requests over, know who is who, turn errors into text.
+"""Logic shared by all transports: request delivery, identity checks and error encoding.
 
-A transport is between two servers that may both be misconfigured. The checks of identity here are
-the law of the wire: an answer counts only for the server id it was asked of, and servers of
-different clusters do not talk at all.
+Either end of a connection may be misconfigured. The identity checks enforce two rules: a response
+is accepted only from the server id that the request was addressed to, and servers of different
+clusters never exchange RPCs.
 """
 
 from __future__ import annotations
@@ -26,27 +26,28 @@ from raft.types import ServerAddress, ServerID, plain
 logger = get_logger(__name__)
 
 CONSUMER_QUEUE_SIZE = 16
-"""Requests that wait in a consumer queue before the sender has to, as in the original."""
+"""Requests that the consumer queue holds before senders block, as in hashicorp/raft."""
 
 
-_NAMED = 5  # ids of a certificate that an error lists
+_NAMED = 5  # maximum number of a certificate's server ids to list in an error message
 
 
 class Delivery:
-    """The way in for requests of other servers; safe from any thread.
+    """Routes inbound RPCs to the node. Thread-safe.
 
-    Three ways, in this order: heartbeats to the heartbeat handler, on the calling thread;
-    everything to the function given by `deliver_to`, which never blocks; else the consumer queue.
+    A heartbeat goes to the heartbeat handler, if one is set, on the calling thread. Any other
+    request goes to the non-blocking callback registered with `deliver_to` or, if there is none, to
+    the consumer queue.
     """
 
     def __init__(self, runtime: Runtime, queue_size: int = CONSUMER_QUEUE_SIZE) -> None:
         self.queue: Queue[RPC] = runtime.queue(queue_size)
         self.heartbeat_handler: Callable[[RPC], None] | None = None
         self.put: Callable[[RPC], None] | None = None
-        self.metrics: Metrics | None = None  # set before the first request
+        self.metrics: Metrics | None = None  # must be set before the first request arrives
 
     def deliver(self, rpc: RPC, timeout: float | None) -> None:
-        """Hand a request over; `RPCTimeoutError` when the consumer queue stays full."""
+        """Deliver an RPC to the node. Raise `RPCTimeoutError` if the consumer queue stays full."""
         command = rpc.command
         handler = self.heartbeat_handler
         if (
@@ -66,30 +67,30 @@ class Delivery:
     def _give_heartbeat(self, handler: Callable[[RPC], None], rpc: RPC) -> None:
         try:
             handler(rpc)
-        except Exception as exc:  # the handler's fault must not end the sender's thread
+        except Exception as exc:  # a failing handler must not kill the calling thread
             logger.exception("heartbeat handler failed")
             rpc.respond(None, exc)
 
 
 class Identity:
-    """Who the local server is, as far as the node has told (`identify`)."""
+    """The local server id and cluster id, as supplied by the node through `identify`."""
 
     def __init__(self) -> None:
         self.server_id: ServerID = ""
         self._ask: Callable[[], str | None] = lambda: None
 
     def learn(self, server_id: ServerID, cluster_id: Callable[[], str | None]) -> None:
-        """Take note of the local server's id and of where to ask for its cluster's."""
+        """Store the local server id and a callback that returns the current cluster id."""
         self.server_id = server_id
         self._ask = cluster_id
 
     def cluster_id(self) -> str | None:
-        """Return the cluster's id as of now, None while there is none."""
+        """Return the current cluster id, or None if the server has not joined a cluster yet."""
         return self._ask()
 
 
 def check_server(wanted: ServerID, actual: ServerID, address: ServerAddress) -> None:
-    """Raise `WrongServerError` when another server answers; an unknown id matches all."""
+    """Raise `WrongServerError` if the two server ids differ. An empty id matches any id."""
     if wanted and actual and wanted != actual:
         raise WrongServerError(
             f"server {actual} answers at {address}, where {wanted} was expected. Correct the"
@@ -98,7 +99,10 @@ def check_server(wanted: ServerID, actual: ServerID, address: ServerAddress) -> 
 
 
 def check_proof(proven: frozenset[ServerID] | None, claimed: ServerID, peer: str) -> None:
-    """Raise `WrongServerError` unless the peer has proved its id; None asks for no proof."""
+    """Raise `WrongServerError` if the id that a peer claims is not in its certificate.
+
+    The check is skipped if `proven` is None, which means that the stream does not authenticate ids.
+    """
     if proven is not None and claimed not in proven:
         named = plain(", ".join(sorted(proven)[:_NAMED])) or "none"
         raise WrongServerError(
@@ -108,7 +112,7 @@ def check_proof(proven: frozenset[ServerID] | None, claimed: ServerID, peer: str
 
 
 def check_cluster(ours: str | None, theirs: str | None, peer: str) -> None:
-    """Raise `ClusterMismatchError` when both sides name a cluster, and not the same."""
+    """Raise `ClusterMismatchError` if both sides have a cluster id and the ids differ."""
     if ours and theirs and ours != theirs:
         raise ClusterMismatchError(
             f"{peer} belongs to cluster {theirs}, this server to {ours}. Correct its address. Only"
@@ -118,20 +122,20 @@ def check_cluster(ours: str | None, theirs: str | None, peer: str) -> None:
 
 
 class BlankCallerError(ClusterMismatchError):
-    """Who asks belongs to no cluster yet: it waits to be added, and nothing is wrong."""
+    """The caller has no cluster id yet. This is normal for a server that is waiting to be added."""
 
 
 def check_caller(ours: str | None, theirs: str | None, peer: str) -> None:
-    """Raise `ClusterMismatchError` unless who asks names this server's cluster.
+    """Raise `ClusterMismatchError` unless the caller has the same cluster id as this server.
 
-    A blank server takes every caller: it is about to be added, by a leader that has a cluster.
+    A server without a cluster id accepts every caller, so that a leader can add it to a cluster.
     """
     check_cluster(ours, theirs, peer)
     if ours and not theirs:
         raise BlankCallerError(f"{peer} names no cluster, and this server belongs to {ours}")
 
 
-# ---- errors as answers ----
+# ---- error responses ----
 
 _KINDS: dict[str, type[RaftError]] = {
     "cluster-mismatch": ClusterMismatchError,
@@ -141,7 +145,7 @@ _KINDS: dict[str, type[RaftError]] = {
 
 
 def error_kind(error: BaseException) -> str:
-    """Return the word that stands for an error in an answer; empty for most."""
+    """Return the tag that identifies an error's type on the wire, or "" if the type has none."""
     for kind, error_type in _KINDS.items():
         if isinstance(error, error_type):
             return kind
@@ -149,15 +153,15 @@ def error_kind(error: BaseException) -> str:
 
 
 def remote_error(kind: str, text: str) -> RaftError:
-    """Return the error to raise for an answer that is one.
+    """Return the exception to raise for an error response from a peer.
 
-    Few types survive the way: whatever else went wrong over there must not be taken for a fault of
-    this side (a peer's `RaftShutdownError`, for one), so it becomes a `RemoteError`. Nor does more
-    of the text than a line of a log can bear, nor what cannot be printed.
+    Only a few error types are preserved. All others become `RemoteError`, so that a remote failure,
+    such as the peer's `RaftShutdownError`, is not mistaken for a local one. The text is truncated
+    and its unprintable characters are escaped, which makes it safe to log.
     """
     return _KINDS.get(kind, RemoteError)(plain(text))
 
 
 def describe(error: BaseException) -> str:
-    """Return an error's text, never empty."""
+    """Return an error's message, or its class name if the message is empty."""
     return str(error) or type(error).__name__

@@ -1,10 +1,10 @@
-"""The protocol of hashicorp/raft 1.8.0, so that a server can be a member of a Go cluster.
+"""The wire protocol of hashicorp/raft 1.8.0, which lets a server join a cluster of Go servers.
 
     transport = HashicorpTransport("10.0.0.4:7000", unprotected=True)
 
-docs/interop.md says how to add a server to such a cluster. The protocol has no handshake: nobody
-proves who he is, and no cluster id keeps clusters apart. Between servers of this library the
-native protocol (`TCPTransport`) is the better one.
+See docs/interop.md for how to add a server to such a cluster. The protocol has no handshake, so it
+neither authenticates peers nor checks cluster ids. Prefer the native protocol (`TCPTransport`) when
+all servers use this library.
 """
 
 from __future__ import annotations
@@ -55,22 +55,24 @@ from raft.transport.stream import Stream
 from raft.transport.tcp import TCPStreamLayer
 from raft.types import ServerAddress, ServerID, plain
 
-_MOST_LISTS = 16  # in a message; an honest one has a list of entries at most
-_MOST_ITEMS = 16 * 1024  # in a list; hashicorp/raft sends up to 1,024 entries
-_BYTES_A_TIMEOUT = 256 * 1024  # of a snapshot: for each the receiver has the timeout once more
+_MOST_LISTS = 16  # maximum lists per message; a valid message has at most one, its entries
+_MOST_ITEMS = 16 * 1024  # maximum items per list or map; hashicorp/raft sends up to 1,024 entries
+# The wait for an InstallSnapshot response is one timeout for every this many bytes of snapshot.
+_BYTES_A_TIMEOUT = 256 * 1024
 
 
 class _Lists:
-    """Bounds how many lists a message has: a few bytes can become much memory.
+    """Limits the number of lists in a message, since a tiny encoded list takes far more memory.
 
-    It knows nothing of the connection, so that a closed one is freed at once, with what it holds.
+    This is a separate object so that the unpacker's hook does not refer to the connection. Without
+    that reference cycle, a closed connection and its buffers are freed immediately.
     """
 
     def __init__(self) -> None:
         self.count = 0
 
     def add(self, items: list[Any]) -> list[Any]:
-        """Take note of one more list."""
+        """Count a decoded list and return it. Raise `ProtocolError` if there are too many."""
         self.count += 1
         if self.count > _MOST_LISTS:
             raise ProtocolError("a message has too many lists")
@@ -78,7 +80,7 @@ class _Lists:
 
 
 class HashicorpConnection(Connection):
-    """A stream with messages of hashicorp/raft on it."""
+    """A connection that speaks the msgpack protocol of hashicorp/raft."""
 
     def __init__(self, stream: Stream, runtime: Runtime) -> None:
         super().__init__(stream, runtime)
@@ -88,37 +90,37 @@ class HashicorpConnection(Connection):
         self._begin()
 
     def _begin(self) -> None:
-        """Take a new buffer: the old one never becomes smaller."""
+        """Create a new unpacker. This is the only way to shrink an unpacker's buffer."""
         self._unpacker = Unpacker(
             raw=True,
-            read_size=len(self._buffer),  # its own buffer has so many bytes at first
+            read_size=len(self._buffer),  # initial size of the unpacker's internal buffer
             max_buffer_size=MAX_FRAME,
             max_array_len=_MOST_ITEMS,
             max_map_len=_MOST_ITEMS,
             list_hook=self._lists.add,
         )
-        self._fed = 0  # bytes that it was given
-        self._taken = 0  # of those, how many the last message had
-        self._has_grown = False  # the buffer is larger than it need be between two messages
+        self._fed = 0  # total bytes fed to the unpacker
+        self._taken = 0  # size of the most recent request, in bytes
+        self._has_grown = False  # True if a large request has left the unpacker's buffer oversized
 
-    # ---- no handshake ----
+    # ---- connection setup (the protocol has no handshake) ----
 
     def greet(self, _: Identity, wanted: ServerID, timeout: float, *__: Any) -> None:
-        """Make the stream ready; who answers is known from each answer."""
+        """Set up an outbound stream. The peer's server id is checked in each response instead."""
         self._wanted = wanted
         check_proof(self.stream.secure(timeout), wanted, self.stream.peer)
 
     def welcome(self, _: Identity, timeout: float, *__: Any) -> None:
-        """Make the stream ready."""
+        """Set up an inbound stream. No greeting is exchanged."""
         self.proven = self.stream.secure(timeout)
 
     def check_caller(self, cluster_id: str | None) -> None:
-        """Believe that the caller belongs to this cluster: it cannot say."""
+        """Accept every caller, because this protocol does not carry a cluster id."""
 
     # ---- messages ----
 
     def send_message(self, message: Request | Response, timeout: float | None) -> None:
-        """Send a request, or an answer once a snapshot that it answers has come completely."""
+        """Send a request or a response. Unread snapshot data is drained before a response."""
         if isinstance(message, Request):
             self.send_data(encode_request(message), timeout=timeout)
         else:
@@ -126,15 +128,15 @@ class HashicorpConnection(Connection):
             self.send_data(encode_response(message), timeout=timeout)
 
     def send_error(self, error: BaseException, timeout: float | None) -> None:
-        """Send an error as the answer."""
+        """Send an error response, after draining any unread snapshot data."""
         self._drain()
         self.send_data(encode_error(describe(error)), timeout=timeout)
 
     def show_life(self, timeout: float | None) -> None:
-        """Say nothing: the sender waits as long as its snapshot is large."""
+        """Do nothing. This protocol scales the timeout by snapshot size and has no keepalives."""
 
     def receive_request(self, timeout: float | None) -> Request:
-        """Return the next request of the side that dialed."""
+        """Receive and decode the next request from the dialing peer."""
         self._has_grown |= self._taken > BUFFER_KEPT
         if self._has_grown and not self.held():
             self._begin()
@@ -145,7 +147,7 @@ class HashicorpConnection(Connection):
         return decode_request(code, value)
 
     def receive_response(self, kind: type[R], timeout: float | None) -> R:
-        """Return the next answer, read as one of this kind; one that is an error is raised."""
+        """Receive and decode a response of type `kind`. Raise the peer's error, if any."""
         error, value = self._receive_value(timeout), self._receive_value(timeout)
         if not isinstance(error, bytes | None):
             raise ProtocolError(f"{self.stream.peer} sends an error that is not a string")
@@ -167,16 +169,17 @@ class HashicorpConnection(Connection):
             try:
                 return self._unpacker.unpack()
             except OutOfData:
-                if self._fed - begin >= PART:  # what is large has the timeout once more
+                # Restart the timeout while a large value makes progress.
+                if self._fed - begin >= PART:
                     deadline, begin = Deadline(self._runtime, timeout), self._fed
                 self._feed(deadline.remaining())
             except (UnpackException, ValueError) as error:
                 raise ProtocolError(f"{self.stream.peer} sends no msgpack: {error}") from error
 
-    # ---- bytes ----
+    # ---- raw bytes ----
 
     def expect_snapshot(self, incoming: _IncomingSnapshot) -> None:
-        """Read to its end what follows a request before it is answered."""
+        """Register an incoming snapshot, whose data must be drained before the response is sent."""
         self._incoming = incoming
 
     def _drain(self) -> None:
@@ -185,11 +188,11 @@ class HashicorpConnection(Connection):
             pass
 
     def take(self, size: int, timeout: float | None) -> bytes:
-        """Return the next bytes as they are: so many, or a part of them."""
+        """Receive and return `min(size, PART)` raw bytes."""
         deadline, missing = Deadline(self._runtime, timeout), min(size, PART)
         pieces = []
         while missing:
-            # No more than there is: msgpack without its C part would raise.
+            # Read only what is buffered. The pure-Python msgpack fallback raises on a short read.
             pieces.append(bytes(self._unpacker.read_bytes(min(missing, self.held()))))
             missing -= len(pieces[-1])
             if missing:
@@ -209,19 +212,19 @@ class HashicorpConnection(Connection):
         self.on_growth()
 
     def held(self) -> int:
-        """Return how many bytes have come of what is being received; any thread."""
+        """Return the number of bytes received but not yet consumed. Thread-safe."""
         return int(self._fed - self._unpacker.tell())
 
     def memory(self) -> int:
-        """Return how many bytes it keeps busy beyond those at rest; any thread."""
+        """Return the bytes used by buffered input and the most recent request. Thread-safe."""
         return self.held() + self._taken
 
     def has_input(self) -> bool:
-        """Tell whether bytes, or the end of the stream, are there to be received; does not wait."""
+        """Return True if data or EOF is ready to be read. Does not block."""
         return self.held() > 0 or self.stream.wait_readable(0)
 
     def await_input(self, timeout: float | None) -> bool:
-        """Wait for the first bytes of the next message; return False when the peer has ended."""
+        """Wait for the first bytes of the next message. Return False on EOF."""
         if self.held():
             return True
         try:
@@ -232,7 +235,7 @@ class HashicorpConnection(Connection):
 
 
 class _IncomingSnapshot:
-    """The bytes of a snapshot, which follow its request without any frame."""
+    """Reads the snapshot data that follows an InstallSnapshot request as raw, unframed bytes."""
 
     def __init__(self, connection: HashicorpConnection, size: int, timeout: float) -> None:
         self.progress = 0
@@ -245,11 +248,11 @@ class _IncomingSnapshot:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all has been received."""
+        """True once the entire snapshot has been received."""
         return self.progress == self._size
 
     def read(self, size: int = -1, /) -> bytes:
-        """Return so many bytes, fewer only at the end; a stall raises `RPCTimeoutError`."""
+        """Read `size` bytes, or fewer at the end. Raise `RPCTimeoutError` if the sender stalls."""
         if self._is_detached:
             raise TransportError("the snapshot's request has been answered: its stream is over")
         pieces = []
@@ -269,16 +272,16 @@ class _IncomingSnapshot:
         return piece
 
     def skip(self) -> bool:
-        """Throw some of the rest away; return whether there is more."""
+        """Read and discard part of the remaining data. Return True if more remains."""
         if not self.is_complete:
             self._take(self._size - self.progress)
         return not self.is_complete
 
     def close(self) -> None:
-        """Do nothing: the stream ends when the request is answered."""
+        """Do nothing. The stream ends when the InstallSnapshot request is answered."""
 
     def detach(self) -> None:
-        """End the reading: the request has been answered."""
+        """Reject further reads, because the InstallSnapshot request has been answered."""
         self._is_detached = True
 
 
@@ -289,7 +292,7 @@ def _send_snapshot(
     timeout: float,
     _: Runtime,
 ) -> InstallSnapshotResponse:
-    """Send a snapshot, and wait for the answer as long as hashicorp/raft does."""
+    """Send a snapshot and wait for the response, scaling the timeout as hashicorp/raft does."""
     connection.send_message(request, timeout)
     left = request.size
     while chunk := reader.read(CHUNK):
@@ -312,17 +315,17 @@ HASHICORP = Wire(HashicorpConnection, _send_snapshot, _receive_snapshot)
 
 
 class HashicorpTransport(NetworkTransport):
-    """A server's way to talk to Go servers; see `TCPTransport` for the arguments.
+    """A transport for clusters that include Go servers. See `TCPTransport` for the arguments.
 
-    The address must be spelled as in the cluster's configuration: Go servers compare it.
-    `Raft.call` and `Raft.read_barrier` work on the leader only.
+    The address must match the cluster configuration exactly, because Go servers compare addresses
+    as strings. `Raft.call` and `Raft.read_barrier` work only on the leader.
     """
 
-    # None takes a method of the base class away: a node then does without it.
+    # Setting an inherited method to None tells the node that the feature is unsupported.
     identify = None  # type: ignore[assignment]  # Go servers have no handshake
-    forward = None  # type: ignore[assignment]  # they take no forwarded commands
-    read_index = None  # type: ignore[assignment]  # they answer no forwarded reads
-    change_settings = None  # type: ignore[assignment]  # they would close the connection
+    forward = None  # type: ignore[assignment]  # Go servers do not accept forwarded commands
+    read_index = None  # type: ignore[assignment]  # Go servers do not serve read index requests
+    change_settings = None  # type: ignore[assignment]  # Go servers would close the connection
 
     def __init__(
         self,
@@ -354,7 +357,7 @@ class HashicorpTransport(NetworkTransport):
         request: RequestPreVoteRequest,
         timeout: float | None = None,
     ) -> RequestPreVoteResponse:
-        """Ask whether a vote could be won; a server that does not know the question agrees."""
+        """Send a pre-vote RPC. A peer that does not support pre-votes counts as granting it."""
         try:
             return super().request_pre_vote(server_id, address, request, timeout)
         except RemoteError as error:

@@ -1,7 +1,7 @@
-"""Messages as hashicorp/raft writes them: msgpack maps, by the names that its fields have in Go.
+"""Encoding of RPCs in the format of hashicorp/raft: msgpack maps keyed by Go field names.
 
-What is written equals what version 1.8.0 writes, byte for byte. What is read may be hostile, and
-may leave fields out: those are zero then.
+The output is byte-for-byte identical to that of version 1.8.0. Input is untrusted, and missing
+fields decode to their zero values.
 """
 
 from __future__ import annotations
@@ -36,19 +36,20 @@ R = TypeVar("R", bound=Response)
 Fields = Mapping[bytes, Any]
 
 _BILLION = 1_000_000_000
-_YEAR_1 = 62_135_596_800  # seconds from the year 1, where Go's time begins, to 1970
-_TIME = struct.Struct(">BqIh")  # version, seconds since the year 1, nanoseconds, zone in minutes
-_UTC = -1  # stands for the zone
-_MOST = 2**63 - 1  # of indexes and terms
+_YEAR_1 = 62_135_596_800  # seconds from Go's zero time (year 1) to the Unix epoch
+# Go's binary time format: version, seconds since year 1, nanoseconds, zone offset in minutes.
+_TIME = struct.Struct(">BqIh")
+_UTC = -1  # the zone offset that denotes UTC in Go's binary time format
+_MOST = 2**63 - 1  # largest index, term or timestamp accepted
 _LOG_TYPES = {kind.value: kind for kind in LogType}
 
 
 class _Size(int):
-    """A number whose field is signed in Go, and is written accordingly."""
+    """Marks an integer whose Go field is signed, so that it is encoded as a signed msgpack int."""
 
 
 def _pack(fields: Mapping[str, Any]) -> bytes:
-    """Return a map with sorted keys, strings and bytes in the old form without a type."""
+    """Encode a map with sorted keys, using msgpack's legacy raw type for strings and bytes."""
     packer = Packer(use_bin_type=False, autoreset=False)
     packer.pack_map_header(len(fields))
     parts = [packer.bytes()]
@@ -65,7 +66,7 @@ def _pack(fields: Mapping[str, Any]) -> bytes:
 
 
 def _pack_signed(value: int) -> bytes:
-    """Return a number in the shortest signed form."""
+    """Encode a non-negative integer in the shortest signed msgpack format."""
     if value < 1 << 7:
         return bytes([value])
     if value < 1 << 15:
@@ -75,7 +76,7 @@ def _pack_signed(value: int) -> bytes:
     return struct.pack(">Bq", 0xD3, value)
 
 
-# ---- writing ----
+# ---- encoding ----
 
 
 def _header(header: RPCHeader) -> dict[str, Any]:
@@ -87,7 +88,7 @@ def _header(header: RPCHeader) -> dict[str, Any]:
 
 
 def _entry(log: Log) -> dict[str, Any]:
-    """Return an entry as a map; its keys are in order."""
+    """Convert a log entry to a map with Go's field names, in sorted order."""
     return {
         "AppendedAt": _encode_time(log.appended_at),
         "Data": log.data or None,
@@ -99,7 +100,7 @@ def _entry(log: Log) -> dict[str, Any]:
 
 
 def _encode_time(nanoseconds: int) -> bytes:
-    """Return a time as Go marshals it; 0, which stands for none, is Go's zero time."""
+    """Encode Unix nanoseconds in Go's binary time format. 0 (unset) becomes Go's zero time."""
     if not nanoseconds:
         return _TIME.pack(1, 0, 0, _UTC)
     seconds, rest = divmod(nanoseconds, _BILLION)
@@ -107,11 +108,12 @@ def _encode_time(nanoseconds: int) -> bytes:
 
 
 def encode_request(request: Request) -> bytes:
-    """Return a request as it goes on the wire: its type, and its fields."""
+    """Encode a request: one byte for the RPC type, followed by a map of its fields."""
     fields = _header(request.header)
     if isinstance(request, AppendEntriesRequest):
         entries = None if request.is_heartbeat() else [_entry(log) for log in request.entries]
-        # A Go follower commits what it has up to there, though it may have it of another leader.
+        # A Go follower commits its log up to LeaderCommitIndex, even if those entries came from
+        # another leader. Cap the index at the last entry that this request verifies.
         matching = request.prev_log_index + len(request.entries)
         fields |= {
             "Term": request.term,
@@ -152,7 +154,7 @@ def encode_request(request: Request) -> bytes:
 
 
 def encode_response(response: Response) -> bytes:
-    """Return an answer as it goes on the wire, after the text of an error, which it has not."""
+    """Encode a successful response: an empty error string, followed by a map of its fields."""
     fields = _header(response.header)
     if isinstance(response, AppendEntriesResponse):
         fields |= {
@@ -173,11 +175,11 @@ def encode_response(response: Response) -> bytes:
 
 
 def encode_error(text: str) -> bytes:
-    """Return an error as the answer, without any other."""
+    """Encode an error response: the error string, followed by nil instead of a response."""
     return bytes(Packer(use_bin_type=False).pack(text)) + b"\xc0"
 
 
-# ---- reading ----
+# ---- decoding ----
 
 
 def _number(fields: Fields, name: bytes) -> int:
@@ -195,7 +197,10 @@ def _data(fields: Fields, name: bytes) -> bytes:
 
 
 def _text(fields: Fields, *names: bytes) -> str:
-    """Return the first name that is there: older versions have only the later ones."""
+    """Return the first non-empty field among `names`, or "" if there is none.
+
+    The later names are fallbacks for older versions of hashicorp/raft.
+    """
     for name in names:
         if data := _data(fields, name):
             try:
@@ -214,9 +219,9 @@ def _read_header(fields: Fields, legacy: bytes = b"Addr") -> RPCHeader:
 
 
 def decode_time(value: Any) -> int:
-    """Return nanoseconds since 1970 of any form that Go writes.
+    """Decode any of Go's time encodings to nanoseconds since the Unix epoch.
 
-    0 stands for its zero time, and for one that is centuries away.
+    Return 0 for Go's zero time, and for times that do not fit in 64 bits.
     """
     nanoseconds = _nanoseconds(value)
     return nanoseconds if abs(nanoseconds) <= _MOST else 0
@@ -237,7 +242,7 @@ def _nanoseconds(value: Any) -> int:
 
 
 def unpack_entry(data: bytes) -> Log:
-    """Return an entry as raft-boltdb has it on disk, or raise `ProtocolError`."""
+    """Decode a log entry as stored by raft-boltdb. Raise `ProtocolError` if it is malformed."""
     try:
         return _read_entry(unpackb(data, raw=True))
     except (UnpackException, ValueError) as error:
@@ -245,7 +250,7 @@ def unpack_entry(data: bytes) -> Log:
 
 
 def _read_entry(fields: Any) -> Log:
-    """Return an entry, with a checksum from here on."""
+    """Build a log entry from a decoded map and compute its checksum, which Go does not send."""
     if not isinstance(fields, dict):
         raise ProtocolError("an entry is not a map")
     kind = _LOG_TYPES.get(_number(fields, b"Type"))
@@ -347,14 +352,14 @@ def _check_map(value: Any) -> Fields:
 
 
 def decode_request(code: int, value: Any) -> Request:
-    """Return the request of a type, or raise `ProtocolError`."""
+    """Build a request from its RPC type and decoded map. Raise `ProtocolError` if invalid."""
     if code not in _REQUESTS:
         raise ProtocolError(f"request type {code} is not known")
     return _REQUESTS[code](_check_map(value))
 
 
 def decode_response(kind: type[R], value: Any) -> R:
-    """Return an answer of this kind, or raise `ProtocolError`."""
+    """Build a response of type `kind` from its decoded map. Raise `ProtocolError` if invalid."""
     response = _RESPONSES[kind](_check_map(value))
     assert isinstance(response, kind)
     return response

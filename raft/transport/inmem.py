@@ -1,8 +1,8 @@
-"""InmemTransport: servers of one process, joined by hand, for tests and for trying things out.
+"""`InmemTransport`, which connects servers within one process, for tests and experiments.
 
-Requests are handed over by reference; they are immutable. Who reaches whom is a one-way table:
-two-way traffic wants `connect` on both sides, and a partition wants `disconnect` on both. All
-waiting goes through the runtime, so a simulated one may run it.
+Requests are immutable and are passed by reference. Routes are one-way: call `connect` on both
+transports for two-way traffic, and `disconnect` on both to create a partition. All waiting goes
+through the runtime, so the transport also works with a simulated runtime.
 """
 
 from __future__ import annotations
@@ -47,21 +47,23 @@ from raft.transport.delivery import (
 )
 from raft.types import ServerAddress, ServerID
 
-_SLOW = (InstallSnapshotRequest, TimeoutNowRequest)  # a snapshot may stall, a campaign be late
-_SLOW_FACTOR = 10  # timeouts that these may take
+# Request types that get a longer default timeout.
+_SLOW = (InstallSnapshotRequest, TimeoutNowRequest)
+_SLOW_FACTOR = 10  # multiplier of the default timeout for slow request types
 
 
 def random_address(runtime: Runtime = THREADS) -> ServerAddress:
-    """Return a new address nobody else has: 16 random bytes in hexadecimal, grouped by dashes."""
+    """Return a unique address: 16 random bytes, formatted like a UUID."""
     text = runtime.random_bytes(16).hex()
     return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
 
 
 class _Exchange:
-    """One request under way, from one transport to another, until it is answered or given up.
+    """One RPC in flight between two in-memory transports.
 
-    Invariant: the first outcome counts. `changed` guards the outcome; exchanges of one pipeline
-    share it, so that a thread that waits for the oldest hears of a closing, too.
+    The first outcome wins, and later ones are ignored. The condition `changed` guards the outcome.
+    All exchanges of a pipeline share one condition, so that a thread waiting for the oldest
+    exchange is also woken when the pipeline closes.
     """
 
     def __init__(self, runtime: Runtime, changed: Condition, target: InmemTransport) -> None:
@@ -74,11 +76,11 @@ class _Exchange:
         self.is_over = False
 
     def touch(self) -> None:
-        """Let the wait begin anew: the other side has made progress."""
+        """Restart the timeout, because the receiver has made progress."""
         self._heard = self._runtime.monotonic()
 
     def answer(self, response: Response | None, error: BaseException | None) -> None:
-        """Take the other side's answer; any thread."""
+        """Complete the RPC with the receiver's response or error. Thread-safe."""
         if error is not None:
             raised = remote_error(error_kind(error), describe(error))
             raised.__cause__ = error
@@ -86,7 +88,7 @@ class _Exchange:
         self.end(response, error)
 
     def end(self, response: Response | None, error: BaseException | None) -> None:
-        """End the exchange, with an answer or because one side closes; any thread."""
+        """Record the outcome and wake the waiters, unless the RPC is already done. Thread-safe."""
         with self._changed:
             if self.is_over:
                 return
@@ -97,11 +99,11 @@ class _Exchange:
         self._target.forget(self)
 
     def remaining(self, timeout: float) -> float:
-        """Return the seconds left of a timeout that counts from the last progress."""
+        """Return the seconds left until `timeout` expires, counted from the last progress."""
         return self._heard + timeout - self._runtime.monotonic()
 
     def wait(self, timeout: float) -> Response:
-        """Return the answer, or raise it; `RPCTimeoutError` after so long without progress."""
+        """Wait for the response. Raise `RPCTimeoutError` after `timeout` seconds of no progress."""
         with self._changed:
             while not self.is_over:
                 left = self.remaining(timeout)
@@ -112,17 +114,17 @@ class _Exchange:
         return self.outcome()
 
     def outcome(self) -> Response:
-        """Return the answer of an exchange that is over, or raise it."""
+        """Return the response of a completed RPC, or raise its error."""
         if self._error is not None:
             raise self._error
         return cast(Response, self._response)
 
 
 class _SharedReader:
-    """A sender's snapshot as the receiver reads it, on the receiver's thread.
+    """Lets the receiver read the sender's snapshot directly, on the receiver's thread.
 
-    Keeps the sender waiting while bytes move, and holds the stream to the size announced: the last
-    byte comes out only when the stream is known to end behind it.
+    Each read restarts the sender's timeout. The declared size is enforced: the last byte is
+    returned only after checking that no more data follows it.
     """
 
     def __init__(self, reader: SnapshotReader, size: int, exchange: _Exchange) -> None:
@@ -141,7 +143,7 @@ class _SharedReader:
         return data
 
     def _broken(self, text: str) -> TransportError:
-        """Tell the sender that its snapshot is at fault, and return what the reader raises."""
+        """Fail the sender's RPC with `SnapshotError`, and return the error for the receiver."""
         self._exchange.end(None, SnapshotError(text))
         return ProtocolError(text)
 
@@ -154,7 +156,8 @@ class _SharedReader:
             try:
                 piece = self._reader.read(size)
             except Exception as exc:
-                # The sender's fault, so it hears of it; unless it has given up and closed the file.
+                # Report the failure to the sender, which owns the reader. This has no effect if the
+                # sender has already timed out and closed the file.
                 self._exchange.end(None, exc)
                 raise TransportError(f"snapshot cannot be read: {describe(exc)}") from exc
             self._exchange.touch()
@@ -165,14 +168,15 @@ class _SharedReader:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def close(self) -> None:
-        """Do nothing: the reader is the sender's, and open until the call returns."""
+        """Do nothing. The sender owns the underlying reader and closes it after the RPC."""
 
 
 class InmemTransport(Calls):
-    """A transport within one process: connected by `connect`, gone with `close`.
+    """An in-process transport. Use `connect` to add routes to other transports.
 
-    `timeout` bounds each call, in seconds; `install_snapshot` and `timeout_now` may take ten times
-    as long by default. Closing is final. Thread-safe; no user code runs under its lock.
+    `timeout` is the default limit for each RPC, in seconds; `install_snapshot` and `timeout_now`
+    get ten times as long. A closed transport cannot be reopened. Thread-safe, and never runs user
+    code while holding its lock.
     """
 
     def __init__(
@@ -188,42 +192,43 @@ class InmemTransport(Calls):
         self._timeout = timeout
         self._delivery = Delivery(runtime, queue_size)
         self._identity = Identity()
-        self._lock = runtime.lock()  # guards all below; dictionaries, so that order is kept
+        # The lock guards the attributes below. Dicts serve as sets that keep their insertion order.
+        self._lock = runtime.lock()
         self._peers: dict[ServerAddress, InmemTransport] = {}
         self._pipelines: dict[_InmemPipeline, None] = {}
-        self._calls: dict[_Exchange, None] = {}  # begun here
-        self._inbound: dict[_Exchange, None] = {}  # begun elsewhere, to be answered here
+        self._calls: dict[_Exchange, None] = {}  # outbound RPCs in progress
+        self._inbound: dict[_Exchange, None] = {}  # inbound RPCs that have not been answered yet
         self._closed = False
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._address}{' closed' if self._closed else ''}>"
 
-    # ---- the contract's plain parts ----
+    # ---- inbound side ----
 
     def local_addr(self) -> ServerAddress:
-        """Return the address that `connect` on other transports gives to this one."""
+        """Return this transport's address, which other transports pass to `connect`."""
         return self._address
 
     def consumer(self) -> Queue[RPC]:
-        """Return the queue of requests that came in."""
+        """Return the queue of inbound requests."""
         return self._delivery.queue
 
     def set_heartbeat_handler(self, handler: Callable[[RPC], None] | None) -> None:
-        """Have heartbeats given to `handler` on the sender's thread."""
+        """Set the handler for heartbeats. It is called on the sender's thread."""
         self._delivery.heartbeat_handler = handler
 
     def deliver_to(self, put: Callable[[RPC], None]) -> None:
-        """Give every request to `put`, which never blocks, instead of the consumer queue."""
+        """Deliver inbound requests to `put` instead of the queue. `put` must not block."""
         self._delivery.put = put
 
     def identify(self, local_id: ServerID, cluster_id: Callable[[], str | None]) -> None:
-        """Learn who the local node is; from now on requests for another id are refused."""
+        """Set the local node's identity. Requests for another server id are then rejected."""
         self._identity.learn(local_id, cluster_id)
 
     # ---- connections ----
 
     def connect(self, address: ServerAddress, transport: Any) -> None:
-        """Reach `transport` at `address` from here on; one way only."""
+        """Add a one-way route from this transport to `transport` at `address`."""
         if not isinstance(transport, InmemTransport):
             raise TypeError("an InmemTransport connects to its own kind only")
         with self._lock:
@@ -231,7 +236,7 @@ class InmemTransport(Calls):
             self._peers[address] = transport
 
     def disconnect(self, address: ServerAddress) -> None:
-        """Cut the way to `address`, pipelines included; the way back stays as it is."""
+        """Remove the route to `address` and close its pipelines. The reverse route is kept."""
         with self._lock:
             self._peers.pop(address, None)
             cut = [p for p in self._pipelines if p.address == address]
@@ -239,7 +244,7 @@ class InmemTransport(Calls):
             pipeline.close()
 
     def disconnect_all(self) -> None:
-        """Cut every way from here."""
+        """Remove all outbound routes and close all pipelines."""
         with self._lock:
             self._peers.clear()
             cut = list(self._pipelines)
@@ -247,7 +252,7 @@ class InmemTransport(Calls):
             pipeline.close()
 
     def close(self) -> None:
-        """Cut every way, to here too; calls under way fail at once, those of others included."""
+        """Disconnect in both directions, and fail all inbound and outbound RPCs in progress."""
         with self._lock:
             self._closed = True
             calls, inbound = list(self._calls), list(self._inbound)
@@ -257,12 +262,12 @@ class InmemTransport(Calls):
         for exchange in inbound:
             exchange.end(None, ConnectionLostError("peer closed the connection"))
 
-    # ---- calls ----
+    # ---- RPCs ----
 
     def append_entries_pipeline(
         self, server_id: ServerID, address: ServerAddress
     ) -> _InmemPipeline:
-        """Open a pipeline; it lives until it or the transport is closed, or disconnected."""
+        """Open an AppendEntries pipeline. Disconnecting or closing the transport closes it too."""
         with self._lock:
             self._find(address)
             pipeline = _InmemPipeline(self, server_id, address)
@@ -277,9 +282,9 @@ class InmemTransport(Calls):
         reader: SnapshotReader,
         timeout: float | None = None,
     ) -> InstallSnapshotResponse:
-        """Let the receiver read a snapshot, on its own thread, until it answers.
+        """Send a snapshot and wait for the response. The receiver reads `reader` on its own thread.
 
-        `timeout` bounds the time between two reads, and from the last one to the answer.
+        `timeout` limits the time between reads, and from the last read to the response.
         """
         return self._call(server_id, address, request, InstallSnapshotResponse, timeout, reader)
 
@@ -311,16 +316,16 @@ class InmemTransport(Calls):
             raise ProtocolError(f"a {type(request).__name__} was answered by {response!r}")
         return response
 
-    # ---- for exchanges and pipelines ----
+    # ---- used by exchanges and pipelines ----
 
     @property
     def timeout(self) -> float:
-        """The default timeout of a call."""
+        """The default RPC timeout, in seconds."""
         return self._timeout
 
     @property
     def runtime(self) -> Runtime:
-        """The runtime that this transport waits on."""
+        """The runtime that provides this transport's clock and synchronization primitives."""
         return self._runtime
 
     def begin(
@@ -332,7 +337,7 @@ class InmemTransport(Calls):
         timeout: float,
         reader: SnapshotReader | None = None,
     ) -> _Exchange:
-        """Hand a request to the transport at `address`; the exchange returned has the answer."""
+        """Deliver a request to the transport at `address`, and return a handle for the response."""
         with self._lock:
             target = self._find(address)
         exchange = _Exchange(self._runtime, changed, target)
@@ -344,7 +349,7 @@ class InmemTransport(Calls):
         return exchange
 
     def admit(self, rpc: RPC, exchange: _Exchange, wanted: ServerID, timeout: float) -> None:
-        """Take a request in from another transport, on its thread."""
+        """Accept a request from another transport. Runs on the sender's thread."""
         check_server(wanted, self._identity.server_id, self._address)
         check_cluster(rpc.cluster_id, self._identity.cluster_id(), f"peer {self._address}")
         with self._lock:
@@ -358,12 +363,12 @@ class InmemTransport(Calls):
             raise
 
     def forget(self, exchange: _Exchange) -> None:
-        """Drop an exchange that is over."""
+        """Stop tracking an inbound RPC that has finished."""
         with self._lock:
             self._inbound.pop(exchange, None)
 
     def forget_pipeline(self, pipeline: _InmemPipeline) -> None:
-        """Drop a pipeline that is closed."""
+        """Stop tracking a closed pipeline."""
         with self._lock:
             self._pipelines.pop(pipeline, None)
 
@@ -372,7 +377,7 @@ class InmemTransport(Calls):
             raise TransportShutdownError("transport is closed")
 
     def _find(self, address: ServerAddress) -> InmemTransport:
-        """Return the transport connected at an address; the lock is held."""
+        """Return the transport connected at `address`. The caller must hold the lock."""
         self._check_open()
         target = self._peers.get(address)
         if target is None:
@@ -381,7 +386,7 @@ class InmemTransport(Calls):
 
 
 class _InmemPipeline:
-    """AppendEntries under way to one peer, answered in order; see `AppendPipeline`."""
+    """An in-memory `AppendPipeline` to one peer. Responses are returned in request order."""
 
     def __init__(
         self, transport: InmemTransport, server_id: ServerID, address: ServerAddress
@@ -389,12 +394,13 @@ class _InmemPipeline:
         self.address = address
         self._transport = transport
         self._server_id = server_id
-        self._changed = transport.runtime.condition()  # guards all below, and the exchanges
+        # Guards the attributes below and the outcomes of the pending exchanges.
+        self._changed = transport.runtime.condition()
         self._pending: deque[_Exchange] = deque()
         self._closed = False
 
     def append_entries(self, request: AppendEntriesRequest) -> None:
-        """Send a request without waiting for its answer."""
+        """Send a request without waiting for its response."""
         self._check_open()
         transport = self._transport
         exchange = transport.begin(
@@ -410,9 +416,10 @@ class _InmemPipeline:
         raise error
 
     def receive(self, timeout: float | None = None) -> AppendEntriesResponse:
-        """Return the oldest answer not yet received; one that is an error is raised.
+        """Return the next response, in request order. Raise it if it is an error response.
 
-        Waits for a request to be sent, too. After `RPCTimeoutError` the request is still due.
+        The call also blocks if no request has been sent yet. After `RPCTimeoutError`, the request
+        is still pending and the call can be retried.
         """
         limit = self._transport.timeout if timeout is None else timeout
         runtime = self._transport.runtime
@@ -431,7 +438,7 @@ class _InmemPipeline:
         return response
 
     def close(self) -> None:
-        """Close the pipeline; answers not yet received are dropped."""
+        """Close the pipeline, discarding any responses that have not been received."""
         error = PipelineShutdownError("append pipeline closed")
         with self._changed:
             self._closed = True

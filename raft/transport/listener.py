@@ -1,8 +1,8 @@
-"""The inbound side of the native protocol: one thread accepts, one more serves each connection.
+"""The inbound side of `NetworkTransport`: an accept thread, plus one thread per connection.
 
-A connection carries one request at a time, strictly in order. Its thread takes the request in,
-hands it over, waits for the answer and writes it; a heartbeat is answered on that very thread.
-Whatever is wrong with what a peer sends ends that one connection, with one line in the log.
+A connection carries one request at a time, in order. Its thread reads the request, delivers it to
+the node, waits for the response and writes it. Heartbeats are handled directly on that thread.
+Invalid input from a peer closes only that connection and produces one log message.
 """
 
 from __future__ import annotations
@@ -38,19 +38,22 @@ from raft.transport.stream import Stream, StreamLayer
 
 logger = get_logger(__name__)
 
-_ACCEPT_SLICE = 1.0  # seconds; closing the layer ends a wait sooner where the system lets it
-_ACCEPT_PAUSE = 0.005  # seconds after the first failure to accept, doubling up to
+# Timeout of one accept call, in seconds. On some platforms, closing the stream layer interrupts the
+# call sooner.
+_ACCEPT_SLICE = 1.0
+_ACCEPT_PAUSE = 0.005  # initial backoff after a failed accept, in seconds
 _ACCEPT_PAUSE_MAX = 1.0
-_IDLE_SLICE = 60.0  # seconds; an idle connection is kept, this merely bounds one wait
-_TRICKLE_RATE = 512  # bytes a second; a request that comes more slowly
-_TRICKLE_GRACE = 1.0  # seconds after its first byte gives way when there are too many
-_ENOUGH = 8  # connections that one server may need at a time
-_LONG_IDLE = 10.0  # seconds after which a connection gives way when there are too many
-_DRAIN_LIMIT = 2.0  # seconds for a sender to notice that its snapshot was refused
+_IDLE_SLICE = 60.0  # timeout of one read, in seconds; an idle connection stays open
+# At the connection limit, a connection whose request arrives too slowly may be evicted.
+_TRICKLE_RATE = 512  # bytes per second
+_TRICKLE_GRACE = 1.0  # seconds from the first byte until the rate is enforced
+_ENOUGH = 8  # number of concurrent connections that one peer may legitimately need
+_LONG_IDLE = 10.0  # idle seconds after which a connection may be evicted at the connection limit
+_DRAIN_LIMIT = 2.0  # seconds to wait for a sender to notice that its snapshot was rejected
 
 
 class _Answer:
-    """Where the answer to one request arrives, once."""
+    """A one-shot slot through which a connection's thread receives the response to a request."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._gate = runtime.gate()
@@ -59,37 +62,37 @@ class _Answer:
         self.error: Exception | None = None
 
     def give(self, response: Response | None, error: Exception | None) -> None:
-        """Take the answer and wake the thread that waits; neither blocks nor raises."""
+        """Store the response or error and wake the waiting thread. Never blocks or raises."""
         if not self._is_over:
             self.response, self.error = response, error
             self.give_up()
 
     def give_up(self) -> None:
-        """Wake the thread that waits, without an answer."""
+        """Wake the waiting thread without providing a response."""
         self._is_over = True
         self._gate.open()
 
     def wait(self, timeout: float) -> bool:
-        """Wait until there is an answer, or none will come; return whether that is so."""
+        """Wait until the request is answered or abandoned. Return False on timeout."""
         return self._is_over or self._gate.wait(timeout)
 
 
 class _Inbound:
-    """One inbound connection, owned by its thread; `close` is for any."""
+    """One inbound connection, served by its own thread. Any thread may call `close`."""
 
     def __init__(self, stream: Stream, server: Listener) -> None:
         self._connection = server.wire.connect(stream, server.runtime)
         self._connection.on_growth = server.look_at_memory
         self._server = server
-        self._answer: _Answer | None = None  # of the request that is being answered
+        self._answer: _Answer | None = None  # set while a request is being handled
         self._closed = False
         self._retired = False
-        self._heard_at: float | None = None  # when it was last of use; None in the handshake
-        self._frame_at: float | None = None  # since when a request comes in
+        self._heard_at: float | None = None  # time of the last activity; None during the handshake
+        self._frame_at: float | None = None  # when the request being received started to arrive
         self._laps = None if server.delivery.metrics is None else Laps(server.delivery.metrics)
 
     def run(self) -> None:
-        """Serve requests until the peer goes, misbehaves or is sent away."""
+        """Serve requests until the peer disconnects, violates the protocol or is rejected."""
         peer = self._connection.stream.peer
         try:
             self._serve()
@@ -102,17 +105,20 @@ class _Inbound:
             self._server.forget(self)
 
     def close(self) -> None:
-        """End the connection and let go of a request that is not answered yet."""
-        self._closed = True  # before _answer is read: `_handle` looks at it after setting that
+        """Close the connection and abandon any pending request."""
+        # Set the flag before reading `_answer`. `_handle` does the two steps in the opposite order,
+        # so at least one thread sees the other's write.
+        self._closed = True
         self._connection.close()
         answer = self._answer
         if answer is not None:
             answer.give_up()
 
     def idle_seconds(self) -> float:
-        """Return for how long it has been of no use; endless for one in its handshake.
+        """Return how long the connection has been idle, or infinity during the handshake.
 
-        A request that comes in, or is answered, is of use; one that trickles is of none.
+        A connection is active while it receives or handles a request, unless the request is
+        arriving too slowly.
         """
         heard_at, frame_at = self._heard_at, self._frame_at
         if heard_at is None:
@@ -122,7 +128,7 @@ class _Inbound:
         return self._server.runtime.monotonic() - heard_at
 
     def is_trickling(self) -> bool:
-        """Tell whether a request comes in too slowly for an honest peer."""
+        """Return True if the current request is arriving more slowly than the minimum rate."""
         frame_at = self._frame_at
         if frame_at is None:
             return False
@@ -130,27 +136,29 @@ class _Inbound:
         return seconds > 0.0 and self._connection.held() < _TRICKLE_RATE * seconds
 
     def is_expendable(self) -> bool:
-        """Tell whether it gives way to any newcomer."""
+        """Return True if this connection may be evicted in favor of any new connection."""
         return self.is_trickling() or self.idle_seconds() > _LONG_IDLE
 
     def memory(self) -> int:
-        """Return how many bytes it keeps busy."""
+        """Return the bytes of memory that this connection uses for received data."""
         return self._connection.memory()
 
     def rate(self) -> float:
-        """Return how many bytes a second come of the request that is coming in."""
+        """Return the current request's arrival rate in bytes per second, or infinity if none."""
         frame_at = self._frame_at
         if frame_at is None:
             return math.inf
         return self._connection.held() / max(1e-3, self._server.runtime.monotonic() - frame_at)
 
     def holder(self) -> object:
-        """Return who holds it, as far as that is known: the ids it has proved, or its host."""
+        """Return a key that groups connections by peer: the authenticated ids, or else the host."""
         return self._connection.proven or self._connection.stream.peer.rpartition(":")[0]
 
     def retire(self) -> None:
-        """End the connection, once a request that is being answered has its answer."""
-        self._retired = True  # before _answer is read: `_handle` looks at it after clearing that
+        """Close the connection, after responding to the request in progress if there is one."""
+        # Set the flag before reading `_answer`. `_handle` clears `_answer` before it reads the
+        # flag, so at least one thread closes the connection.
+        self._retired = True
         if self._answer is None:
             self.close()
 
@@ -166,25 +174,27 @@ class _Inbound:
                 return
 
     def _await_request(self) -> bool:
-        """Wait for the next request; return False when the peer has ended between two."""
+        """Wait for the next request. Return False if the peer closed the connection instead."""
         if self._laps is not None:
             self._laps.start()
         while True:
             try:
                 return self._connection.await_input(_IDLE_SLICE)
             except RPCTimeoutError:
-                pass  # merely idle
+                pass  # an idle connection is not an error
 
     def _handle(self, request: Request) -> bool:
-        """Answer one request; return whether another may follow on this connection."""
+        """Handle one request. Return True if the connection can be used for another."""
         connection, server, laps = self._connection, self._server, self._laps
-        # Votes and leaders go by this name: one server's certificate must not vote for another.
+        # Votes and leadership are attributed to the id in the header, so a server must not be able
+        # to claim an id that is not in its certificate.
         check_proof(connection.proven, request.header.id, connection.stream.peer)
         if laps is not None:
             laps.labels = rpc_labels(request)
             laps.lap("raft.net.rpcDecode")
         try:
-            # Again, because this server may have learnt its cluster's id since the handshake.
+            # Repeat the handshake's check, because this server may have learned its cluster id
+            # since then.
             connection.check_caller(server.identity.cluster_id())
         except ClusterMismatchError as exc:
             connection.send_error(exc, server.timeout)
@@ -214,7 +224,10 @@ class _Inbound:
         return fit and not self._retired
 
     def _wait(self, answer: _Answer, stream: IncomingSnapshot | None) -> None:
-        """Wait for the answer as long as the peer does; show it signs of life for a snapshot."""
+        """Wait for the node's response, or until the peer hangs up.
+
+        While a snapshot is making progress or being finalized, send keepalives to the peer.
+        """
         progress = -1
         while not answer.wait(WORKING_INTERVAL):
             if self._connection.stream.is_hung_up():
@@ -225,8 +238,8 @@ class _Inbound:
 
     def _reply(self, answer: _Answer) -> None:
         timeout = self._server.timeout
-        # The request leads to its answer, and an error by its trace to the request, which may be
-        # large: what is left here would stay until the collector comes.
+        # Break a reference cycle: the RPC refers to `answer`, and an error's traceback refers to
+        # the RPC. Otherwise a large request would stay in memory until the garbage collector runs.
         response, error = answer.response, answer.error
         answer.response = answer.error = None
         if response is not None:
@@ -237,13 +250,14 @@ class _Inbound:
             raise ConnectionLostError("the request was let go")
 
     def _finish(self, stream: IncomingSnapshot) -> bool:
-        """Close the books on a snapshot; return whether the connection is fit for more."""
+        """Clean up after a snapshot transfer. Return True if the connection can be reused."""
         stream.detach()
         if stream.is_complete:
             return True
         if isinstance(stream.error, ProtocolError):
             raise stream.error
-        # Closing with bytes unread would reset the connection, and the peer might lose the answer.
+        # Drain the connection. Closing it with unread data would send a TCP reset, and the peer
+        # might lose the response.
         self._connection.stream.end_sending()
         deadline = Deadline(self._server.runtime, _DRAIN_LIMIT)
         waste = memoryview(bytearray(256 * 1024))
@@ -254,14 +268,14 @@ class _Inbound:
 
 
 class Listener:
-    """Accepts connections and serves them; starts with `start`, ends with `close`.
+    """Accepts and serves inbound connections between `start` and `close`. Thread-safe.
 
-    Thread-safe. At most `max_inbound` connections are served at a time, the handshake included; for
-    one more another gives way (`_least_useful`), or it is refused. What they receive takes at most
-    `max_inbound_bytes` together.
+    At most `max_inbound` connections are served at a time, including those still in the handshake.
+    At the limit, a new connection either evicts an existing one (see `_least_useful`) or is
+    rejected. Received data is limited to `max_inbound_bytes` across all connections.
     """
 
-    max_inbound_bytes = 256 * 1024 * 1024  # the largest frame keeps up to 192 MiB busy
+    max_inbound_bytes = 256 * 1024 * 1024  # a maximum-size frame can use up to 192 MiB
 
     def __init__(
         self,
@@ -284,7 +298,7 @@ class Listener:
         self._layer = layer
         self._max_inbound = max_inbound
         self._closing = runtime.event()
-        self._lock = runtime.lock()  # guards all below
+        self._lock = runtime.lock()  # guards the attributes below
         self._threads: ThreadGroup | None = None
         self._acceptor: Task | None = None
         self._inbound: dict[_Inbound, None] = {}
@@ -293,7 +307,7 @@ class Listener:
         self._complaints = Complaints(runtime, max_inbound)
 
     def start(self) -> None:
-        """Begin to accept; of the calls that did not fail only the first counts."""
+        """Start the accept thread. Does nothing if the listener is already started or closed."""
         with self._lock:
             if self._threads is not None or self._closing.is_set():
                 return
@@ -304,21 +318,22 @@ class Listener:
             self._threads = threads
 
     def retire_all(self) -> None:
-        """End every connection, those on which a request is being answered after that."""
+        """Close every connection, letting requests in progress finish first."""
         with self._lock:
             inbound = list(self._inbound)
         for each in inbound:
             each.retire()
 
     def close(self, timeout: float) -> None:
-        """Close the layer, end every connection and thread."""
+        """Close the stream layer and all connections, and wait up to `timeout` for the threads."""
         deadline = Deadline(self.runtime, timeout)
-        self._closing.set()  # first: the accept thread must not take the closing for a failure
+        # Set this first, so that the accept thread does not treat the closed layer as a failure.
+        self._closing.set()
         self._layer.close()
         with self._lock:
             threads, acceptor = self._threads, self._acceptor
         if acceptor is not None:
-            acceptor.join(deadline.remaining())  # from here on no connection is added
+            acceptor.join(deadline.remaining())  # no connections are added after this
         with self._lock:
             inbound = list(self._inbound)
         for each in inbound:
@@ -329,15 +344,16 @@ class Listener:
                 logger.error("transport threads still running threads=%s", ",".join(left))
 
     def forget(self, inbound: _Inbound) -> None:
-        """Drop a connection that has ended."""
+        """Stop tracking a closed connection."""
         with self._lock:
             self._inbound.pop(inbound, None)
 
     def look_at_memory(self) -> None:
-        """Close connections that keep too many bytes busy together.
+        """Close connections until their total memory use is within `max_inbound_bytes`.
 
-        Those of the server that holds most come first, the slowest of them before the others. So no
-        server can have the connections of others closed by filling the memory.
+        Connections of the peer that uses the most memory are closed first, starting with the
+        slowest. This prevents one peer from evicting the connections of others by filling the
+        memory.
         """
         with self._lock:
             held: Counter[object] = Counter()
@@ -362,7 +378,7 @@ class Listener:
             )
 
     def complain(self, peer: str, error: RaftError) -> None:
-        """Log why a connection was ended, at debug if that is not news."""
+        """Log why a connection was closed. Repeated or excessive messages use the debug level."""
         host = peer.rpartition(":")[0]
         is_news = self._complaints.is_news(host, str(error).replace(peer, host))
         level = logging.INFO if isinstance(error, BlankCallerError) else logging.WARNING
@@ -381,8 +397,10 @@ class Listener:
                 if stream is not None:
                     self._admit(stream)
                 failures = 0
-            except Exception as exc:  # noqa: BLE001 - whatever it is, who ends here is deaf for good
-                # Out of descriptors or threads, as a rule: others need a moment to let go of some.
+            # If this thread exited, the server would never accept a connection again.
+            except Exception as exc:  # noqa: BLE001
+                # The usual cause is running out of file descriptors or threads. Back off until some
+                # are released.
                 if self._closing.is_set():
                     return
                 failures += 1
@@ -421,13 +439,15 @@ class Listener:
         self._spawn(threads, f"conn-{number}", inbound)
 
     def _least_useful(self) -> _Inbound | None:
-        """Return who gives way to a newcomer, None for nobody; holding the lock.
+        """Return the connection to evict in favor of a new one, or None. The lock must be held.
 
-        That is the oldest connection in its handshake, one long idle, or one whose request trickles
-        in. Else somebody who holds more than a server needs gives the one up that was of use least
-        lately. So a flood of strangers takes places from its own kind, not from peers.
+        The first choice is the longest-idle connection, if it is still in the handshake, has been
+        idle for long, or is receiving a request too slowly. Otherwise, a peer with more connections
+        than a server needs loses its least recently used one. A flood of unauthenticated clients
+        therefore evicts its own connections, not those of cluster members.
         """
-        found = max(self._inbound, key=_Inbound.idle_seconds, default=None)  # of equals the oldest
+        # On a tie, `max` returns the oldest connection.
+        found = max(self._inbound, key=_Inbound.idle_seconds, default=None)
         if found is not None and found.is_expendable():
             return found
         held = Counter(each.holder() for each in self._inbound)

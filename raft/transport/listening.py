@@ -1,4 +1,4 @@
-"""Addresses of TCP, and how a server comes to listen at its own."""
+"""Parsing of TCP addresses, and binding of the listening socket."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from raft.types import ServerAddress
 
 logger = get_logger(__name__)
 
-_BACKLOG = 4096  # connections that wait to be accepted; the system may allow fewer
-_BIND_PAUSE = 0.05  # seconds between two tries to listen
+_BACKLOG = 4096  # length of the accept queue; the kernel may cap it
+_BIND_PAUSE = 0.05  # seconds between attempts to bind
 _LONGEST_BIND = 86400.0
 
 
 def split_address(address: ServerAddress) -> tuple[str, int]:
-    """Return host and port of `host:port` or `[v6]:port`, or raise `ValueError`."""
+    """Split `host:port` or `[v6]:port` into host and port. Raise `ValueError` if malformed."""
     host, colon, port = address.rpartition(":")
     if not colon or not port.isascii() or not port.isdecimal() or int(port) > 65535:
         raise ValueError(f"{address!r} is not of the form host:port")
@@ -30,12 +30,16 @@ def split_address(address: ServerAddress) -> tuple[str, int]:
 
 
 def join_address(host: str, port: int) -> ServerAddress:
-    """Return `host:port`, with brackets where they are needed."""
+    """Format an address as `host:port`, with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def listen_in_time(bind: ServerAddress, timeout: float, runtime: Runtime) -> socket.socket:
-    """Listen, once the process that did so before has ended, and the network is up."""
+    """Return a socket listening on `bind`, retrying for up to `timeout` seconds.
+
+    The retries allow time for a previous process to release the port, or for the network to come
+    up.
+    """
     if not 0.0 <= timeout <= _LONGEST_BIND:
         raise InvalidConfigError(f"bind_timeout is from 0 to {_LONGEST_BIND:g} s, not {timeout}")
     deadline, pause, is_told = Deadline(runtime, timeout), runtime.event(), False
@@ -59,7 +63,7 @@ def listen_in_time(bind: ServerAddress, timeout: float, runtime: Runtime) -> soc
 
 
 def _is_unknown(error: OSError) -> bool:
-    """Tell whether a name has no address, as while a machine starts."""
+    """Return True if the error is a failed host name lookup, which is common during boot."""
     return isinstance(error, socket.gaierror)
 
 
@@ -80,7 +84,10 @@ def _not_here(bind: ServerAddress, error: OSError) -> OSError:
 
 
 def _warn_of_own_name(bind: ServerAddress, sock: socket.socket) -> None:
-    """Warn if the name of this machine means the machine itself, as Debian's installer writes."""
+    """Warn if the bind host name resolves to a loopback alias such as 127.0.1.1.
+
+    Debian's installer maps the machine's own name to such an address in /etc/hosts.
+    """
     name, own = bind.rpartition(":")[0], sock.getsockname()[0]
     if own.startswith("127.") and own != "127.0.0.1" and name != own:
         logger.warning(
@@ -105,6 +112,6 @@ def _listen(bind: ServerAddress) -> socket.socket:
         family, _, _, _, name = socket.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
-    except socket.gaierror as exc:  # which does not say what was asked for
+    except socket.gaierror as exc:  # the original error does not mention the host name
         raise socket.gaierror(exc.errno, f"bind address {bind!r}: {exc.strerror}") from exc
     return socket.create_server(name, family=family, backlog=_BACKLOG)

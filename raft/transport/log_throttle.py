@@ -1,4 +1,4 @@
-"""What the log says about peers that are sent away: enough to see why, never a flood."""
+"""Rate limiting for log messages about rejected inbound connections."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from typing import NamedTuple
 
 from raft.runtime import Runtime
 
-MOST_OF_ONE = 20  # reasons about one host in a period
-_MOST_OF_ALL = 100  # about all hosts together
-_PERIOD = 60.0  # seconds
+MOST_OF_ONE = 20  # maximum log messages per host in one period
+_MOST_OF_ALL = 100  # maximum log messages for all hosts together in one period
+_PERIOD = 60.0  # length of the rate limit period, in seconds
 
 
 class _Told(NamedTuple):
-    """Which reason was told last of one host, and how many since when."""
+    """The last reason logged, the message count in this period, and the period's start time."""
 
     reason: str
     number: int
@@ -20,20 +20,21 @@ class _Told(NamedTuple):
 
 
 class Complaints:
-    """Tells which reasons to end a connection are news. Any thread.
+    """Decides which disconnects are worth logging. Thread-safe.
 
-    Not news are the same reason again, and in one minute the 21st of a host and the 101st of all.
+    A host's reason is suppressed if it repeats the last one logged for that host. At most 20
+    messages per host and 100 in total are allowed per minute.
     """
 
     def __init__(self, runtime: Runtime, most_hosts: int) -> None:
         self._runtime = runtime
         self._most_hosts = most_hosts
-        self._lock = runtime.lock()  # guards the two below
+        self._lock = runtime.lock()  # guards _hosts and _all
         self._hosts: dict[str, _Told] = {}
         self._all = _Told("", 0, runtime.monotonic())
 
     def is_news(self, host: str, reason: str) -> bool:
-        """Tell whether a reason is to be told, and take note of it then."""
+        """Return True if this disconnect should be logged, and count it against the rate limits."""
         now = self._runtime.monotonic()
         with self._lock:
             everybody = self._renewed(self._all, now)
@@ -43,7 +44,7 @@ class Complaints:
                 and last.number < MOST_OF_ONE
                 and everybody.number < _MOST_OF_ALL
             )
-            if is_news:  # else the last one told stands, so that this one can be told later
+            if is_news:  # a suppressed reason is not recorded, so that it can be logged later
                 last = _Told(reason, last.number + 1, last.since)
                 everybody = everybody._replace(number=everybody.number + 1)
             if host not in self._hosts and len(self._hosts) >= self._most_hosts:

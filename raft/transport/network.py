@@ -1,7 +1,7 @@
-"""NetworkTransport: the native protocol over any `StreamLayer` (docs/transports.md).
+"""`NetworkTransport`, which runs the native protocol over any `StreamLayer` (docs/transports.md).
 
-Here is the outbound side and the contract's public face; `listener.py` is the inbound side,
-`connection.py` the bytes. All methods may be called from any thread.
+This module implements the public `Transport` interface and the outbound side. `listener.py`
+implements the inbound side, and `connection.py` the wire format. All methods are thread-safe.
 """
 
 from __future__ import annotations
@@ -52,22 +52,27 @@ from raft.types import ServerAddress, ServerID, check_type
 
 logger = get_logger(__name__)
 
-DEFAULT_TIMEOUT = 10.0  # seconds, as the original's examples
-DEFAULT_MAX_POOL = 3  # a caller each for entries, heartbeats and elections
-DEFAULT_MAX_INBOUND = 256  # far above what a cluster needs, far below a process's descriptors
-DEFAULT_HANDSHAKE_TIMEOUT = 5.0  # seconds; an honest peer needs one round trip
-_LONGEST_TIMEOUT = 86400.0  # seconds; an operating system counts milliseconds in 32 bits
-_CLOSE_LIMIT = 5.0  # seconds to wait for the threads when closing
+DEFAULT_TIMEOUT = 10.0  # seconds, as in the examples of hashicorp/raft
+DEFAULT_MAX_POOL = 3  # idle connections per peer: one each for entries, heartbeats and elections
+# Limit on inbound connections: far more than a cluster needs, and far fewer than a process's file
+# descriptor limit.
+DEFAULT_MAX_INBOUND = 256
+DEFAULT_HANDSHAKE_TIMEOUT = 5.0  # seconds; a well-behaved peer needs only one round trip
+_LONGEST_TIMEOUT = 86400.0  # seconds; system calls take timeouts as 32-bit milliseconds
+_CLOSE_LIMIT = 5.0  # seconds that `close` waits for the transport's threads to exit
 
 
 class NetworkTransport(Calls):
-    """A transport over streams; serves from the first `deliver_to` or `consumer` on.
+    """A transport that sends RPCs over the streams of a `StreamLayer`.
 
-    Until then connections wait to be accepted. Call `identify` first, so that no request is taken
-    in for another server. `timeout`, in seconds, bounds each step of a call: dialing, sending,
-    waiting for the answer; of what is large, each time without progress. An address provider's word
-    wins over the address given in a call. The layer is the transport's from now on: it is closed
-    with it, or when an argument is refused.
+    The transport starts accepting connections on the first call to `deliver_to` or `consumer`. Call
+    `identify` before that, so that requests meant for another server are rejected.
+
+    `timeout` is in seconds and applies to each step of an RPC: dialing, sending and waiting for the
+    response. For large messages it limits each stall rather than the total time. An address from
+    `server_address_provider` overrides the address passed to an RPC.
+
+    The transport takes ownership of `layer`, and closes it in `close` or if an argument is invalid.
     """
 
     def __init__(
@@ -99,7 +104,8 @@ class NetworkTransport(Calls):
         self._identity = Identity()
         self._delivery = Delivery(runtime)
         self._pool = ConnectionPool(max_pool, runtime)
-        # One that entries never take: a new one would have to be made behind them.
+        # Heartbeats have their own pool, which replication never uses. Otherwise a heartbeat might
+        # have to dial a new connection over a link that is saturated with entries.
         self._hearts = ConnectionPool(min(1, max_pool), runtime)
         self._listener = Listener(
             layer,
@@ -120,64 +126,64 @@ class NetworkTransport(Calls):
         closed = " closed" if self._closed else ""
         return f"<{type(self).__name__} {self._layer.local_addr()}{closed}>"
 
-    # ---- the inbound side ----
+    # ---- inbound side ----
 
     def local_addr(self) -> ServerAddress:
-        """Return the address that others reach this transport at."""
+        """Return the address at which peers can reach this transport."""
         self._guard.check()
         return self._layer.local_addr()
 
     def identify(self, local_id: ServerID, cluster_id: Callable[[], str | None]) -> None:
-        """Learn who the local node is; requests for another id or cluster are refused."""
+        """Set the local node's identity, to reject requests for another server or cluster."""
         self._guard.check()
         self._identity.learn(local_id, cluster_id)
 
     def check_address(self, address: ServerAddress) -> None:
-        """Raise `ValueError` for an address that nobody could ever dial; asks nobody.
+        """Raise `ValueError` if an address can never be dialed. Performs no network I/O.
 
-        With an address provider any will do: it is the provider that is asked.
+        With an address provider, every address is accepted, because the provider overrides it.
         """
         if self._provider is None and isinstance(self._layer, WithAddressCheck):
             self._layer.check_address(address)
 
     def doubts(self) -> list[str]:
-        """Return what its user should change to be safe, a sentence or two each; any thread."""
+        """Return warnings about insecure settings, each with advice on fixing it. Thread-safe."""
         doubt = getattr(self._layer, "doubt", "")
         return [doubt] if doubt else []
 
     def measure_with(self, metrics: Metrics) -> None:
-        """Emit how long requests from others take here, step by step."""
+        """Report the duration of each stage of handling an inbound request to `metrics`."""
         self._guard.check()
         self._delivery.metrics = metrics
 
     def bound_queues(self, seconds: float) -> None:
-        """Let no more stand in the queue of a slow link than it carries in so many seconds."""
+        """Pace new connections so that they add at most `seconds` of queueing delay to a link."""
         self._guard.check()
         self._queue_seconds = seconds
 
     def set_heartbeat_handler(self, handler: Callable[[RPC], None] | None) -> None:
-        """Have heartbeats given to `handler` on their connection's thread."""
+        """Set the handler for heartbeats. It is called on the thread of the inbound connection."""
         self._guard.check()
         self._delivery.heartbeat_handler = handler
 
     def deliver_to(self, put: Callable[[RPC], None]) -> None:
-        """Give every request to `put`, which never blocks, and begin to serve."""
+        """Deliver inbound requests to `put`, which must not block, and start serving."""
         self._guard.check()
         self._delivery.put = put
         self._listener.start()
 
     def consumer(self) -> Queue[RPC]:
-        """Return the queue of requests that came in, and begin to serve."""
+        """Start serving, and return the queue of inbound requests."""
         self._guard.check()
         self._listener.start()
         return self._delivery.queue
 
-    # ---- calls ----
+    # ---- RPCs ----
 
     def append_entries_pipeline(
         self, server_id: ServerID, address: ServerAddress
     ) -> StreamPipeline:
-        """Open a pipeline, over a connection of its own."""
+        """Open an AppendEntries pipeline on a dedicated connection."""
         self._guard.check()
         target = self._target(server_id, address)
         generation = self._pool.generation
@@ -186,7 +192,7 @@ class NetworkTransport(Calls):
             connection = self._dial(target, self._timeout)
         pipeline = StreamPipeline(connection, self._timeout, self._explain, self._guard.check)
         self._pipelines.add(pipeline)
-        if generation != self._pool.generation:  # `close_streams` did not see this one
+        if generation != self._pool.generation:  # a concurrent `close_streams` missed this pipeline
             pipeline.close()
         return pipeline
 
@@ -198,10 +204,10 @@ class NetworkTransport(Calls):
         reader: SnapshotReader,
         timeout: float | None = None,
     ) -> InstallSnapshotResponse:
-        """Send a snapshot over a connection of its own; `timeout` bounds a stall, not the whole.
+        """Send a snapshot over a dedicated connection and wait for the response.
 
-        What `reader` raises passes through; a stream that is not `request.size` bytes long is a
-        `SnapshotError`.
+        `timeout` limits each stall, not the total time. Exceptions from `reader` propagate. Raise
+        `SnapshotError` if `reader` does not yield exactly `request.size` bytes.
         """
         self._guard.check()
         timeout = self._timeout if timeout is None else timeout
@@ -213,12 +219,13 @@ class NetworkTransport(Calls):
         finally:
             connection.close()
 
-    # ---- life ----
+    # ---- lifecycle ----
 
     def close_streams(self) -> None:
-        """Close every idle connection, in and out; those in use end with the request under way.
+        """Close all connections: idle ones now, and busy ones after their current request.
 
-        Pipelines end, too, and are opened anew: a peer whose certificate was revoked gets no more.
+        Pipelines are closed too and must be reopened, so that a peer whose certificate has been
+        revoked stops receiving entries.
         """
         self._guard.check()
         self._pool.clear()
@@ -228,7 +235,7 @@ class NetworkTransport(Calls):
         self._listener.retire_all()
 
     def close(self) -> None:
-        """Close every connection and thread; calls under way fail at once. May be called twice."""
+        """Close all connections and stop all threads. RPCs in progress fail at once. Idempotent."""
         self._guard.check()
         self._closed = True
         self._pool.close()
@@ -238,7 +245,7 @@ class NetworkTransport(Calls):
     def _abandon(self) -> None:
         self._layer.abandon()
 
-    # ---- the outbound side ----
+    # ---- outbound side ----
 
     def _call(
         self,
@@ -261,9 +268,9 @@ class NetworkTransport(Calls):
                 return self._exchange(target, connection, place, request, kind, timeout)
             except ConnectionLostError as exc:
                 if isinstance(request, ForwardRequest):
-                    raise self._explain(exc) from exc  # its commands must not come twice
-                # The peer restarted while the connection was idle, in a way that did not show
-                # until now. All RPCs of Raft may come twice, so a fresh connection is tried.
+                    raise self._explain(exc) from exc  # a retry could apply the commands twice
+                # The pooled connection was stale, for example because the peer restarted while it
+                # was idle. Raft's RPCs are idempotent, so retry on a new connection.
         try:
             connection = self._dial(target, timeout)
         except RaftError as exc:
@@ -284,13 +291,15 @@ class NetworkTransport(Calls):
         kind: type[R],
         timeout: float,
     ) -> R:
-        """Send a request and return its answer; the connection is kept only when it is in order."""
+        """Send a request and return its response. Pool the connection only if it is reusable."""
         fit = False
         try:
             connection.send_message(request, timeout)
             response = connection.receive_response(kind, timeout)
             fit = True
-        except (RemoteError, PeerUnreachableError):  # it was answered, or nothing was sent
+        # The peer responded with an error, or nothing was sent. Either way the connection is still
+        # usable.
+        except (RemoteError, PeerUnreachableError):
             fit = True
             raise
         finally:
@@ -331,7 +340,8 @@ class NetworkTransport(Calls):
             if not isinstance(found, str):
                 raise TypeError(f"an address must be a string, not {found!r}")
             return server_id, found
-        except Exception as exc:  # noqa: BLE001 - the user's code; the call goes on without it
+        # The provider is user code; fall back to the address given.
+        except Exception as exc:  # noqa: BLE001
             logger.warning(
                 "address provider failed, using the address given server=%s address=%s error=%s",
                 server_id,

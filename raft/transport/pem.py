@@ -1,4 +1,4 @@
-"""What files in PEM format hold: mistakes in them, and when they begin and end to be valid."""
+"""Inspection of PEM files: diagnoses common mistakes and reads validity periods."""
 
 from __future__ import annotations
 
@@ -11,18 +11,21 @@ from pathlib import Path
 
 _LISTS = re.compile(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", re.DOTALL)
 _SIGNED = re.compile(rb"-----BEGIN (CERTIFICATE|X509 CRL)-----(.*?)-----END \1-----", re.DOTALL)
-_TIMES = {0x17: "%y%m%d%H%M%SZ", 0x18: "%Y%m%d%H%M%SZ"}  # the tags of ASN.1's two kinds
-_SEQUENCE = b"\x30"  # with which a certificate or key begins in DER format
+_TIMES = {0x17: "%y%m%d%H%M%SZ", 0x18: "%Y%m%d%H%M%SZ"}  # ASN.1 UTCTime and GeneralizedTime, by tag
+_SEQUENCE = b"\x30"  # the first byte of a certificate or key in DER format
 
 _Path = str | os.PathLike[str]
 
 
 def mistake_in(path: _Path, kind: str) -> str:
-    """Return what is wrong with a file that is to hold a `CERTIFICATE` or `KEY`, else ""."""
+    """Describe what is wrong with a PEM file, or return "" if no problem is found.
+
+    `kind` is the expected content: "CERTIFICATE" or "KEY".
+    """
     try:
         data = Path(path).read_bytes()
     except OSError:
-        return ""  # the error says so itself
+        return ""  # the caller's own error already explains an unreadable file
     if not data.strip():
         return f"{path} is empty"
     if data.startswith(_SEQUENCE) and b"-----BEGIN" not in data:
@@ -39,21 +42,26 @@ def mistake_in(path: _Path, kind: str) -> str:
 
 
 def is_encrypted(key: _Path) -> bool:
-    """Tell whether a private key has a password."""
+    """Return True if a private key file is protected by a password."""
     return b"ENCRYPTED" in Path(key).read_bytes()
 
 
-# ---- times ----
+# ---- validity periods ----
 
 
 def start_of(*paths: _Path) -> datetime | None:
-    """Return from when all certificates and lists in files are valid, which OpenSSL has read."""
+    """Return the time from which all certificates and CRLs in the files are valid.
+
+    Return None if the files contain neither. OpenSSL must already have validated their format.
+    """
     starts = []
     for path in paths:
         for kind, encoded in _SIGNED.findall(Path(path).read_bytes()):
             _, signed = next(_parts(base64.b64decode(encoded)))
             fields = list(_parts(next(_parts(signed))[1]))
-            if kind == b"CERTIFICATE":  # its times follow the algorithm and the issuer (RFC 5280)
+            # The validity period is the third SEQUENCE, after the algorithm and the issuer (RFC
+            # 5280).
+            if kind == b"CERTIFICATE":
                 fields = list(_parts([value for tag, value in fields if tag == _SEQUENCE[0]][2]))
             tag, since = next((tag, value) for tag, value in fields if tag in _TIMES)
             starts.append(datetime.strptime(since.decode(), _TIMES[tag]).replace(tzinfo=UTC))
@@ -61,27 +69,28 @@ def start_of(*paths: _Path) -> datetime | None:
 
 
 def end_of_list(path: _Path) -> float | None:
-    """Return when the first of the lists in a file ends; the `ssl` module does not tell.
+    """Return the earliest expiry of the CRLs in a file as a Unix time, or None if they have none.
 
-    OpenSSL has read the file before, so it holds lists as RFC 5280 has them (5.1).
+    The `ssl` module does not expose this value. OpenSSL has already loaded the file, so the CRLs
+    are known to follow RFC 5280, section 5.1.
     """
     ends = []
     for encoded in _LISTS.findall(Path(path).read_bytes()):
         ((_, signed),) = _parts(base64.b64decode(encoded))
         _, content = next(_parts(signed))
         times = [(tag, value.decode()) for tag, value in _parts(content) if tag in _TIMES]
-        for tag, until in times[1:]:  # the first is when it was made
+        for tag, until in times[1:]:  # skip thisUpdate, the time at which the CRL was issued
             ends.append(datetime.strptime(until, _TIMES[tag]).replace(tzinfo=UTC).timestamp())
     return min(ends, default=None)
 
 
 def _parts(sequence: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield tag and content of each value in a sequence of ASN.1 (DER)."""
+    """Yield the tag and content of each element of a DER-encoded ASN.1 sequence."""
     at = 0
     while at < len(sequence):
         tag, length = sequence[at], sequence[at + 1]
         at += 2
-        if length > 0x7F:  # it says how many bytes the length has
+        if length > 0x7F:  # long form: the low 7 bits give the size of the length field
             count = length - 0x80
             length = int.from_bytes(sequence[at : at + count], "big")
             at += count

@@ -1,8 +1,8 @@
-"""Several AppendEntries under way over one connection (thesis 10.2.1), answered in order.
+"""Pipelining of AppendEntries requests over one connection (thesis 10.2.1).
 
-There is no window here: whoever sends counts what is unanswered, in one place, so that sender and
-receiver can never wait for each other (`engine/replication/replicator.py`). The peer handles requests
-strictly in order, so the n-th answer belongs to the n-th request and carries no number.
+The pipeline does not limit the requests in flight. The caller does that in one place
+(`raft.engine.replication.replicator`), so that the sending and receiving threads cannot deadlock.
+The peer handles requests strictly in order, so responses need no sequence numbers.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from raft.transport.connection import Connection
 
 
 class StreamPipeline:
-    """An `AppendPipeline` that owns one connection: one thread at a time sends, one other receives.
+    """An `AppendPipeline` that owns one connection.
 
-    `explain` turns what a broken connection raises into what the caller should see; it knows
-    whether the transport was closed.
+    One thread at a time may send while another receives. `explain` converts the error of a lost
+    connection into the error that the caller should see, which depends on whether the transport was
+    closed.
     """
 
     def __init__(
@@ -40,38 +41,43 @@ class StreamPipeline:
         self._timeout = timeout
         self._explain = explain
         self._check_process = check_process
-        self._sent = 0  # written by the sending thread alone
-        self._answered = 0  # written by the receiving thread alone; invariant: at most _sent
-        self._is_prompt = False  # the next request must not wait; the sending thread's
+        self._sent = 0  # requests sent; written only by the sending thread
+        # Responses received; written only by the receiving thread. Never exceeds _sent.
+        self._answered = 0
+        self._is_prompt = False  # the next send must not block; used only by the sending thread
         self._closed = False
 
     def has_room(self, size: int) -> bool:
-        """Tell whether a request of so many bytes can leave at once; see `PromptPipeline`."""
-        # To ask how much is on its way costs a system call, and what was answered has arrived.
+        """Return True if a request of `size` bytes can be sent without blocking.
+
+        See `PromptPipeline`.
+        """
+        # If every request has been answered, nothing is in flight, and the system call that counts
+        # unacknowledged bytes can be skipped.
         is_idle = self._answered == self._sent
         self._is_prompt = self._connection.has_room(size, is_idle=is_idle)
         return self._is_prompt
 
     def append_entries(self, request: AppendEntriesRequest) -> None:
-        """Send a request without waiting for its answer; any failure ends the pipeline."""
+        """Send a request without waiting for its response. Any failure closes the pipeline."""
         self._check_process()
-        self._sent += 1  # first: the answer may be there before `send_message` returns
+        self._sent += 1  # count first: the response may arrive before `send_message` returns
         timeout, self._is_prompt = 0.0 if self._is_prompt else self._timeout, False
         try:
             self._connection.send_message(request, timeout)
         except ConnectionLostError as exc:
             raise self._failed(exc) from exc
         except TransportError:
-            # Part of a frame may be out: nothing can follow it.
+            # A partial frame may have been sent, so the connection cannot be used again.
             self._connection.close()
             raise
 
     def receive(self, timeout: float | None = None) -> AppendEntriesResponse:
-        """Return the oldest answer not yet received; one that is an error is raised.
+        """Return the next response, in request order. Raise it if it is an error response.
 
-        Waits for a request to be sent, too; `timeout` begins anew as long as bytes of what was
-        sent arrive at the peer. `RPCTimeoutError` and `RemoteError` leave the pipeline
-        as it was; whatever else is raised has ended it.
+        The call also blocks if no request has been sent yet. `timeout` restarts as long as the peer
+        keeps acknowledging data. The pipeline remains usable after `RPCTimeoutError` or
+        `RemoteError`; any other error closes it.
         """
         self._check_process()
         timeout = self._timeout if timeout is None else timeout
@@ -86,21 +92,22 @@ class StreamPipeline:
             raise
 
     def acknowledged(self) -> int:
-        """Return how many bytes have arrived at the peer's system so far; any thread."""
+        """Return the total bytes that the peer's TCP stack has acknowledged. Thread-safe."""
         try:
             return self._connection.acknowledged()
         except ConnectionLostError:
             return 0
 
     def close(self) -> None:
-        """Close the connection; answers not yet received are dropped."""
+        """Close the connection, discarding any responses that have not been received."""
         self._check_process()
         self._closed = True
         self._connection.close()
 
     def _receive_in_time(self, timeout: float) -> AppendEntriesResponse:
         while True:
-            # To ask costs a system call, and only large frames take long on their way.
+            # Checking progress costs a system call, so do it only for paced frames, which are large
+            # enough to be slow.
             arrived = self.acknowledged() if self._connection.is_pacing() else 0
             try:
                 return self._receive(timeout)

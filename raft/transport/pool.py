@@ -1,9 +1,8 @@
-"""Idle outbound connections, kept for the next call to the same server at the same address.
+"""A pool of idle outbound connections, keyed by server id and address.
 
-Last in, first out: the connection used most recently is the least likely to be stale, and those
-not needed stay untouched. A connection on which anything can be read is no longer fit, for the peer
-has closed it or speaks out of turn; looking costs one system call and spares the caller an error
-after each restart of a peer.
+The pool is LIFO, because the most recently used connection is the least likely to be stale. An idle
+connection that is readable is discarded: the peer has either closed it or sent unexpected data.
+This check costs one system call, and saves the caller an error after each restart of a peer.
 """
 
 from __future__ import annotations
@@ -17,24 +16,25 @@ Target = tuple[ServerID, ServerAddress]
 
 
 class ConnectionPool:
-    """At most `size` idle connections for each target. Thread-safe; closes nothing under its lock.
+    """Keeps up to `size` idle connections per target. Thread-safe.
 
-    Invariant: a connection is either in here or in use by one call, never both.
+    A connection is either in the pool or in use by one RPC, never both. Connections are never
+    closed while the lock is held.
     """
 
     def __init__(self, size: int, runtime: Runtime) -> None:
         self._size = size
-        self._lock = runtime.lock()  # guards all below
+        self._lock = runtime.lock()  # guards the attributes below
         self._idle: dict[Target, list[Connection]] = {}
         self._closed = False
         self.generation = 0
-        """How often the pool was cleared; to be remembered before a connection is taken or made."""
+        """Incremented by `clear`. Callers read it before they take or dial a connection."""
 
     def take(self, target: Target, cluster_id: str | None) -> Connection | None:
-        """Return an idle connection that is still good, or None; stale ones are closed.
+        """Remove and return a usable idle connection, or None. Stale connections are closed.
 
-        One whose handshake named another cluster than `cluster_id` is stale: this server has
-        learnt its cluster's id since.
+        A connection is also stale if its handshake used a cluster id other than `cluster_id`, which
+        happens when this server has learned its cluster id since then.
         """
         while True:
             with self._lock:
@@ -49,10 +49,10 @@ class ConnectionPool:
             connection.close()
 
     def give_back(self, target: Target, connection: Connection, generation: int) -> None:
-        """Keep a connection for the next call, or close it when there are enough.
+        """Return a connection to the pool, or close it if the pool is full.
 
-        Also when the pool was cleared meanwhile: `generation` is the pool's of before the
-        connection was taken or made.
+        `generation` is the value that the caller read before it took or dialed the connection. If
+        the pool has been cleared since then, the connection is closed.
         """
         with self._lock:
             idle = self._idle.get(target, [])
@@ -65,9 +65,9 @@ class ConnectionPool:
             connection.close()
 
     def sweep(self) -> None:
-        """Close what is not fit any more, of servers and addresses that nobody asks for, too.
+        """Close stale idle connections to all targets, including targets that are no longer used.
 
-        A caller that comes meanwhile finds nothing and dials.
+        The pool appears empty during the sweep, so a concurrent caller dials a new connection.
         """
         with self._lock:
             generation = self.generation
@@ -80,7 +80,7 @@ class ConnectionPool:
                     connection.close()
 
     def clear(self) -> None:
-        """Close all idle connections, and those in use when they are given back."""
+        """Close all idle connections. Connections in use are closed when they are returned."""
         with self._lock:
             self.generation += 1
             idle = [connection for kept in self._idle.values() for connection in kept]
@@ -89,7 +89,7 @@ class ConnectionPool:
             connection.close()
 
     def close(self) -> None:
-        """Close all idle connections, and from now on whatever is given back."""
+        """Close all idle connections, and every connection that is returned from now on."""
         with self._lock:
             self._closed = True
         self.clear()

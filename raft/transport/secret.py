@@ -1,16 +1,18 @@
-"""A shared secret: both sides prove that they know it, and nobody can change what they send.
+"""Authentication and integrity protection of a stream with a shared secret.
 
-For those who cannot run an authority for TLS. Who knows the secret can pass for any server of the
-cluster, and who listens in can read everything: only TLS keeps servers apart and bytes hidden.
+This is an alternative for deployments that cannot run a certificate authority. Anyone who knows the
+secret can impersonate any server in the cluster, and traffic is not encrypted. Only TLS provides
+per-server identity and confidentiality.
 
-Each side begins with a mark, 32 random bytes, and which of its secrets it uses. From the random
-bytes of both and the secret come two keys, one for each direction. Then follow records: length,
-data, and a MAC over both and the record's number. So a record that was changed, left out, repeated
-or sent back ends the connection.
+Each side first sends magic bytes, a 32-byte nonce and a tag that identifies the secret it uses. Two
+keys, one per direction, are derived from both nonces and the secret. Data is then sent in records:
+length, data, and a MAC over both and the record's sequence number. A record that is modified,
+dropped, replayed or reflected therefore closes the connection.
 
-White space around a secret and its lines does not count, because editors and copying change it. But
-2236290 knows only the exact bytes. So the side that dials names both forms: the exact one as every
-release expects it, and the trimmed one in the last eight of its random bytes.
+Whitespace around a secret and its lines is ignored, because editors and copying often change it.
+Release 0.0.2, however, compares the exact bytes. The dialing side therefore sends two tags: one for
+the exact secret, where every release expects it, and one for the trimmed secret, in the last eight
+bytes of its nonce.
 """
 
 from __future__ import annotations
@@ -28,27 +30,28 @@ from raft.transport.stream import SocketStream
 from raft.transport.wrapped_stream import CodedStream
 from raft.types import ServerID
 
-SHORTEST_SECRET = 32  # bytes: what is sent lets anybody try guesses, as fast as they can
+SHORTEST_SECRET = 32  # minimum length in bytes; the handshake allows offline brute-force guessing
 
 _HEADS = (b"", codecs.BOM_UTF8)
-_ENDS = (b"", b"\n", b"\r\n")  # of a file: earlier releases dial with it as it is
+_ENDS = (b"", b"\n", b"\r\n")  # possible file endings; older releases dial with the untrimmed file
 _MARK = SECRET_MARK
 _NONCE_BYTES = 32
-_NAME_BYTES = 8  # that tell which of several secrets is meant
+_NAME_BYTES = 8  # size of the tag that identifies which secret is in use
 _HELLO_BYTES = len(_MARK) + _NONCE_BYTES + _NAME_BYTES
-_HEAD = struct.Struct(">I")  # the length of a record's data
+_HEAD = struct.Struct(">I")  # record header: the length of the data
 _NUMBER = struct.Struct(">Q")
 _MAC_BYTES = 32
-_LONGEST_RECORD = 64 * 1024  # bytes of data
+_LONGEST_RECORD = 64 * 1024  # maximum bytes of data in one record
 
 
 def check_secrets(secret: bytes | Sequence[bytes]) -> tuple[bytes, ...]:
-    """Return the secrets that count, the one to dial with first.
+    """Validate the secrets and return all accepted variants. The first one is used for dialing.
 
-    Each also counts trimmed, and with the usual ends of text files.
+    Each secret is also accepted with whitespace trimmed, and with or without a byte order mark or a
+    trailing newline.
 
     Raises:
-        InvalidConfigError: one is too short, or there is none.
+        InvalidConfigError: a secret is too short, or none was given.
     """
     secrets = (secret,) if isinstance(secret, bytes) else tuple(secret)
     for each in secrets:
@@ -67,7 +70,7 @@ def check_secrets(secret: bytes | Sequence[bytes]) -> tuple[bytes, ...]:
 
 
 def _trimmed(secret: bytes) -> bytes:
-    """Return a secret without blank lines, and without white space around its lines."""
+    """Return a secret with blank lines removed and whitespace stripped from each line."""
     lines = (line.strip() for line in secret.removeprefix(codecs.BOM_UTF8).splitlines())
     return b"\n".join(filter(None, lines))
 
@@ -77,12 +80,12 @@ def _digest(key: bytes, data: bytes) -> bytes:
 
 
 def _name(secret: bytes, nonce: bytes) -> bytes:
-    """Return what tells a secret from others, to one who knows it; another one each time."""
+    """Return a nonce-dependent tag that identifies a secret to a peer that also knows it."""
     return _digest(secret, b"which secret" + nonce)[:_NAME_BYTES]
 
 
 class SecretStream(CodedStream):
-    """A stream between two sides that know a secret; see the module."""
+    """A stream whose data is authenticated with a shared secret, but not encrypted."""
 
     def __init__(
         self,
@@ -98,18 +101,18 @@ class SecretStream(CodedStream):
         self._secrets = secrets
         self._inbound = inbound
         self._send_key = self._receive_key = b""
-        self._sent = self._received = 0  # records
-        self._incoming = bytearray()  # a record that is not whole yet, and what follows it
-        self._data = memoryview(b"")  # of a record, not read yet
+        self._sent = self._received = 0  # record sequence numbers
+        self._incoming = bytearray()  # received bytes that have not been parsed into records yet
+        self._data = memoryview(b"")  # unread data of the current verified record
 
     def secure(self, timeout: float | None) -> frozenset[ServerID] | None:
-        """Agree on keys; see `Stream`. Proves no id: every holder of the secret is believed."""
+        """Derive the session keys. Return None, because a shared secret proves no server id."""
         self._enter()
         try:
             self._agree(Deadline(self._runtime, timeout))
             return None
         except RPCTimeoutError:
-            raise  # is an OSError, too
+            raise  # a subclass of OSError, which must not be reported as a lost connection
         except OSError as exc:
             raise self._lost(exc) from exc
         finally:
@@ -127,7 +130,8 @@ class SecretStream(CodedStream):
         if self._inbound:
             start, name = theirs[:-_NAME_BYTES], theirs[-_NAME_BYTES:]
             known = known or [each for each in secrets if _name(each, start) == name]
-            # One that knows none is told so, and gets nothing by which it could guess.
+            # If no secret matches, reply with zeros, which give the peer nothing to test guesses
+            # against.
             answer = _name(known[0], mine) if known else bytes(_NAME_BYTES)
             self._send_raw(_MARK + mine + answer, deadline)
         if not known:
@@ -172,7 +176,7 @@ class SecretStream(CodedStream):
         return count
 
     def _next_record(self) -> bool:
-        """Take the next record, once it is whole; return whether it was."""
+        """Verify and consume the next record. Return False if it has not fully arrived yet."""
         if len(self._incoming) < _HEAD.size:
             return False
         (length,) = _HEAD.unpack_from(self._incoming)

@@ -1,10 +1,12 @@
-"""A snapshot on its way over one connection (§7): chunks behind the request, then an end frame.
+"""Snapshot transfer over one connection (§7): the request, data chunks, then an end frame.
 
-A stall is bounded, not the whole: each chunk has the call's timeout to itself. The receiver may
-answer before it has read everything, when it has no use for the snapshot; the sender looks for that
-between chunks. Once all is sent the receiver has to make it durable, which may take long and cannot
-be told from being stuck by silence: so its side sends a sign of life while it works, and a peer
-that died is noticed within seconds, while a slow disk gets the time it needs.
+The timeout applies to each chunk, not to the whole transfer. A receiver that does not need the
+snapshot may respond before it has read all of it, so the sender checks for a response between
+chunks.
+
+After the last chunk, the receiver must make the snapshot durable, which can take a long time. It
+sends keepalives in the meantime, so that the sender can wait for a slow disk and still detect a
+dead peer within seconds.
 """
 
 from __future__ import annotations
@@ -29,10 +31,12 @@ from raft.transport.connection import (
 )
 from raft.transport.stream import Stream
 
-CHUNK = 256 * 1024  # bytes; large enough for full speed, small enough to hold a few
-WORKING_INTERVAL = 1.0  # seconds between two signs of life
-_SILENCE = 3 * WORKING_INTERVAL  # seconds; a shorter timeout would take a pause for a death
-_ANSWER_LIMIT = 600.0  # seconds for the last step, signs of life or not: nothing waits for ever
+CHUNK = 256 * 1024  # snapshot chunk size in bytes: enough for full throughput, yet cheap to buffer
+WORKING_INTERVAL = 1.0  # seconds between keepalives while a snapshot is being installed
+# Minimum seconds to wait for a keepalive. A shorter timeout could mistake a brief stall for a dead
+# peer.
+_SILENCE = 3 * WORKING_INTERVAL
+_ANSWER_LIMIT = 600.0  # seconds to wait for the final response, even if keepalives keep arriving
 
 
 def send_snapshot(
@@ -42,7 +46,7 @@ def send_snapshot(
     timeout: float,
     runtime: Runtime,
 ) -> tuple[int, bytes]:
-    """Send a snapshot and return the answer's frame; what `reader` raises passes through."""
+    """Send a snapshot and return the response frame. Exceptions from `reader` propagate."""
     connection.send_message(request, timeout)
     left = request.size
     while True:
@@ -80,26 +84,26 @@ def _final_answer(connection: Connection, timeout: float, runtime: Runtime) -> t
 
 
 class SnapshotStream:
-    """The receiving end: reads chunk frames on whatever thread calls, one at a time.
+    """Reads an incoming snapshot from chunk frames. Any thread may read, but only one at a time.
 
-    Invariant: the last byte comes out only when the end frame has come behind it, so whoever has
-    read `size` bytes knows that the stream was neither shorter nor longer.
+    The last byte is returned only after the end frame has arrived. A reader that has received
+    `size` bytes therefore knows that the stream had exactly that length.
     """
 
     def __init__(self, connection: Connection, size: int, timeout: float) -> None:
         self.progress = 0
-        """Bytes received so far."""
+        """Number of snapshot bytes received so far."""
         self.is_complete = False
-        """Whether the end has been received: the connection is then between two requests again."""
+        """True once the end frame has arrived and the connection can carry another request."""
         self.error: TransportError | None = None
         self._connection = connection
         self._size = size
         self._timeout = timeout
-        self._rest = b""  # received and not yet read
+        self._rest = b""  # unread part of the current chunk
         self._detached = False
 
     def read(self, size: int = -1, /) -> bytes:
-        """Return so many bytes, fewer only at the end; a stall raises `RPCTimeoutError`."""
+        """Read `size` bytes, or fewer at the end. Raise `RPCTimeoutError` if the sender stalls."""
         if self._detached:
             raise TransportError("the snapshot's request has been answered: its stream is over")
         if self.error is not None:
@@ -107,14 +111,14 @@ class SnapshotStream:
         try:
             return self._read(size)
         except TransportError as exc:
-            self.error = exc  # what follows on the connection has no meaning any more
+            self.error = exc  # the connection is out of sync, so all later reads must fail too
             raise
 
     def close(self) -> None:
-        """Do nothing: the stream ends when the request is answered."""
+        """Do nothing. The stream ends when the InstallSnapshot request is answered."""
 
     def detach(self) -> None:
-        """End the reading: the request has been answered."""
+        """Reject further reads, because the InstallSnapshot request has been answered."""
         self._detached = True
 
     def _read(self, size: int) -> bytes:
@@ -130,7 +134,7 @@ class SnapshotStream:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def _next_chunk(self) -> bool:
-        """Receive the next chunk, and the end behind the last; return False when there is none."""
+        """Receive the next chunk, and the end frame after the last one. Return False at the end."""
         if self.is_complete:
             return False
         if self.progress < self._size:
@@ -154,11 +158,11 @@ class SnapshotStream:
         raise ProtocolError(f"a frame of type {code} within a snapshot")
 
 
-# ---- the seam between a transport and its protocol ----
+# ---- wire protocol interface ----
 
 
 class IncomingSnapshot(SnapshotReader, Protocol):
-    """The bytes of a snapshot that a peer sends; see `SnapshotStream`."""
+    """Interface for reading a snapshot from a peer. `SnapshotStream` is the native version."""
 
     progress: int
     error: TransportError | None
@@ -170,7 +174,7 @@ class IncomingSnapshot(SnapshotReader, Protocol):
 
 
 class Wire(NamedTuple):
-    """What servers speak over their streams: connections, and snapshots over them."""
+    """A wire protocol: the functions that create a connection and send or receive a snapshot."""
 
     connect: Callable[[Stream, Runtime], Connection]
     send_snapshot: Callable[
@@ -194,4 +198,4 @@ def _send(
 
 
 NATIVE = Wire(Connection, _send, SnapshotStream)
-"""The protocol of this library."""
+"""This library's own wire protocol, as opposed to that of hashicorp/raft."""

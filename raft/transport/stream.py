@@ -1,9 +1,9 @@
-"""Streams of bytes between two servers, and the layer that makes them.
+"""The `Stream` and `StreamLayer` interfaces, and a stream implementation for sockets.
 
-`NetworkTransport` knows no socket: it takes streams from a `StreamLayer`, which listens, dials, and
-owns every stream it made. `SocketStream` is one over a connected socket. It never blocks in a
-socket call, only in `poll`: so each wait has its own bound, a stream may be read by one thread and
-written by another, and closing it wakes both.
+`NetworkTransport` does not use sockets directly. It gets streams from a `StreamLayer`, which
+listens, dials and owns every stream that it creates. `SocketStream` uses a non-blocking socket and
+waits only in `poll`. As a result, each wait has its own timeout, one thread can read while another
+writes, and closing the stream wakes both.
 """
 
 from __future__ import annotations
@@ -22,105 +22,108 @@ from raft.errors import ConnectionLostError, RPCTimeoutError
 from raft.runtime import Deadline, Runtime
 from raft.types import ServerAddress, ServerID
 
-_LONGEST_POLL = (2**31 - 1) / 1000  # seconds; with more than fits into a C int `poll` raises
-# `fcntl.ioctl` keeps the interpreter's lock if the buffer has more than 1,024 bytes. Each message
-# asks how much is on the way, and to get the lock back can take milliseconds.
+_LONGEST_POLL = (2**31 - 1) / 1000  # seconds; `poll` raises if the milliseconds overflow a C int
+# `fcntl.ioctl` does not release the GIL if its buffer is larger than 1,024 bytes. We want that
+# here: the ioctl runs for every message, and reacquiring the GIL can take milliseconds.
 _KEEPS_LOCK = 1025
 _HUNG_UP = select.POLLHUP | select.POLLERR | getattr(select, "POLLRDHUP", 0)
 
 
 class Stream(Protocol):
-    """A connection: one thread may send and one other receive at a time; any may close."""
+    """A bidirectional byte stream. One thread may send while another receives; any may close it."""
 
     peer: str
-    """The other end's address, for messages."""
+    """The remote address, for use in error and log messages."""
 
     def secure(self, timeout: float | None) -> frozenset[ServerID] | None:
-        """Make ready for sending and receiving; return the ids that the peer has proved to hold.
+        """Perform the security handshake, if any, and return the peer's authenticated server ids.
 
-        Called once, before all else, on the thread that is to wait for it; None when the stream can
-        prove nothing, so that every id must be believed. Raises what `send` does, or
-        `ProtocolError`.
+        Called once, before any other I/O, and may block. Return None if the stream does not
+        authenticate ids, in which case any id that the peer claims is accepted. Raise
+        `ProtocolError` or the same errors as `send`.
         """
 
     def send(self, data: bytes | memoryview, timeout: float | None) -> None:
-        """Send all of it, or raise `ConnectionLostError` or `RPCTimeoutError`.
+        """Send all of `data`, or raise `ConnectionLostError` or `RPCTimeoutError`.
 
-        `timeout` bounds each time without any progress, not the whole.
+        `timeout` limits each stall, not the total time.
         """
 
     def unacknowledged(self) -> int:
-        """Return how many bytes have left, and are not known to have arrived; 0 if nobody can tell.
+        """Return the number of bytes sent but not yet acknowledged by the peer, or 0 if unknown.
 
-        Costs one system call. A stream of your own may lack this and `wait_for_hang_up`. Heartbeats
-        then wait behind large messages on slow links.
+        Costs one system call. A custom stream may omit this method and `wait_for_hang_up`, but
+        heartbeats can then be delayed behind large messages on slow links.
         """
         return 0
 
     def wait_for_hang_up(self, timeout: float) -> bool:
-        """Wait until the peer is known to be gone; return whether it is.
+        """Wait up to `timeout` seconds for the peer to disconnect. Return True if it has.
 
-        Asked only while `unacknowledged` is not 0.
+        Called only while `unacknowledged` returns a nonzero value.
         """
         return self.is_hung_up()
 
     def receive_into(self, buffer: memoryview, timeout: float | None) -> int:
-        """Receive at least one byte and return how many; 0 when the peer has ended its side."""
+        """Receive at least one byte into `buffer` and return the count, or return 0 on EOF."""
 
     def wait_readable(self, timeout: float | None) -> bool:
-        """Wait until `receive_into` would return at once; return whether it would."""
+        """Wait until `receive_into` would not block. Return False on timeout."""
 
     def is_hung_up(self) -> bool:
-        """Tell whether the peer is known to be gone; costs one system call, reads nothing."""
+        """Return True if the peer has disconnected. Costs one system call and consumes no data."""
 
     def end_sending(self) -> None:
-        """Let the peer see the end of what was sent; receiving goes on."""
+        """Shut down the sending side, so that the peer reads EOF. Receiving still works."""
 
     def close(self) -> None:
-        """Close, and wake the threads that send or receive; may be called twice."""
+        """Close the stream and wake any thread blocked in sending or receiving. Idempotent."""
 
 
 def unacknowledged(stream: Stream) -> int:
-    """Return how many bytes are on their way, 0 for a stream that cannot tell."""
+    """Return a stream's unacknowledged bytes, or 0 if the stream does not report them."""
     ask = getattr(stream, "unacknowledged", None)
     return 0 if ask is None else ask()
 
 
 class StreamLayer(Protocol):
-    """Listens and dials; the owner of every stream it hands out."""
+    """Accepts and dials connections, and owns every stream that it returns."""
 
     def local_addr(self) -> ServerAddress:
-        """Return the address that others dial."""
+        """Return the address that peers should dial."""
 
     def accept(self, timeout: float) -> Stream | None:
-        """Return the next connection, or None when none came in time.
+        """Return the next inbound connection, or None on timeout.
 
-        Raises `OSError` when accepting fails; it is then tried again after a pause.
+        Raise `OSError` if accepting fails. The transport then retries after a delay.
         """
 
     def dial(self, address: ServerAddress, timeout: float) -> Stream:
-        """Connect to an address, or raise `PeerUnreachableError`."""
+        """Connect to an address. Raise `PeerUnreachableError` on failure."""
 
     def close(self) -> None:
-        """Stop listening, give up dialing, close every stream; may be called twice."""
+        """Stop listening, cancel dials in progress and close every stream. Idempotent."""
 
     def abandon(self) -> None:
-        """Let go of every descriptor in a forked child; takes no lock, touches no peer."""
+        """Close the file descriptors inherited by a forked child process.
+
+        This must not take locks or affect the parent's connections.
+        """
 
 
 def _milliseconds(timeout: float | None) -> int | None:
-    """Return what `poll` takes: 24 days at most."""
+    """Convert a timeout in seconds to milliseconds for `poll`, capped at about 24 days."""
     return None if timeout is None else math.ceil(min(timeout, _LONGEST_POLL) * 1000)
 
 
 def wait_for(descriptor: int, events: int, timeout: float | None) -> int:
-    """Return which events have come, 0 when the time was over first."""
+    """Wait for poll events on a file descriptor. Return the ready events, or 0 on timeout."""
     if hasattr(select, "poll"):
         poller = select.poll()
         poller.register(descriptor, events)
         ready = poller.poll(_milliseconds(timeout))
         return ready[0][1] if ready else 0
-    # eventlet takes `poll` away, and has a `select` that lets others run.
+    # eventlet removes `select.poll`, but provides a cooperative `select.select`.
     readable = [descriptor] if events & select.POLLIN else []
     writable = [descriptor] if events & select.POLLOUT else []
     can_read, can_write, _ = select.select(readable, writable, [], timeout)
@@ -128,10 +131,11 @@ def wait_for(descriptor: int, events: int, timeout: float | None) -> int:
 
 
 class SocketStream:
-    """A stream over a connected, or connecting, socket.
+    """A `Stream` over a socket that is connected or still connecting.
 
-    Invariant: the descriptor stays open while a call uses it, so that its number cannot meanwhile
-    come to mean another file: `close` only shuts the connection down, the last user releases it.
+    The file descriptor stays open while any call is using it, so that its number cannot be reused
+    for another file during the call. If the socket is in use, `close` only shuts it down, and the
+    last call to finish closes the descriptor.
     """
 
     def __init__(
@@ -149,81 +153,82 @@ class SocketStream:
         self._lock = runtime.lock()  # guards _users and _closing
         self._users = 0
         self._closing = False
-        self._may_hold = False  # may `_try_receive` return bytes that `poll` knows nothing of?
+        # True if `_try_receive` may have buffered data that `poll` cannot see.
+        self._may_hold = False
 
     def secure(self, timeout: float | None) -> frozenset[ServerID] | None:
-        """Do nothing: a plain socket is ready, and proves nothing; see `Stream`."""
+        """Return None: a plain socket needs no handshake and does not authenticate the peer."""
         return None
 
     def send(self, data: bytes | memoryview, timeout: float | None) -> None:
-        """Send all of it; see `Stream`."""
+        """Send all of `data`. `timeout` limits each stall, not the total time."""
         self._enter()
         try:
             sent = self._try_send(data)
             if sent < len(data):
                 self._send_rest(memoryview(data)[sent:], timeout)
         except RPCTimeoutError:
-            raise  # is an OSError, too
+            raise  # a subclass of OSError, which must not be reported as a lost connection
         except OSError as exc:
             raise self._lost(exc) from exc
         finally:
             self._leave()
 
     def receive_into(self, buffer: memoryview, timeout: float | None) -> int:
-        """Receive at least one byte; see `Stream`."""
+        """Receive at least one byte into `buffer` and return the count, or return 0 on EOF."""
         self._enter()
         try:
             deadline = Deadline(self._runtime, timeout)
             while True:
-                # Waiting comes first: as a rule there is nothing yet, and the attempt would only
-                # cost a system call and an exception.
+                # Poll before reading. Usually no data has arrived yet, and a failed read would cost
+                # a system call and an exception.
                 if not self._may_hold:
                     self._wait(select.POLLIN, deadline)
                 count = self._try_receive(buffer)
                 if count is not None:
                     return count
-                if deadline.is_over():  # bytes came all the time, and there was no data in them
+                if deadline.is_over():  # the socket kept delivering bytes that decoded to no data
                     raise self._late()
         except RPCTimeoutError:
-            raise  # is an OSError, too
+            raise  # a subclass of OSError, which must not be reported as a lost connection
         except OSError as exc:
             raise self._lost(exc) from exc
         finally:
             self._leave()
 
     def wait_readable(self, timeout: float | None) -> bool:
-        """Wait for bytes, or for the end; see `Stream`."""
+        """Wait until data or EOF is available. Return False on timeout."""
         return self._poll_once(select.POLLIN, timeout) != 0
 
     def wait_writable(self, timeout: float) -> bool:
-        """Wait until bytes can be sent, or until a connecting socket has succeeded or failed."""
+        """Wait until the socket is writable or has finished connecting; False on timeout."""
         return self._poll_once(select.POLLOUT, timeout) != 0
 
     def is_hung_up(self) -> bool:
-        """Tell whether the peer is known to be gone; see `Stream`."""
+        """Return True if the peer has disconnected or the stream is closed. Does not block."""
         try:
             return self.wait_for_hang_up(0)
         except ConnectionLostError:
             return True
 
     def wait_for_hang_up(self, timeout: float) -> bool:
-        """Wait until the peer is known to be gone; see `Stream`."""
+        """Wait up to `timeout` seconds for the peer to disconnect. Return True if it has."""
         return self._poll_once(getattr(select, "POLLRDHUP", 0), timeout) & _HUNG_UP != 0
 
     def unacknowledged(self) -> int:
-        """Return how many bytes are not known to have arrived; see `Stream`."""
+        """Return the number of bytes in the kernel's send queue, or 0 if that is unknown."""
         self._enter()
         try:
             answer = bytearray(_KEEPS_LOCK)
             fcntl.ioctl(self.sock.fileno(), termios.TIOCOUTQ, answer)
             return int.from_bytes(answer[:4], sys.byteorder)
         except OSError:
-            return 0  # this system does not tell
+            return 0  # the platform does not support TIOCOUTQ on sockets
         finally:
             self._leave()
 
     def end_sending(self) -> None:
-        """Let the peer see the end of what was sent; see `Stream`."""
+        """Shut down the sending side, so that the peer reads EOF."""
         self._enter()
         try:
             self.sock.shutdown(socket.SHUT_WR)
@@ -233,7 +238,7 @@ class SocketStream:
             self._leave()
 
     def close(self) -> None:
-        """Close, and wake the threads that send or receive; see `Stream`."""
+        """Close the stream and wake any thread blocked in sending or receiving. Idempotent."""
         with self._lock:
             if self._closing:
                 return
@@ -243,17 +248,17 @@ class SocketStream:
             try:
                 self.sock.shutdown(socket.SHUT_RDWR)
             except OSError:
-                pass  # the peer was faster, or the last user has released it meanwhile
+                pass  # the peer has already disconnected, or another thread closed the socket
         else:
             self._release()
 
     def abandon(self) -> None:
-        """Let go of the descriptor in a forked child; the connection is still the parent's."""
+        """Close a forked child's copy of the descriptor, leaving the parent's connection open."""
         fd = self.sock.detach()
         if fd >= 0:
             os.close(fd)
 
-    # ---- one attempt each; another kind of socket differs here alone ----
+    # ---- non-blocking I/O, overridden by subclasses ----
 
     def _try_send(self, data: bytes | memoryview) -> int:
         try:
@@ -298,7 +303,7 @@ class SocketStream:
         cause = "closed on this side" if self._closing else cause
         return ConnectionLostError(f"connection with {self.peer} lost: {cause}")
 
-    # ---- life ----
+    # ---- lifecycle ----
 
     def _enter(self) -> None:
         with self._lock:

@@ -1,4 +1,4 @@
-"""TCP: dialing and accepting; and the transport that most users want."""
+"""The TCP stream layer, and `TCPTransport`, which is built on it."""
 
 from __future__ import annotations
 
@@ -28,18 +28,19 @@ from raft.types import ServerAddress, check_address
 
 logger = get_logger(__name__)
 
-_KEEPALIVE = 15  # seconds of silence before probing, and between probes
-_KEEPALIVE_PROBES = 4  # unanswered ones until a connection counts as dead
-_GONE = (errno.ECONNABORTED, errno.EAGAIN, errno.EINTR)  # the caller left before it was accepted
+_KEEPALIVE = 15  # idle seconds before the first TCP keepalive probe, and between probes
+_KEEPALIVE_PROBES = 4  # unanswered probes after which a connection is considered dead
+# Errors from accept() that can be ignored, such as a client that has already disconnected.
+_GONE = (errno.ECONNABORTED, errno.EAGAIN, errno.EINTR)
 
 
-# ---- names ----
+# ---- name resolution ----
 
 _Candidates = list[tuple[Any, ...]]
 
 
 class _Lookup:
-    """One question to the resolver; `done` is set once there is an answer, or nobody wants it."""
+    """One DNS lookup. `done` is set when the lookup finishes or the resolver is closed."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.done = runtime.event()
@@ -48,10 +49,10 @@ class _Lookup:
 
 
 class _Resolver:
-    """Turns host names into addresses, anew at each dial, in bounded time.
+    """Resolves host names with a timeout. Results are not cached, so every dial resolves again.
 
-    The system's resolver cannot be interrupted, so it runs on a thread of its own; one thread a
-    name at most, however many calls wait for it.
+    `getaddrinfo` cannot be interrupted, so it runs on a helper thread. Concurrent lookups of the
+    same host and port share one thread.
     """
 
     def __init__(self, runtime: Runtime) -> None:
@@ -60,11 +61,11 @@ class _Resolver:
         self._pending: dict[tuple[str, int], _Lookup] = {}
 
     def resolve(self, host: str, port: int, deadline: Deadline) -> _Candidates:
-        """Return what `socket.getaddrinfo` returns; raises `OSError` or `PeerUnreachableError`."""
+        """Return the result of `socket.getaddrinfo`. Raise `OSError` or `PeerUnreachableError`."""
         try:
             return _ask(host, port, socket.AI_NUMERICHOST)
         except socket.gaierror:
-            pass  # a name
+            pass  # not a numeric address, so it needs a DNS lookup
         with self._lock:
             lookup = self._pending.get((host, port))
             is_new = lookup is None
@@ -79,7 +80,7 @@ class _Resolver:
         return lookup.found
 
     def close(self) -> None:
-        """Let go of the threads that wait."""
+        """Wake all threads that are waiting for a lookup."""
         with self._lock:
             pending = list(self._pending.values())
         for lookup in pending:
@@ -110,19 +111,20 @@ def _ask(host: str, port: int, flags: int) -> _Candidates:
     return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags))
 
 
-# ---- the layer ----
+# ---- stream layer ----
 
 
 class TCPStreamLayer:
-    """Listens on one address and dials others; owns every socket of a transport.
+    """A `StreamLayer` for TCP, which owns all sockets of a transport.
 
-    `bind` is `host:port`; port 0 takes a free one. `advertise` is what others should dial, for a
-    server behind a translated address or bound to all interfaces. For `bind_timeout` seconds it
-    waits until nobody else listens there. `secret` and `unprotected` are as of `TCPTransport`.
+    `bind` is the `host:port` to listen on; port 0 picks a free port. `advertise` is the address
+    that peers should dial, for a server that is behind NAT or bound to all interfaces. If the
+    address is in use, binding is retried for `bind_timeout` seconds. See `TCPTransport` for
+    `secret` and `unprotected`.
     """
 
     doubt = ""
-    """What its user should change to be safe, in a sentence or two."""
+    """A warning about insecure settings, with advice on fixing them, or "" if there is none."""
 
     def __init__(
         self,
@@ -152,7 +154,7 @@ class TCPStreamLayer:
             self.warn_unprotected(sock.getsockname()[0])
 
     def warn_unprotected(self, host: str) -> None:
-        """Warn that anybody on the network can act as a member, unless only this machine can."""
+        """Warn that peers are not authenticated, unless `host` is a loopback address."""
         if not ipaddress.ip_address(host.partition("%")[0]).is_loopback:
             self.doubt = (
                 f"Any machine that reaches {self._local_addr} can read, change and erase all data,"
@@ -162,15 +164,15 @@ class TCPStreamLayer:
             logger.warning("%s", self.doubt)
 
     def local_addr(self) -> ServerAddress:
-        """Return the address that others dial."""
+        """Return the address that peers should dial."""
         return self._local_addr
 
     def check_address(self, address: ServerAddress) -> None:
-        """Raise `ValueError` for an address that nobody could ever dial; asks no resolver."""
+        """Raise `ValueError` if an address can never be dialed. Performs no DNS lookup."""
         _check_dialable(address)
 
     def accept(self, timeout: float) -> SocketStream | None:
-        """Return the next connection, or None; see `StreamLayer`."""
+        """Return the next inbound connection, or None on timeout."""
         if not self._listener.wait_readable(timeout):
             return None
         try:
@@ -183,7 +185,7 @@ class TCPStreamLayer:
         return self._own(sock, join_address(name[0], name[1]), inbound=True)
 
     def dial(self, address: ServerAddress, timeout: float) -> SocketStream:
-        """Connect to an address, trying all that its name stands for; see `StreamLayer`."""
+        """Connect to an address, trying each IP address that its host name resolves to."""
         deadline = Deadline(self._runtime, timeout)
         reason: object = "it has no address"
         try:
@@ -199,7 +201,7 @@ class TCPStreamLayer:
         raise PeerUnreachableError(f"failed to connect to peer: {address}: {reason}")
 
     def close(self) -> None:
-        """Stop listening, give up dialing, close every stream; see `StreamLayer`."""
+        """Stop listening, cancel dials in progress and close every stream. Idempotent."""
         with self._lock:
             self._closed = True
             streams = list(self._streams)
@@ -208,7 +210,7 @@ class TCPStreamLayer:
             stream.close()
 
     def abandon(self) -> None:
-        """Let go of every descriptor in a forked child; see `StreamLayer`."""
+        """Close the file descriptors inherited by a forked child process."""
         for stream in list(self._streams):
             stream.abandon()
 
@@ -228,7 +230,8 @@ class TCPStreamLayer:
             if code:
                 raise OSError(code, os.strerror(code))
             if sock.getsockname() == sock.getpeername():
-                # A dialed port in the range of outgoing ones may meet its own outgoing end.
+                # TCP self-connect: if nothing listens on a local port in the ephemeral range, the
+                # socket can be assigned that port and connect to itself.
                 raise ConnectionRefusedError("nobody listens there")
         except BaseException:
             stream.close()
@@ -249,7 +252,7 @@ class TCPStreamLayer:
         raise PeerUnreachableError("the transport is closed")
 
     def _make_stream(self, sock: socket.socket, peer: str, *, inbound: bool) -> SocketStream:
-        """Return the stream over a socket; another kind of layer differs here."""
+        """Wrap a socket in a stream. Subclasses override this to use another stream type."""
         if self._secrets is None:
             return SocketStream(sock, peer, self._runtime, self._released)
         return SecretStream(
@@ -262,13 +265,13 @@ class TCPStreamLayer:
 
 
 def _check_dialable(address: ServerAddress) -> None:
-    """Raise `ValueError` for an address that means nobody, or the dialing machine itself."""
+    """Raise `ValueError` if an address is malformed or a wildcard such as 0.0.0.0."""
     check_address(address)
     split_address(address)
 
 
 def _advertised(sock: socket.socket, advertise: ServerAddress | None) -> ServerAddress:
-    """Return the address for others, or raise `InvalidConfigError` when nobody could dial it."""
+    """Return the address to advertise. Raise `InvalidConfigError` if peers could not dial it."""
     if advertise is None:
         advertise = join_address(*sock.getsockname()[:2])
         hint = "local bind address is not advertisable: pass advertise='host:port' that others dial"
@@ -282,12 +285,12 @@ def _advertised(sock: socket.socket, advertise: ServerAddress | None) -> ServerA
 
 
 def tune(sock: socket.socket) -> None:
-    """Send small frames at once, and notice within minutes that a peer's machine is gone."""
+    """Disable Nagle's algorithm, and enable TCP keepalive to detect dead hosts within minutes."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
         ("TCP_KEEPIDLE", _KEEPALIVE),
-        ("TCP_KEEPALIVE", _KEEPALIVE),  # macOS calls it so
+        ("TCP_KEEPALIVE", _KEEPALIVE),  # the macOS name for TCP_KEEPIDLE
         ("TCP_KEEPINTVL", _KEEPALIVE),
         ("TCP_KEEPCNT", _KEEPALIVE_PROBES),
     ):
@@ -296,32 +299,35 @@ def tune(sock: socket.socket) -> None:
 
 
 class TCPTransport(NetworkTransport):
-    """The native protocol over plain TCP: `TCPTransport("10.0.0.1:7000")`.
+    """A transport over plain TCP, for example `TCPTransport("10.0.0.1:7000")`.
 
-    Binds at once. On loopback it needs no more. On any other network `TLSTransport` is the better
-    choice; without an authority, give all servers the same `secret` (docs/security.md).
+    The constructor binds the address. No security settings are needed on loopback. On any other
+    network, prefer `TLSTransport`; if you have no certificate authority, give all servers the same
+    `secret` (docs/security.md).
 
     Args:
-        bind: `host:port` to listen on; port 0 takes a free one, see `local_addr()`.
-        advertise: `host:port` that others dial, when it is not the one bound.
-        timeout: seconds for each step of a call: dialing, sending, the answer; of what is large,
-            each time without progress.
-        max_pool: idle connections kept for each server.
-        server_address_provider: finds servers whose addresses move.
-        max_inbound: connections served at a time; for one more an idle one gives way.
-        handshake_timeout: seconds a connection has to say who it is.
-        bind_timeout: seconds to wait for another process to leave the address.
-        secret: at least 32 random bytes that all servers know, and nobody else. Peers prove that
-            they know it, and nobody can change what they send; who listens in can read it. To
-            replace it without a stop, give several: the first is used to dial, all are accepted.
-        unprotected: True to silence the warning that other machines can reach the address, and
-            that there is no `secret`.
+        bind: the `host:port` to listen on. Port 0 picks a free port; see `local_addr()`.
+        advertise: the `host:port` that peers should dial, if it differs from `bind`.
+        timeout: seconds allowed for each step of an RPC: dialing, sending and waiting for the
+            response. For large messages it limits each stall rather than the total time.
+        max_pool: the maximum number of idle connections to keep per peer.
+        server_address_provider: looks up the current address of a server by its id.
+        max_inbound: the maximum number of inbound connections. At the limit, a new connection
+            evicts an idle one.
+        handshake_timeout: seconds allowed for an inbound connection to identify itself.
+        bind_timeout: seconds to wait for another process to release the address.
+        secret: at least 32 random bytes, known only to the servers. It authenticates peers and
+            protects messages from tampering, but does not encrypt them. To rotate it without
+            downtime, pass several: the first is used for dialing, and all are accepted.
+        unprotected: pass True to silence the warning about listening on a non-loopback address
+            without a `secret`.
 
     Raises:
-        InvalidConfigError: no other server could dial the address, give `advertise`; a timeout or
-            a count is out of range.
-        BindError: the address is in use, or not of this machine. It is an `OSError`, too.
-        OSError: the host of the address is not known.
+        InvalidConfigError: peers could not dial the address (pass `advertise`), or a timeout or
+            limit is out of range.
+        BindError: the address is in use or does not belong to this machine. This is a subclass of
+            `OSError`.
+        OSError: the host name cannot be resolved.
     """
 
     def __init__(

@@ -1,12 +1,12 @@
-"""TLS: both sides show a certificate, and a certificate names the servers that may use it.
+"""Mutual TLS: both sides present a certificate that lists the server ids allowed to use it.
 
-What is bound is the server's id, not a host name: the dialing side wants the id it dials among
-those in the certificate shown, the dialed side the id that the greeting claims (`connection.py`
-asks for both). `certificates.py` finds the ids in a certificate.
+Peers are verified by server id, not by host name. The dialing side requires the certificate to
+contain the id that it dialed, and the accepting side requires the id claimed in the greeting.
+`connection.py` performs both checks, and `certificates.py` extracts the ids.
 
-TLS runs on buffers in memory beside the plain socket (`ssl.MemoryBIO`, `coded.py`). So OpenSSL,
-which must not be entered by two threads at once, is held by a lock for no longer than it takes to
-code what is at hand.
+TLS runs on in-memory buffers (`ssl.MemoryBIO`) on top of a plain socket; see `wrapped_stream.py`.
+An OpenSSL connection must not be used by two threads at once, and this design needs a lock only
+while encrypting or decrypting, never while waiting for the network.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ from raft.types import ServerAddress, ServerID, plain
 
 logger = get_logger(__name__)
 
-_DAY = 86400.0  # seconds
-_SOON = 14 * _DAY  # seconds before its end from which a certificate is warned of
-_MOST_REPLIES = 4096  # bytes of OpenSSL's own that wait until something is sent
-_FAREWELL = 1.0  # seconds for a peer to read why it was refused
+_DAY = 86400.0  # seconds per day
+_SOON = 14 * _DAY  # start warning this many seconds before a certificate or CRL expires
+_MOST_REPLIES = 4096  # maximum bytes of OpenSSL's own replies, such as key updates, left unsent
+_FAREWELL = 1.0  # seconds to wait for a rejected peer to read the TLS alert
 
 Authorize: TypeAlias = Collection[ServerID] | Callable[[ServerID], bool]
 
@@ -60,9 +60,10 @@ Authorize: TypeAlias = Collection[ServerID] | Callable[[ServerID], bool]
 
 
 class TLSStream(CodedStream):
-    """A stream over TLS.
+    """A stream that is encrypted and authenticated with TLS.
 
-    It ends without TLS's own farewell: a message says how long it is, so nobody can cut one short.
+    The stream closes without sending close_notify. Frames are length-prefixed, so truncation is
+    detected without it.
     """
 
     def __init__(
@@ -78,15 +79,16 @@ class TLSStream(CodedStream):
     ) -> None:
         super().__init__(sock, peer, runtime, on_released)
         self._authorize = authorize
-        self._end: float | None = None  # of the peer's certificate, in seconds since 1970
+        self._end: float | None = None  # Unix time at which the peer's certificate expires
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=inbound)
-        # Guards the three above, once hands are shaken; held while they code, never while waiting.
+        # After the handshake, this lock guards the TLS object and its two buffers. It is never held
+        # while waiting for the socket.
         self._tls_lock = runtime.lock()
 
     def secure(self, timeout: float | None) -> frozenset[ServerID]:
-        """Shake hands; return the ids in the peer's certificate, see `Stream`."""
+        """Perform the TLS handshake and return the peer's certified and authorized server ids."""
         self._enter()
         try:
             deadline = Deadline(self._runtime, timeout)
@@ -101,14 +103,14 @@ class TLSStream(CodedStream):
             self._end = end_of(certificate)
             return self._authorized(certificate_ids(certificate))
         except RPCTimeoutError:
-            raise  # is an OSError, too
+            raise  # a subclass of OSError, which must not be reported as a lost connection
         except OSError as exc:
             raise self._lost(exc) from exc
         finally:
             self._leave()
 
     def _authorized(self, ids: frozenset[ServerID]) -> frozenset[ServerID]:
-        """Return which of the ids proved may come in; `WrongServerError` if none of them may."""
+        """Return the ids that `authorize` allows. Raise `WrongServerError` if it rejects all."""
         allowed = frozenset(filter(self._authorize, ids))
         if ids and not allowed:
             named = plain(", ".join(sorted(ids)))
@@ -118,13 +120,13 @@ class TLSStream(CodedStream):
             )
         return allowed
 
-    # ---- coding ----
+    # ---- encryption and decryption ----
 
     def _write(self, data: memoryview) -> tuple[int, bytes]:
         with self._tls_lock:
             taken = 0
             while taken < len(data):
-                taken += self._tls.write(data[taken:])  # one record at a time
+                taken += self._tls.write(data[taken:])  # each call writes one TLS record
             return taken, self._outgoing.read()
 
     def _try_receive(self, buffer: memoryview) -> int | None:
@@ -145,12 +147,12 @@ class TLSStream(CodedStream):
                     raise ConnectionLostError(
                         f"{self.peer} asks for new keys all the time"
                     ) from None
-                return None  # less than a record, or no data in it
+                return None  # the record is incomplete or has no application data
             except ssl.SSLZeroReturnError:
                 return 0
         return count
 
-    # ---- the handshake, on one thread ----
+    # ---- handshake (single-threaded) ----
 
     def _shake_hands(self, deadline: Deadline) -> None:
         while True:
@@ -168,9 +170,10 @@ class TLSStream(CodedStream):
             self._incoming.write(raw)
 
     def _say_farewell(self) -> None:
-        """Send what OpenSSL has to say about the failure, and let the peer read it.
+        """Send the TLS alert for a failed handshake, and give the peer time to read it.
 
-        Closing with bytes unread would reset the connection, and the peer not learn the reason.
+        Closing the socket with unread data would reset the connection, and the peer would lose the
+        alert.
         """
         deadline = Deadline(self._runtime, _FAREWELL)
         try:
@@ -179,17 +182,17 @@ class TLSStream(CodedStream):
             while not deadline.is_over() and self._receive_raw(len(self._raw), deadline):
                 pass
         except (OSError, ConnectionLostError):
-            pass  # the reason is known; this was courtesy
+            pass  # sending the alert is best effort; the caller raises the real error
 
     def _lost(self, cause: object) -> ConnectionLostError:
         return super()._lost(reason_of(cause) if isinstance(cause, ssl.SSLError) else cause)
 
 
-# ---- the layer and the transport ----
+# ---- stream layer and transport ----
 
 
 class TLSStreamLayer(TCPStreamLayer):
-    """A `TCPStreamLayer` whose streams are `TLSStream`s; `reload` changes the contexts."""
+    """A `TCPStreamLayer` that wraps every connection in TLS. `reload` replaces the contexts."""
 
     def __init__(
         self,
@@ -202,20 +205,21 @@ class TLSStreamLayer(TCPStreamLayer):
     ) -> None:
         self.contexts = _checked(contexts)
         self._authorize = authorize
-        self.end: float | None = None  # of the certificate's time, since 1970
+        self.end: float | None = None  # Unix time at which this server's certificate expires
         self._warned_at = 0.0
         super().__init__(bind, advertise, runtime, bind_timeout)
         try:
             self.end = end_of(contexts.own_certificate())
         except InvalidConfigError:
-            pass  # contexts of the caller's own; each connection will say so
+            # Custom contexts may fail the self-check. Each connection will report any real problem.
+            pass
         self._warn_of_end()
 
     def warn_unprotected(self, host: str) -> None:
-        """Say nothing: TLS protects what TCP does not."""
+        """Do nothing. The warning about unauthenticated TCP does not apply to TLS."""
 
     def check_name(self, contexts: MutualTLS, local_id: ServerID) -> None:
-        """Raise `InvalidConfigError` unless the certificate names this server."""
+        """Raise `InvalidConfigError` unless the certificate contains this server's id."""
         certificate = contexts.own_certificate()
         ids = certificate_ids(certificate)
         if local_id and local_id not in ids:
@@ -229,7 +233,7 @@ class TLSStreamLayer(TCPStreamLayer):
             logger.warning("%s", self.doubt)
 
     def reload(self, contexts: MutualTLS) -> None:
-        """Use other contexts from the next connection on; any thread."""
+        """Use new SSL contexts for all future connections. Thread-safe."""
         self.end = end_of(_checked(contexts).own_certificate())
         self.contexts = contexts
         self._warned_at = 0.0
@@ -237,7 +241,7 @@ class TLSStreamLayer(TCPStreamLayer):
         logger.info("certificates replaced address=%s", self.local_addr())
 
     def _warn_of_end(self) -> None:
-        """Warn of what ends within two weeks, once a day."""
+        """Warn, at most once a day, if the certificate or the CRL expires within two weeks."""
         now = self._runtime.wall_time_ns() / 1e9
         if now - self._warned_at < _DAY:
             return
@@ -255,13 +259,13 @@ class TLSStreamLayer(TCPStreamLayer):
                 )
 
     def accept(self, timeout: float) -> SocketStream | None:
-        """Return the next connection, or None; see `StreamLayer`."""
-        self._warn_of_end()  # asked every second, whether somebody comes or not
+        """Return the next inbound connection, or None on timeout."""
+        self._warn_of_end()  # accept() runs at least once a second, even without traffic
         return super().accept(timeout)
 
     def _make_stream(self, sock: socket.socket, peer: str, *, inbound: bool) -> SocketStream:
         contexts = self.contexts
-        contexts.check()  # again: somebody may have weakened them
+        contexts.check()  # the contexts are mutable and may have been weakened since the last check
         context = contexts.server if inbound else contexts.client
         return TLSStream(
             sock, peer, self._runtime, self._released, context, self._is_authorized, inbound=inbound
@@ -275,7 +279,7 @@ class TLSStreamLayer(TCPStreamLayer):
             return server_id in authorize
         try:
             return bool(authorize(server_id))
-        except Exception:  # the user's code: nobody comes in by its fault
+        except Exception:  # fail closed if the user's callback raises
             logger.exception("authorize failed, refusing server=%s", server_id)
             return False
 
@@ -299,15 +303,16 @@ def _checked(contexts: MutualTLS) -> MutualTLS:
 
 
 class TLSTransport(NetworkTransport):
-    """The native protocol over TLS: `TLSTransport("10.0.0.1:7000", ssl_context=contexts)`.
+    """A transport over mutual TLS: `TLSTransport("10.0.0.1:7000", ssl_context=contexts)`.
 
-    `contexts` is a `MutualTLS`; the other arguments and errors are those of `TCPTransport`. Both
-    sides show a certificate, and each must name the id of the server that shows it. Who does not
-    is refused before any request of it is read.
+    `ssl_context` is a `MutualTLS`; see `TCPTransport` for the other arguments and the errors. Each
+    side must present a certificate that contains its own server id. A peer that does not is
+    rejected before any of its requests are read.
 
-    `authorize` says which of the ids that the authority has certified may be talked to, in either
-    direction: a set of ids, or a function of one id. It is asked after each handshake, on a thread
-    of the transport, and must not block; one that raises refuses. Without it all may.
+    `authorize` restricts which certified server ids are allowed, for both inbound and outbound
+    connections. It is either a set of ids or a predicate that takes an id. The predicate is called
+    after each handshake, on the thread that performed it, and must not block; if it raises, the id
+    is rejected. By default, every id that the CA has certified is allowed.
     """
 
     def __init__(
@@ -339,46 +344,50 @@ class TLSTransport(NetworkTransport):
         self._is_selective = authorize is not None
 
     def admits_strangers(self) -> bool:
-        """Tell whether any server with a certificate can connect: there is no `authorize`."""
+        """Return True if `authorize` was not given, so that any certified server can connect."""
         return not self._is_selective
 
     def certificate_end(self) -> float | None:
-        """Return when this server's certificate ends, in seconds since 1970, None if unknown."""
+        """Return the Unix time at which this server's certificate expires, or None if unknown."""
         return self._tls.end
 
     def revocations_end(self) -> float | None:
-        """Return when the list of revoked certificates ends, None without one."""
+        """Return the Unix time at which the revocation list expires, or None if there is none."""
         return self._tls.contexts.revoked_until
 
     def identify(self, local_id: ServerID, cluster_id: Callable[[], str | None]) -> None:
-        """Learn who the local node is; see `NetworkTransport.identify`.
+        """Set the local node's identity; see `NetworkTransport.identify`.
 
-        Raises `InvalidConfigError` if the certificate is of another server: no peer would listen.
+        Raise `InvalidConfigError` if the certificate does not contain `local_id`, because every
+        peer would reject it.
         """
-        if self._tls.end is not None:  # else contexts of the caller's own: each connection will say
+        # Skip the check for custom contexts whose certificate could not be read. Each connection
+        # will report any problem.
+        if self._tls.end is not None:
             self._tls.check_name(self._tls.contexts, local_id)
         super().identify(local_id, cluster_id)
 
     def reload(self, ssl_context: MutualTLS) -> None:
-        """Show and trust other certificates from the next connection on, without a restart.
+        """Use new certificates for all future connections, without a restart.
 
-        Connections that are open go on as they are; `close_streams` afterwards ends them, so that
-        the next calls make new ones. What is wrong with the contexts or their files is
-        raised where they are made, and the old ones stay.
+        Open connections are not affected; call `close_streams` afterwards to replace them. If the
+        new contexts are invalid, the old ones stay in use.
 
         Raises:
-            InvalidConfigError: nobody would accept them: they have expired, are not valid yet, are
-                of another authority than the one given, or do not name this server.
+            InvalidConfigError: peers would reject the certificate, because it has expired, is not
+                yet valid, was issued by a different CA or does not contain this server's id.
         """
         self._guard.check()
         self._tls.check_name(_checked(ssl_context), self._identity.server_id)
         self._tls.reload(ssl_context)
 
     def reload_files(self) -> None:
-        """Read the files of the certificates again; all connections are made anew.
+        """Reload the certificates from their files, and close all connections so that they use
+        them.
 
         Raises:
-            InvalidConfigError: as `reload`, or there are no files: `reload` takes other contexts.
+            InvalidConfigError: for the same reasons as `reload`, or because the contexts were not
+                created from files. In that case, pass new contexts to `reload`.
         """
         read = self._tls.contexts.read_again
         if read is None:

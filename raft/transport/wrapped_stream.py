@@ -1,7 +1,8 @@
-"""Streams that code their bytes on the way to the socket and back: TLS, or a shared secret.
+"""Base class for streams that wrap their data in records: TLS and shared-secret streams.
 
-The socket stays a plain one, with its descriptor, its timeouts and its ways to be closed. Only a
-subclass knows the code: `_write` and `_read` turn data into records and back. Neither waits.
+The underlying socket remains a plain socket, so polling, timeouts and closing work as they do in
+`SocketStream`. A subclass implements `_write` and `_read`, which convert between data and records
+without blocking.
 """
 
 from __future__ import annotations
@@ -13,14 +14,15 @@ from collections.abc import Callable
 from raft.runtime import Deadline, Runtime
 from raft.transport.stream import SocketStream
 
-_RECEIVED = 32 * 1024  # bytes taken off the socket at a time
-_ENCODED = 64 * 1024  # bytes encoded at a time, for one system call
+_RECEIVED = 32 * 1024  # maximum bytes read from the socket per system call
+_ENCODED = 64 * 1024  # maximum bytes encoded and written per system call
 
 
 class CodedStream(SocketStream):
-    """A stream whose bytes are coded.
+    """A socket stream that encodes data before sending it and decodes data after receiving it.
 
-    After an error in `send` it is of no more use, as bytes may have been encoded that never left.
+    The stream is unusable after an error in `send`, because encoded bytes may have been left
+    unsent.
     """
 
     def __init__(
@@ -31,48 +33,49 @@ class CodedStream(SocketStream):
         on_released: Callable[[SocketStream], None],
     ) -> None:
         super().__init__(sock, peer, runtime, on_released)
-        # The receiving thread's: what came off the socket, and a byte that was only looked for.
+        # Owned by the receiving thread: the buffer for socket reads, and one decoded byte that
+        # `wait_readable` has read ahead.
         self._raw = memoryview(bytearray(_RECEIVED))
         self._ahead = b""
-        # The sending thread's. Invariant: while _encoded is not empty, it is the rest of what the
-        # first _taken bytes of the current `send` were encoded to.
+        # Owned by the sending thread. While `_encoded` is not empty, it holds the unsent part of
+        # the encoding of the first `_taken` bytes passed to `_try_send`.
         self._encoded = memoryview(b"")
         self._taken = 0
 
-    # ---- for subclasses ----
+    # ---- subclass interface ----
 
     def _write(self, data: memoryview) -> tuple[int, bytes]:
-        """Encode the first bytes of `data`; return how many, and what they have become."""
+        """Encode a prefix of `data`. Return the number of bytes consumed and their encoding."""
         raise NotImplementedError
 
     def _read(self, raw: memoryview, buffer: memoryview) -> int | None:
-        """Take in what came off the socket; decode into `buffer` and return how many bytes.
+        """Consume `raw` bytes from the socket, decode into `buffer` and return the decoded size.
 
-        None for less than a record, 0 for the end. `_may_hold` says whether more can be decoded
-        without the socket; `raw` is empty then.
+        Return None if no complete record is available, and 0 on EOF. Set `_may_hold` if more data
+        might be decoded without reading the socket; the next call then receives an empty `raw`.
         """
         raise NotImplementedError
 
     def _send_raw(self, data: bytes, deadline: Deadline) -> None:
-        """Send bytes as they are; for the handshake."""
+        """Send handshake bytes without encoding them."""
         rest = memoryview(data)
         while rest := rest[super()._try_send(rest) :]:
             self._wait(select.POLLOUT, deadline)
 
     def _receive_raw(self, size: int, deadline: Deadline) -> memoryview:
-        """Receive up to so many bytes as they are, none at the end; for the handshake."""
+        """Receive up to `size` handshake bytes without decoding them, or no bytes on EOF."""
         while True:
             self._wait(select.POLLIN, deadline)
             count = super()._try_receive(self._raw[:size])
             if count is not None:
                 return self._raw[:count]
 
-    # ---- the stream ----
+    # ---- Stream methods ----
 
     def wait_readable(self, timeout: float | None) -> bool:
-        """Wait for bytes, or for the end; see `Stream`.
+        """Wait until decoded data or EOF is available. Return False on timeout.
 
-        What comes may be a part of a record, or have no data in it, so it is looked into.
+        A readable socket may hold only a partial or empty record, so this decodes one byte ahead.
         """
         self._enter()
         try:
@@ -111,5 +114,5 @@ class CodedStream(SocketStream):
         if not self._may_hold:
             count = super()._try_receive(self._raw)
             if not count:
-                return count  # nothing, or the end
+                return count  # None if no data is available, 0 on EOF
         return self._read(self._raw[: count or 0], buffer)
