@@ -1,4 +1,4 @@
-"""What CBOR from a peer may not contain: tags, and whatever takes long to decode."""
+"""Restrictions on CBOR from peers: no tags, and nothing that is expensive to decode."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from raft.errors import ProtocolError
 
 
 def refuse_tag(_value: Any, _immutable: bool) -> Any:
-    """Stand in for the meaning of a tag that nobody here writes."""
+    """Raise `ValueError`. Installed as the cbor2 decoder for tags that are not allowed."""
     raise ValueError("tags are not used here")
 
 
-# All that cbor2 gives a meaning: a few hundred kilobytes of digits tagged as a decimal would hold
-# the interpreter for minutes, and a number beyond 64 bits cannot even be shown in a message.
+# Every tag that cbor2 decodes by default. They are unsafe for untrusted input: a decimal with a few
+# hundred kilobytes of digits holds the GIL for minutes, and a huge integer cannot even be formatted
+# in an error message.
 REFUSED_TAGS = dict.fromkeys(
     (
         *(0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100),
@@ -24,15 +25,16 @@ REFUSED_TAGS = dict.fromkeys(
 
 
 def check_items(data: bytes, most: int) -> None:
-    """Raise `ProtocolError` if CBOR is such that decoding it would hold up all threads.
+    """Raise `ProtocolError` if `data` has more than `most` items or would be slow to decode.
 
-    Decoding holds the interpreter's lock. A million empty arrays of one byte each take a hundred
-    times their size. The keys of a map may all have the same hash. The decoder checks each letter
-    of a long string. This library writes no maps, no long strings, and no strings in pieces.
+    Decoding holds the GIL, so it stalls every thread. Expensive inputs include many empty arrays,
+    which take a hundred times their encoded size in memory; maps whose keys all have the same hash;
+    and long text strings, which are validated character by character. This library never writes
+    maps, long text strings or indefinite-length items, so they are rejected.
     """
     at, end = 0, len(data)
     if end <= most:
-        return  # each item takes a byte, and what is this short takes milliseconds at most
+        return  # every item takes at least one byte, and so little data decodes in milliseconds
     for _ in range(most):
         at += _LENGTHS[data[at]] or _length_at(data, at)
         if at >= end:
@@ -40,13 +42,13 @@ def check_items(data: bytes, most: int) -> None:
     raise ProtocolError(f"payload contains more than {most} items")
 
 
-_BYTES, _TEXT, _MAP = 2, 3, 5  # kinds of items
-_PIECEMEAL = 31  # in place of a length: the pieces follow
-_LONGEST_TEXT = 16 * 1024  # bytes; a reason is the longest
+_BYTES, _TEXT, _MAP = 2, 3, 5  # CBOR major types
+_PIECEMEAL = 31  # CBOR additional information that marks an indefinite-length item
+_LONGEST_TEXT = 16 * 1024  # maximum bytes in a text string; rejection reasons are the longest
 
 
 def _length_at(data: bytes, at: int) -> int:
-    """Return how many bytes an item has, without those that it contains."""
+    """Return the encoded size of the item at offset `at`, excluding any nested items."""
     kind, info = data[at] >> 5, data[at] & 0x1F
     length, value = 1, info
     if 24 <= info < 28:
@@ -61,11 +63,12 @@ def _length_at(data: bytes, at: int) -> int:
 
 
 def _length_by_head(head: int) -> int:
-    """Return what `_length_at` does for all items that begin like this, else 0."""
+    """Return the size of an item from its initial byte alone, or 0 if `_length_at` is needed."""
     kind, info = head >> 5, head & 0x1F
     is_refused = kind == _MAP or info == _PIECEMEAL
     has_length_behind = kind in (_BYTES, _TEXT) and 24 <= info < 28
     return 0 if is_refused or has_length_behind else _length_at(bytes([head]), 0)
 
 
-_LENGTHS = [_length_by_head(head) for head in range(256)]  # most items are numbers
+# Item sizes by initial byte. This is a fast path for integers, the most common items.
+_LENGTHS = [_length_by_head(head) for head in range(256)]

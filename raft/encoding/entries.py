@@ -1,17 +1,17 @@
-"""Entries as bytes, the same in messages and in `raftsqlite`.
+"""The binary format for batches of log entries, used both in messages and by `raftsqlite`.
 
-The fields of several entries stand in columns: all terms, then all types, and so on, and at the end
-the data of all. So a call of C handles each column, which takes a third of the time that a list of
-fields for each entry did.
+The format is columnar: all terms, then all types, and so on, with the data of all entries at the
+end. Each column is processed by a single call into C, which takes a third of the time needed for a
+list of fields per entry. All integers are big-endian.
 
-    index of the first   8 bytes     each number with its highest byte first
-    how many             4
-    terms                8 each
-    types                1 each
-    ends of the data     4 each      counted from the first byte of data
-    ends of extensions   4 each      the extensions of all follow the data of all
-    times                8 each      signed
-    checksums            4 each
+    first index             8 bytes
+    entry count             4
+    terms                   8 each
+    types                   1 each
+    data end offsets        4 each     relative to the start of the data
+    extension end offsets   4 each     the extensions follow the data of the last entry
+    timestamps              8 each     signed
+    checksums               4 each
     data, extensions
 """
 
@@ -27,15 +27,17 @@ from raft.errors import ProtocolError
 from raft.types import NO_TERM, Log, LogType, log_of
 
 MOST_ENTRIES = 1024
-"""The most that are packed together."""
+"""The maximum number of entries in one packed batch."""
 
 _HEAD = struct.Struct(">QI")
 _END = struct.Struct(">I")
-_BYTES_TO_TIMES = 17  # of each entry: what stands in front of the times
+_BYTES_TO_TIMES = 17  # bytes per entry in the columns that precede the timestamps
 _TYPES = {kind.value: kind for kind in LogType}
 
 
-_latest: list[tuple[Sequence[Log], bytes]] = [((), b"")]  # replaced as a whole: for all threads
+# Cache of the most recent batch and its encoding. All threads share it, so the pair is replaced
+# atomically.
+_latest: list[tuple[Sequence[Log], bytes]] = [((), b"")]
 
 
 @lru_cache(maxsize=MOST_ENTRIES)
@@ -44,11 +46,11 @@ def _columns(count: int) -> struct.Struct:
 
 
 def pack_entries(logs: Sequence[Log]) -> bytes:
-    """Return the bytes of entries, at least one; their indexes follow each other.
+    """Encode a non-empty batch of entries with consecutive indexes.
 
-    Raises `ValueError` if they do not, or if a number does not fit. A tuple that comes again is not
-    packed again: a leader's disk and its peers get the same one, and a follower's disk gets the one
-    that `receive_entries` returned.
+    Raise `ValueError` if the indexes are not consecutive or a field is out of range. The encoding
+    of the most recent tuple is cached by identity, because a leader passes the same tuple to its
+    log store and its peers, and a follower stores the tuple that `receive_entries` returned.
     """
     known, packed = _latest[0]
     if known is logs:
@@ -70,10 +72,11 @@ def pack_entries(logs: Sequence[Log]) -> bytes:
 
 
 def unpack_entries(packed: bytes) -> list[Log]:
-    """Return the entries that `pack_entries` was given.
+    """Decode a batch of entries that was encoded by `pack_entries`.
 
-    The bytes may be hostile or damaged. An entry of an unknown type comes without term and
-    checksum. Other damage shows in the checksum of an entry, or is a `ProtocolError`.
+    The input may be malicious or corrupt. An entry of an unknown type is returned without a term or
+    checksum. Other corruption either raises `ProtocolError` or shows up when an entry's checksum is
+    verified.
     """
     if len(packed) < _HEAD.size:
         raise ProtocolError(f"{len(packed)} bytes are too few for entries")
@@ -89,7 +92,8 @@ def unpack_entries(packed: bytes) -> list[Log]:
     terms, types = numbers[:count], numbers[count : 2 * count]
     ends = numbers[2 * count : 4 * count]
     times, checksums = numbers[4 * count : 5 * count], numbers[5 * count :]
-    if list(ends) != sorted(ends):  # one byte could belong to all entries, and fill the memory
+    # Overlapping ranges could make every entry a copy of the same bytes and exhaust memory.
+    if list(ends) != sorted(ends):
         raise ProtocolError("the data of some entries overlap")
     pieces = [data[begin:end] for begin, end in pairwise((0, *ends))]
     rows = zip(
@@ -110,29 +114,30 @@ def unpack_entries(packed: bytes) -> list[Log]:
 
 
 def receive_entries(packed: bytes) -> tuple[Log, ...]:
-    """Return the entries of a message. They are not packed again to be stored."""
+    """Decode the entries of a message, and cache their encoding for when they are stored."""
     logs = tuple(unpack_entries(packed))
     if logs:
         (end,) = _END.unpack_from(packed, _HEAD.size + _BYTES_TO_TIMES * len(logs) - _END.size)
-        if len(packed) == _HEAD.size + _columns(len(logs)).size + end:  # and nothing behind them
+        # Cache only if there are no trailing bytes.
+        if len(packed) == _HEAD.size + _columns(len(logs)).size + end:
             _latest[0] = logs, packed
     return logs
 
 
-# ---- the form of version 1 of the protocol ----
+# ---- row format of protocol version 1 ----
 
-_ROW = struct.Struct(">QQqI")  # index, term, time, checksum
+_ROW = struct.Struct(">QQqI")  # index, term, timestamp, checksum
 _ROW_TYPES = [int, int, int, bytes, bytes, int, int]
 
 
 def rows_of_entries(logs: Sequence[Log]) -> list[list[Any]]:
-    """Return a list of plain fields for each entry."""
-    # The type's number, not the enum: cbor2 would take the slow way for a subclass of int.
+    """Convert each entry to a list of its fields, the format of protocol version 1."""
+    # Use the enum's plain value, because cbor2 takes a slow path for subclasses of int.
     return [[log.index, log.term, log.type.value, *log[3:]] for log in logs]
 
 
 def entries_of_rows(rows: list[Any]) -> list[Log]:
-    """Return the entries of plain data, which may be hostile, or raise `ProtocolError`."""
+    """Build entries from untrusted lists of fields. Raise `ProtocolError` if one is invalid."""
     logs = []
     for row in rows:
         if not isinstance(row, list) or list(map(type, row[:7])) != _ROW_TYPES:
@@ -141,6 +146,7 @@ def entries_of_rows(rows: list[Any]) -> list[Log]:
         try:
             _ROW.pack(index, term, time, checksum)
             logs.append(Log(index, term, _TYPES[kind], data, extensions, time, checksum))
-        except (struct.error, KeyError):  # which may hold a number that is too long to print
+        # Do not chain the exception: it may contain an integer that is too large to print.
+        except (struct.error, KeyError):
             raise ProtocolError("an entry has an impossible number") from None
     return logs

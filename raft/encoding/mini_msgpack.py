@@ -1,6 +1,7 @@
-"""The part of msgpack in which configurations are written, as the original writes them.
+"""The subset of msgpack that hashicorp/raft uses to encode cluster configurations.
 
-So a log means the same to both, without a dependency. What is read may be hostile.
+It keeps configuration entries compatible with hashicorp/raft without depending on the msgpack
+package. The decoder treats its input as untrusted.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from raft.errors import ProtocolError
 
 
 def pack_array_head(count: int) -> bytes:
-    """Return what stands before so many items."""
+    """Encode the header of an array with `count` items."""
     return bytes([0x90 | count]) if count < 16 else struct.pack(">BH", 0xDC, count)
 
 
 def pack_raw(text: str) -> bytes:
-    """Return a string as the original writes one."""
+    """Encode a string in msgpack's legacy raw format, as hashicorp/raft does."""
     data = text.encode()
     if len(data) < 32:
         return bytes([0xA0 | len(data)]) + data
@@ -26,7 +27,7 @@ def pack_raw(text: str) -> bytes:
     return struct.pack(">BI", 0xDB, len(data)) + data
 
 
-# code -> struct format of the number, or of the length, that follows
+# These tables map a msgpack type code to the struct format of the value or length that follows it.
 _NUMBERS = {
     0xCC: ">B",
     0xCD: ">H",
@@ -41,12 +42,14 @@ _RAWS = {0xD9: ">B", 0xDA: ">H", 0xDB: ">I", 0xC4: ">B", 0xC5: ">H", 0xC6: ">I"}
 _ARRAYS = {0xDC: ">H", 0xDD: ">I"}
 _MAPS = {0xDE: ">H", 0xDF: ">I"}
 _CONSTANTS: dict[int, bool | None] = {0xC0: None, 0xC2: False, 0xC3: True}
-_DEPTH = 16  # a configuration is four deep; the rest is room for keys unknown to us
-_MOST_VALUES = 32 * 1024  # four thousand servers; an empty map of one byte takes 64 in memory
+_DEPTH = 16  # maximum nesting depth; a configuration needs 4, and the rest allows for unknown keys
+# Maximum values per document, enough for 4,000 servers. This bounds memory use: an empty map takes
+# 1 byte encoded but 64 bytes decoded.
+_MOST_VALUES = 32 * 1024
 
 
 def unpack(data: bytes) -> Any:
-    """Return the one value that the bytes stand for, strings as bytes, or raise `ProtocolError`."""
+    """Decode exactly one msgpack value, with strings as bytes. Raise `ProtocolError` if invalid."""
     reader = _Reader(data)
     try:
         value = reader.value()
@@ -64,7 +67,7 @@ class _Reader:
         self.at = 0
 
     def value(self, depth: int = 0) -> Any:
-        """Return the next value."""
+        """Decode the value at the current offset and advance past it."""
         self._values += 1
         if depth > _DEPTH or self._values > _MOST_VALUES:
             raise ProtocolError("it is nested too deeply, or holds too much")
@@ -87,7 +90,7 @@ class _Reader:
         raise ProtocolError(f"it holds the unexpected msgpack code {code:#x}")
 
     def _count(self, code: int, mask: int, long_forms: dict[int, str]) -> int:
-        """Return the length that a code holds, or that follows it."""
+        """Return an item's length, which is embedded in its type code or follows the code."""
         return self._number(long_forms[code]) if code in long_forms else code & mask
 
     def _number(self, form: str) -> int:

@@ -1,8 +1,8 @@
-"""Answers of state machines as bytes: to be kept in a snapshot, or sent to another process.
+"""Serialization of state machine results, for storing in snapshots or sending to other processes.
 
-Plain data passes: None, numbers, strings, bytes, lists and dicts of these, and what CBOR knows
-beside, such as dates with a time zone, decimals and sets. A tuple comes back as a list. Keys of
-dicts, and members of sets, are strings, bytes or numbers of 64 bits.
+Only plain data is supported: None, numbers, strings, bytes, lists and dicts of these, and other
+types that CBOR supports, such as timezone-aware datetimes, decimals and sets. Tuples are decoded as
+lists. Dict keys and set members must be strings, bytes or 64-bit numbers.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from raft.encoding.values import dump_value, load_value
 from raft.errors import FSMError
 
 _VALUE, _RETURNED, _RAISED = range(3)
-_NOTES = "__notes__"  # where an exception has those of `add_note`
+_NOTES = "__notes__"  # the attribute in which `add_note` stores an exception's notes
 
 
 @dataclass(frozen=True, slots=True)
 class Raised:
-    """An exception as the answer to a command."""
+    """Wraps an exception that a command raised, to distinguish it from one that was returned."""
 
     error: BaseException
 
 
 def pack_answer(answer: Any) -> bytes:
-    """Encode what `FSM.apply` returned, or a `Raised`; `ValueError` if it is not plain data."""
+    """Encode a result of `FSM.apply`, or a `Raised`. Raise `ValueError` if it is not plain data."""
     if isinstance(answer, Raised):
         return _pack_error(_RAISED, answer.error)
     if isinstance(answer, BaseException):
@@ -36,10 +36,10 @@ def pack_answer(answer: Any) -> bytes:
 
 
 def unpack_answer(data: bytes) -> Any:
-    """Return what was given to `pack_answer`.
+    """Decode a result that was encoded by `pack_answer`.
 
-    An exception keeps its class if this process has imported that. Otherwise it becomes an
-    `FSMError` that names it.
+    An exception keeps its class if this process has already imported the class. Otherwise it
+    becomes an `FSMError` whose message includes the class name.
     """
     kind, *rest = load_value(data)
     if kind == _VALUE:
@@ -62,21 +62,21 @@ def _pack_error(kind: int, error: BaseException) -> bytes:
 def rebuild_error(
     module: str, name: str, text: str, args: list[Any] | None, fields: dict[str, Any] | None
 ) -> Exception:
-    """Return an error of a class that this process has imported, or else an `FSMError`."""
+    """Reconstruct a serialized exception. Fall back to `FSMError` if its class is not imported."""
     cls: Any = sys.modules.get(CURRENT.get(module, module))
-    for part in name.split("."):  # not by `getattr`: that may import a part of a package
+    for part in name.split("."):  # avoid `getattr`, which could trigger a lazy import
         cls = getattr(cls, "__dict__", {}).get(part)
     if args is not None and isinstance(cls, type) and issubclass(cls, Exception):
-        # The bytes may come from a stranger's backup. So only constructors of Python itself run:
-        # those of packages may do more than keep their arguments.
+        # The data may come from an untrusted backup, so run only the constructor of the built-in
+        # base class. Other constructors could have side effects.
         builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
         try:
             error: Exception = builtin.__new__(cls, *args)
-            # mypy fears the constructor of a subclass. This is the one of the built-in class.
+            # mypy warns that `__init__` might belong to a subclass, but this is the built-in class.
             builtin.__init__(error, *args)  # type: ignore[misc]
             vars(error).update(fields or {})
             return error
-        except Exception:  # noqa: BLE001 - the built-in class wants other arguments
+        except Exception:  # noqa: BLE001 - the built-in class rejected the arguments
             pass
     unknown = FSMError(f"{name}: {text}" if text else name)
     for note in (fields or {}).get(_NOTES, ()):

@@ -1,6 +1,6 @@
-"""Data of the application as CBOR: answers of state machines, and what clients ask.
+"""CBOR encoding of application data, such as state machine results and client requests.
 
-`raft.codec` is for what this library itself writes, and allows much less.
+The library's own messages and records use `raft.codec`, which accepts far fewer types.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raft.errors import ProtocolError
 
 
 def dump_value(value: object) -> bytes:
-    """Encode data of the application; `ValueError` for objects that are not plain data."""
+    """Encode an application value as CBOR. Raise `ValueError` if it is not plain data."""
     try:
         return cbor2.dumps(value)
     except (cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError) as error:
@@ -23,19 +23,21 @@ def dump_value(value: object) -> bytes:
 
 
 def digest_value(value: object) -> bytes:
-    """Return eight bytes that are equal for equal plain data, whatever the order of its dicts."""
+    """Return an 8-byte hash of a plain value, independent of the order of dict keys."""
     return hashlib.blake2b(cbor2.dumps(value, canonical=True), digest_size=8).digest()
 
 
 def load_value(data: bytes) -> Any:
-    """Decode data of the application, dates and the like included; else a `ProtocolError`.
+    """Decode an application value, including tagged types such as dates.
 
-    Keys of maps, and members of sets, must be strings, bytes or numbers of 64 bits: thousands of
-    others can be made that have one hash, and to put them into a dict takes minutes.
+    Raise `ProtocolError` if the data is invalid. Map keys and set members must be strings, bytes or
+    64-bit numbers. With other types, an attacker could craft thousands of keys with the same hash,
+    and building the dict would take minutes.
     """
     try:
         return cbor2.loads(data, semantic_decoders=_VALUE_TAGS, strict_hashable_types=True)
-    except Exception:  # noqa: BLE001 - it may have numbers as keys, which takes longer to find out
+    # Strict mode also rejects numeric keys, so retry with a slower check.
+    except Exception:  # noqa: BLE001
         try:
             _check_keys(data)
             return cbor2.loads(data, semantic_decoders=_VALUE_TAGS)
@@ -44,10 +46,10 @@ def load_value(data: bytes) -> Any:
 
 
 def _check_keys(data: bytes) -> None:
-    """Raise `ValueError` for a key that is an array, a map or a tag."""
+    """Raise `ValueError` if a map key or set member is an array, a map or a tagged value."""
     at, is_set = 0, False
-    # Of each container that is open: how many items are to come, and which of them are keys: all of
-    # a set (1), every second one of a map (2), or none (0).
+    # A stack of the open containers, as (items remaining, key stride). The stride is 1 for a set,
+    # where every item is a key; 2 for a map; and 0 for an array, which has no keys.
     containers = [(1, 0)]
     while at < len(data):
         if len(containers) > _DEEPEST:
@@ -58,7 +60,7 @@ def _check_keys(data: bytes) -> None:
         kind, value, at = _head(data, at)
         if step and left % step == 0 and kind in (_ARRAY, _MAP, _TAG):
             raise ValueError("a key is not a string, bytes or a number")
-        containers.append((left - (kind != _TAG), step))  # a tag and what follows are one item
+        containers.append((left - (kind != _TAG), step))  # a tag and its content count as one item
         if kind in (_BYTES, _TEXT):
             at += value
         elif kind == _ARRAY:
@@ -69,34 +71,35 @@ def _check_keys(data: bytes) -> None:
 
 
 def _head(data: bytes, at: int) -> tuple[int, int, int]:
-    """Return the kind of the item at a position, its number or length, and where that ends."""
+    """Parse the CBOR item header at `at`. Return its major type, argument and end offset."""
     kind, info = data[at] >> 5, data[at] & 0x1F
     at += 1
     if info < 24:
         return kind, info, at
     if info == _PIECEMEAL:
         raise ValueError("something comes in pieces")
-    width = 1 << (info - 24)  # the number, or the length, follows in 1, 2, 4 or 8 bytes
+    width = 1 << (info - 24)  # the argument follows in 1, 2, 4 or 8 bytes
     return kind, int.from_bytes(data[at : at + width], "big"), at + width
 
 
 def _load_number(digits: bytes, _immutable: bool) -> int:
-    """Decode a large number, unless turning it into a decimal would hold the interpreter."""
+    """Decode a CBOR bignum, rejecting one so large that converting it would stall other threads."""
     if len(digits) > _MOST_DIGITS:
         raise ValueError(f"a number of more than {_MOST_DIGITS} bytes")
     return int.from_bytes(digits, "big")
 
 
-_MOST_DIGITS = 16 * 1024  # bytes: 20 ms
-# What `dump_value` writes keeps its meaning. References and the like do not: they could unfold.
+_MOST_DIGITS = 16 * 1024  # maximum bytes in a bignum; converting one of this size takes 20 ms
+# Tags that `dump_value` writes are decoded normally. Others, such as shared references, are
+# rejected because a small input could expand into a huge value.
 _VALUE_TAGS = {
     **dict.fromkeys((5, 25, 28, 29, 35, 36, 256), refuse_tag),
     2: _load_number,
     3: lambda digits, immutable: -1 - _load_number(digits, immutable),
 }
 
-_DEEPEST = 1000  # more than cbor2 reads: no use in looking at the rest
+_DEEPEST = 1000  # maximum nesting depth to scan; cbor2 rejects anything this deep anyway
 
-_BYTES, _TEXT, _ARRAY, _MAP, _TAG = 2, 3, 4, 5, 6  # kinds of items
+_BYTES, _TEXT, _ARRAY, _MAP, _TAG = 2, 3, 4, 5, 6  # CBOR major types
 _SET_TAG = 258
-_PIECEMEAL = 31  # in place of a length: the pieces follow
+_PIECEMEAL = 31  # CBOR additional information that marks an indefinite-length item
