@@ -11,8 +11,10 @@ import json
 import logging
 import os
 import shutil
+import subprocess
 import sys
 import tempfile
+import traceback
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -152,7 +154,11 @@ def finish_live(folder: str, numbers: dict[str, int], errors: list[str]) -> dict
 def main() -> None:
     logging.disable(logging.CRITICAL)
     name, *arguments = json.loads(sys.argv[1])
-    print(json.dumps(globals()[name](*arguments)), flush=True)
+    try:
+        print(json.dumps(globals()[name](*arguments)), flush=True)
+    except Exception:  # noqa: BLE001 - the root of the process
+        traceback.print_exc()
+        os._exit(1)
     os._exit(0)  # a worker may be blocked in a step
 
 
@@ -164,7 +170,9 @@ def call(sources: Path, function: Any, *arguments: Any) -> Any:
     request = json.dumps([function.__name__, *arguments])
     with spawn(sources, "tests.released.durable", request) as process:
         try:
-            out, errors = process.communicate(timeout=4 * TIMEOUT)
+            out, errors = process.communicate(timeout=3 * TIMEOUT)
+        except subprocess.TimeoutExpired:
+            raise RuntimeError(f"{function.__name__} does not end") from None
         finally:
             process.kill()
     if process.returncode:
@@ -214,7 +222,7 @@ def check_runs(state: Path, promised: dict[str, Any]) -> Iterator[str]:
 
 
 def check_workers(state: Path, promised: dict[str, Any]) -> Iterator[str]:
-    with tempfile.TemporaryDirectory() as temp, ThreadPoolExecutor(2) as pool:
+    with tempfile.TemporaryDirectory() as temp, ThreadPoolExecutor() as pool:
         sources = {"old": unpack_sources(state / "sources.tar.xz", Path(temp)), "new": ROOT}
         errors = list(promised["returned"])
         reports = {
