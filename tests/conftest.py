@@ -1,4 +1,4 @@
-"""What every test is held to: it leaves no thread of a node and no future without an answer."""
+"""Fixtures for the whole suite, including a check for leaked threads and incomplete futures."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-# Where several tests run at a time, elections of a tenth of a second would be lost again and again.
-# `raft.testing` reads this when it is imported.
+# When tests run in parallel, election timeouts of 0.1 s cause repeated leader changes, so scale
+# them up. `raft.testing` reads this variable at import time.
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("RAFT_TEST_SCALE", "3")
 
@@ -23,7 +23,7 @@ from raft.futures import STANDALONE, Future
 from raft.runtime import THREADS
 from raft.transport.network import NetworkTransport
 
-_GRACE = 5.0  # seconds for threads that were told to end
+_GRACE = 5.0  # seconds to wait for threads to exit and for log records to be flushed
 _POLL = 0.01
 
 
@@ -32,17 +32,18 @@ def _threads_of_nodes() -> list[threading.Thread]:
 
 
 def pytest_configure() -> None:
-    """Stop what the tests have started, also when `timeout` ends the run.
+    """Turn SIGTERM and SIGINT into KeyboardInterrupt, so that fixtures are torn down.
 
-    A run in the background ignores SIGINT, and so would each program that it starts. Some tests end
-    their programs by that signal.
+    This stops the tests' child processes even when the `timeout` command ends the run. Also, a
+    background run ignores SIGINT and its children would inherit that, but some tests stop their
+    children with SIGINT.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.default_int_handler)
 
 
 class WrittenLog(pytest.LogCaptureFixture):
-    """What was said until it is looked at, all of it."""
+    """A `caplog` fixture that flushes the library's queued log records before each access."""
 
     @property
     def handler(self) -> Any:
@@ -59,7 +60,7 @@ def caplog(request: pytest.FixtureRequest) -> Iterator[pytest.LogCaptureFixture]
 
 @pytest.fixture
 def runtime() -> Any:
-    """Time that only the test lets pass, and tasks in place of threads."""
+    """Return a runtime with a manually advanced clock, and tasks instead of threads."""
     from raft.testing.manual import ManualRuntime
 
     return ManualRuntime()
@@ -67,18 +68,18 @@ def runtime() -> Any:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol() -> Iterator[None]:
-    """Have what a test said written before the next begins."""
+    """Flush each test's log records before the next test begins."""
     result = yield
-    logs.write_directly(False)  # as a program that runs one thread has it
+    logs.write_directly(False)  # the test may have enabled synchronous logging
     logs.flush(_GRACE)
     return result
 
 
 @pytest.fixture(autouse=True)
 def leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Fail a test after which a node's thread runs on, or a node's future has no answer.
+    """Fail a test that leaks a node's thread or leaves a node's future incomplete.
 
-    What such a test has left open is closed, so that no other test is blamed for it.
+    Leaked nodes and transports are closed, so that later tests are not blamed for them.
     """
     futures = _made_by(monkeypatch, Future, _is_of_a_node)
     opened = _made_by(monkeypatch, Raft) + _made_by(monkeypatch, NetworkTransport)
@@ -104,7 +105,7 @@ def _is_of_a_node(future: Any) -> bool:
 
 
 class _Made:
-    """What was made during one test, as far as it is still there."""
+    """Weak references to the objects that were created during one test."""
 
     def __init__(self, *groups: list[weakref.ref[Any]]) -> None:
         self.groups = groups
@@ -119,7 +120,7 @@ class _Made:
 def _made_by(
     monkeypatch: pytest.MonkeyPatch, kind: type[Any], counts: Any = lambda _: True
 ) -> _Made:
-    """Have all objects of a class remembered that count, from now on."""
+    """Track every new instance of `kind` for which `counts(instance)` is true."""
     made: list[weakref.ref[Any]] = []
     make = kind.__init__
 

@@ -1,6 +1,6 @@
-"""Fail when the last `coverage run` has left too much out: the end of `make coverage`.
+"""Fail if the last `coverage run` is below the coverage thresholds (last step of `make coverage`).
 
-coverage.py knows one bound for lines and branches together; ours are two.
+coverage.py has one threshold for lines and branches combined. This script checks them separately.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Trying changes of the sources: a copy of the tree, in which one change at a time is made.
+"""Apply temporary patches to copies of the source tree, and run code against them.
 
-Shared by the mutants (`tests/faults/mutants`) and the seeded bugs (`tests/faults/simulation/bugs`).
+Used by the mutation tests (`tests/faults/mutants`) and the seeded bugs
+(`tests/faults/simulation/bugs`).
 """
 
 from __future__ import annotations
@@ -24,33 +25,33 @@ from typing import Protocol, TypeVar
 ROOT = Path(__file__).resolve().parents[1]
 PARTS = ("raft", "raftsqlite", "tests")
 SETTINGS = ("pyproject.toml",)
-AT_ONCE = 2  # copies that work side by side, unless told otherwise
+AT_ONCE = 2  # default number of source tree copies that run jobs in parallel
 
 Job = TypeVar("Job")
 Outcome = TypeVar("Outcome")
 
 
 class WrongCheckError(Exception):
-    """The check cannot be trusted; the message names what to mend."""
+    """The check itself is broken, so its result is invalid. The message says what to fix."""
 
 
 class Edit(Protocol):
-    """A change of one file."""
+    """A modification of one source file."""
 
     @property
     def file(self) -> str:
-        """Return the file's path in the tree."""
+        """Return the file's path, relative to the repository root."""
 
     def apply_to(self, text: str) -> str:
-        """Return the file's text with the change made."""
+        """Return the file's contents, `text`, with this edit applied."""
 
 
 @dataclass(frozen=True)
 class Change:
-    """One change of one function, in whatever file that is.
+    """A text replacement inside one function, which is located by name.
 
-    `function` is the end of its dotted name: `RaftLog.reload`, `strangers.is_known`. `old` stands
-    in it exactly once, however its lines are broken.
+    `function` is a suffix of the function's dotted name, such as `RaftLog.reload`. `old` must occur
+    in the function exactly once, ignoring differences in whitespace between words.
     """
 
     function: str
@@ -59,14 +60,14 @@ class Change:
 
     @property
     def file(self) -> str:
-        """Return where the function is."""
+        """Return the path of the file that defines the function."""
         files = [file for name, file in _functions() if name.endswith(f".{self.function}")]
         if len(files) != 1:
             raise WrongCheckError(f"{len(files)} functions are called {self.function}, not one")
         return files[0]
 
     def apply_to(self, text: str) -> str:
-        """Return the file's text with the change made."""
+        """Return the file's contents, `text`, with the replacement applied."""
         inside = re.sub(r"(?<=\S)\s+(?=\S)", "\0", self.old)
         pattern = re.escape(inside).replace("\0", r"\s+")
         before, body, after = _cut_out(text, self.function)
@@ -79,13 +80,13 @@ class Change:
         return before + changed + after
 
     def check(self) -> None:
-        """Raise unless the change fits the sources as they are."""
+        """Raise `WrongCheckError` unless this change applies to the current sources."""
         self.apply_to((ROOT / self.file).read_text())
 
 
 @cache
 def _functions() -> tuple[tuple[str, str], ...]:
-    """Return the dotted name and the file of each function in `raft`."""
+    """Return the dotted name and the file path of every function in the `raft` package."""
     found = []
     for path in sorted((ROOT / "raft").rglob("*.py")):
         file = path.relative_to(ROOT)
@@ -105,9 +106,9 @@ def _definitions(tree: ast.AST, inside: str) -> Iterator[tuple[str, ast.Function
 
 
 def _cut_out(text: str, function: str) -> tuple[str, str, str]:
-    """Return what is before a function, the function, and what is after it."""
+    """Split source text into the part before `function`, the function, and the part after it."""
     lines = text.splitlines(keepends=True)
-    module = function.rpartition(".")[0]  # of one that is in no class, only its file's name
+    module = function.rpartition(".")[0]  # for a top-level function, this is the module name
     for inside in ("", f".{module}"):
         for name, node in _definitions(ast.parse(text), inside):
             if name.endswith(f".{function}"):
@@ -117,11 +118,12 @@ def _cut_out(text: str, function: str) -> tuple[str, str, str]:
 
 
 class Workshop:
-    """A copy of the tree, in a folder of its own, in which changes are made and taken back."""
+    """A private copy of the source tree, in which edits are applied and reverted."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._stamp = 1_000_000_000  # each text gets a time of its own: no stale bytecode is run
+        # Each write gets a new mtime, so that Python never runs stale bytecode.
+        self._stamp = 1_000_000_000
         for part in PARTS:
             shutil.copytree(
                 ROOT / part, folder / part, ignore=shutil.ignore_patterns("__pycache__")
@@ -134,7 +136,7 @@ class Workshop:
 
     @contextmanager
     def changed(self, changes: Sequence[Edit]) -> Iterator[None]:
-        """Have some changes made meanwhile."""
+        """Apply `changes` for the duration of the block, then restore the original files."""
         paths = [self._folder / change.file for change in changes]
         originals = {path: path.read_text() for path in paths}
         texts = dict(originals)
@@ -155,7 +157,7 @@ class Workshop:
     def python(
         self, *arguments: str, timeout: float | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """Run the copy's code; may raise `subprocess.TimeoutExpired`."""
+        """Run Python in this copy of the tree. May raise `subprocess.TimeoutExpired`."""
         return subprocess.run(
             [sys.executable, *arguments],
             cwd=self._folder,
@@ -174,9 +176,10 @@ def try_all(
     prepare: Callable[[Workshop], None] = lambda _: None,
     at_once: int = AT_ONCE,
 ) -> Iterator[Outcome]:
-    """Yield what `attempt` returns for each job, in order; so many jobs at a time.
+    """Run `attempt` for each job, `at_once` jobs in parallel, and yield the results in order.
 
-    Each copy is prepared once. Raises the first `WrongCheckError` of any of them.
+    `prepare` is called once for each copy of the tree. The first `WrongCheckError` cancels the
+    remaining jobs and is re-raised.
     """
     shops: queue.SimpleQueue[Workshop] = queue.SimpleQueue()
 

@@ -1,4 +1,4 @@
-"""The commands of docs/performance.md measure the systems that they name."""
+"""Test that the benchmark commands in docs/performance.md select the systems that they name."""
 
 from benchmarks.systems import NAMES, select
 

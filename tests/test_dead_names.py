@@ -1,4 +1,4 @@
-"""No name is kept that nothing uses: neither library, examples, docs, nor who comes from Go."""
+"""Test that every name is used by the library, examples or docs, or mirrors the Go API."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/porting.md: who knows a name of hashicorp/raft finds ours by the rules of that page."""
+"""Test that the rules in docs/porting.md map each hashicorp/raft name to one of ours."""
 
 from __future__ import annotations
 

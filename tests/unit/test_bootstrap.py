@@ -1,4 +1,4 @@
-"""What a script reads: the configuration of a stopped node, and files that name servers."""
+"""Test reading the configuration from a stopped node's stores and from server list files."""
 
 import os
 import re
@@ -81,14 +81,14 @@ def test_a_snapshots_configuration_counts_up_to_its_index():
 
 
 def test_a_log_that_the_snapshot_has_replaced_is_not_asked():
-    """Departure 4, installed snapshots."""
+    """Covers snapshot installation."""
     log = [configuration_entry(1, 1, MEMBERS), *entries(2, terms=(1, 9))]
 
     assert offline([*log, configuration_entry(4, 9, BIGGER)], snapshot=(3, OTHER)) == OTHER
 
 
 def test_a_user_restore_that_never_happened_is_not_asked():
-    """Departure 19, restores by users: a later leader went on without it."""
+    """Covers user restore: a later leader went on without it."""
     log = [configuration_entry(1, 1, MEMBERS), *entries(2, terms=(1, 9))]
 
     assert offline(log, snapshot=(3, OTHER), unsettled=True) == MEMBERS

@@ -1,3 +1,5 @@
+"""Test the defaults and validation of `Config`."""
+
 import inspect
 import math
 import queue

@@ -1,4 +1,4 @@
-"""What visitors and operators of web applications get."""
+"""Test the error responses and logging of the web framework integrations."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""Test the CRC-64 implementation."""
+
 import _ctypes
 import random
 from importlib.util import find_spec

@@ -1,3 +1,5 @@
+"""Test the binary encoding of log entries."""
+
 import pytest
 
 from raft.encoding.entries import MOST_ENTRIES, pack_entries, receive_entries, unpack_entries

@@ -1,4 +1,4 @@
-"""What a node cannot run in is named at once."""
+"""Test that an unsupported Python environment is reported immediately and by name."""
 
 from __future__ import annotations
 

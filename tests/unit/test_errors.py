@@ -1,4 +1,4 @@
-"""What a caller may conclude from the type of an error."""
+"""Test the error hierarchy, which tells a caller whether a retry is safe."""
 
 import inspect
 

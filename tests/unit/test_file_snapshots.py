@@ -1,3 +1,5 @@
+"""Test `FileSnapshotStore`."""
+
 import errno
 import io
 import json
@@ -329,7 +331,7 @@ def test_at_least_one_snapshot_must_be_retained(tmp_path, retain):
         FileSnapshotStore(tmp_path, retain=retain)
 
 
-# ---- unsettled snapshots (departure 19, restores by users) ----
+# ---- uncommitted snapshots (user restore) ----
 
 
 def test_what_is_unsettled_does_not_count_for_retention(tmp_path):

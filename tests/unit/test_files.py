@@ -1,4 +1,4 @@
-"""Files and directories of a node: whose they are, and what is refused by their names."""
+"""Test the ownership, permissions and path checks of a node's files and directories."""
 
 import errno
 import fcntl

@@ -1,3 +1,5 @@
+"""Test futures: results, errors, and waking the threads that wait for them."""
+
 import asyncio
 import concurrent.futures
 import threading

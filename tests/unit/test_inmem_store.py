@@ -1,3 +1,5 @@
+"""Test the in-memory log store."""
+
 import pytest
 
 from raft.errors import LogNotFoundError

@@ -1,4 +1,4 @@
-"""Waking threads one after the other."""
+"""Test the wake-up chain, in which each woken thread wakes the next."""
 
 import pytest
 

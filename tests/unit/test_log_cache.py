@@ -1,3 +1,5 @@
+"""Test `LogCache`, the in-memory cache in front of a log store."""
+
 import pytest
 
 from raft.interfaces import (

@@ -1,4 +1,4 @@
-"""Records of the log: what they say, and that nobody waits for them."""
+"""Test the content of log records, and that logging never blocks the caller."""
 
 from __future__ import annotations
 

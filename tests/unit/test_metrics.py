@@ -1,4 +1,4 @@
-"""What metrics are made of: the saturation of a thread, the guarded sink, the sink in memory."""
+"""Test the metrics building blocks: thread saturation, the guarded sink and the in-memory sink."""
 
 import logging
 

@@ -1,4 +1,4 @@
-"""The events thread and the level channel, stepped on the test's own thread."""
+"""Test observers and non-blocking channels, by stepping the events thread manually."""
 
 import pytest
 
@@ -229,7 +229,7 @@ def test_a_reader_gets_the_latest_value(runtime):
 
 
 def test_a_missed_flap_shows_as_the_same_value_again(runtime):
-    """Departure 13, channels: levels, not edges."""
+    """Covers non-blocking channels: levels, not edges."""
     channel = LatestValue(runtime)
     channel.put(True)
     assert channel.get(block=False) is True

@@ -1,4 +1,4 @@
-"""OpenTelemetry: what is measured, and a trace from a caller into every state machine."""
+"""Test OpenTelemetry metrics, and trace propagation from a caller to every state machine."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""Test the snapshot stores other than `FileSnapshotStore`."""
+
 import pytest
 
 from raft.errors import SnapshotError

@@ -1,4 +1,4 @@
-"""Entries of cef9055, where `Log` was a dataclass, as a store of one's own has pickled them."""
+"""Test loading entries that a custom store pickled under 0.0.1, when `Log` was a dataclass."""
 
 import json
 import pickle

@@ -1,4 +1,4 @@
-"""The Prometheus sink, scraped over HTTP as a Prometheus server does it."""
+"""Test the Prometheus sink by scraping it over HTTP."""
 
 import re
 import urllib.request

@@ -1,4 +1,4 @@
-"""The sentences that processes match are still those in the sources of each release."""
+"""Test that the error texts that clients and servers match on are the same in every release."""
 
 import tarfile
 from pathlib import Path

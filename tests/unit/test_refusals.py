@@ -1,4 +1,4 @@
-"""When two state machines are known to have answered one entry differently."""
+"""Test how two state machines are found to have returned different results for the same entry."""
 
 import pytest
 

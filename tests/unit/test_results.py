@@ -1,4 +1,4 @@
-"""Answers as bytes: plain data comes back, exceptions keep their class where it is known."""
+"""Test result encoding: plain data round-trips, and exceptions of known classes keep their type."""
 
 from datetime import UTC, datetime
 

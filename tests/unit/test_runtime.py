@@ -1,3 +1,5 @@
+"""Test deadlines and the other primitives of the runtime."""
+
 import math
 import random
 import subprocess

@@ -1,4 +1,4 @@
-"""The log in files of its own: what a crash, a damaged disk and a mistaken operator leave of it."""
+"""Test `SegmentLog`, including crashes, disk corruption and operator mistakes."""
 
 import errno
 import os

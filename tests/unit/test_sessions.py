@@ -1,4 +1,4 @@
-"""`ExactlyOnce`: what is in the log twice takes effect once, the same on every replica."""
+"""Test that `ExactlyOnce` applies a duplicated command only once, identically on every replica."""
 
 import io
 import pickle

@@ -1,3 +1,5 @@
+"""Test that snapshot metadata is read and written in hashicorp/raft's format."""
+
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The statsd sink, by the packets that it sends."""
+"""Test the statsd sink by inspecting the packets that it sends."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""Test the basic value types, such as cluster configurations."""
+
 import dataclasses
 import pprint
 from dataclasses import FrozenInstanceError

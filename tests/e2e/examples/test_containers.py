@@ -1,6 +1,7 @@
-"""The files of examples/containers and the units of docs/install.md, without an engine.
+"""Test examples/containers and the systemd units in docs/install.md without a container engine.
 
-Nodes start with their commands and variables. Only addresses and paths are those of this machine.
+Nodes are started with the commands and environment variables from those files. Only addresses and
+paths are replaced with local ones.
 """
 
 from __future__ import annotations

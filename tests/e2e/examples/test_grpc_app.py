@@ -1,4 +1,4 @@
-"""Three servers of the gRPC example, and its clients."""
+"""Test the gRPC example application with three servers and its clients."""
 
 from __future__ import annotations
 

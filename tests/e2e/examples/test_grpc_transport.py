@@ -1,4 +1,4 @@
-"""The transport over gRPC keeps the contract of transports, and carries a cluster."""
+"""Test the example gRPC transport against the transport contract and in a cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ctrl-C while the demonstration starts a process."""
+"""Test that pressing Ctrl-C while the demo is starting a process leaves no process behind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The views of the key-value service, over nodes in memory."""
+"""Test the HTTP views of the example key-value service, using in-memory nodes."""
 
 from __future__ import annotations
 

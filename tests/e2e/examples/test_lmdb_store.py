@@ -1,4 +1,4 @@
-"""The store over LMDB keeps the contracts of stores."""
+"""Run the store contract tests against the example LMDB store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Alerts and dashboard ask for what a node exports, and the alerts fire when they should."""
+"""Test that the example alerts and dashboard use exported metrics, and that the alerts fire."""
 
 from __future__ import annotations
 

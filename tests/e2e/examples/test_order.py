@@ -1,4 +1,4 @@
-"""examples/order.py goes on after Ctrl-C and `kill -9`."""
+"""Test that examples/order.py resumes after Ctrl-C and after `kill -9`."""
 
 import signal
 import subprocess

@@ -1,4 +1,4 @@
-"""Programs of the manual that no test of their own subject runs."""
+"""Run the example programs in the manual that no other test covers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The programs of the README, and those with `open_node` in the manual, run as printed."""
+"""Run the README's programs and the manual's `open_node` programs exactly as printed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The recovery script of the examples, on the survivor of a cluster of three."""
+"""Test the example recovery script on the only survivor of a three-node cluster."""
 
 import json
 import subprocess

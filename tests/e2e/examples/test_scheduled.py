@@ -1,4 +1,4 @@
-"""The example with a job on one of all workers, under gunicorn."""
+"""Test the scheduled job example under gunicorn: each job runs on only one worker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tour's client: what it concludes from answers that break off."""
+"""Test how the tour example's client handles truncated responses and refused connections."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The tutorial, followed from its first block to its last in one shell.
+"""Run every code block of the tutorial, in order, in a single shell.
 
-Only the ports differ from the page. A `python` block is saved under the name in its first line, an
-`sh` block is run, and a `text` block is the output of the commands before it.
+Only the ports differ from the page. A `python` block is saved under the file name in its first
+line, an `sh` block is executed, and a `text` block is the expected output of the preceding
+commands.
 """
 
 import os

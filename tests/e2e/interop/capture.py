@@ -1,4 +1,4 @@
-"""What Go and Python servers say to each other, recorded and read to the last byte."""
+"""Record the traffic between Go and Python servers, and check that all of it can be decoded."""
 
 from __future__ import annotations
 

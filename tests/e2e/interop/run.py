@@ -1,8 +1,9 @@
-"""Clusters of Go servers with hashicorp/raft and Python servers with this library. Needs Go.
+"""Test clusters that mix Go servers (hashicorp/raft) with Python servers (this library). Needs Go.
 
-`make interop` runs all; `make interop ARGS="replace"` some. Each line says what was seen, and
-whether it is as it should be. Exit status: 0 if everything is, 1 if
-something is not, 2 if Go is not installed.
+`make interop` runs all scenarios, and `make interop ARGS="replace"` runs only the named ones. Each
+output line reports an observation and whether it is as expected.
+
+Exit status: 0 if all checks pass, 1 if any fails, 2 if Go is not installed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Three hosts, each with a node and workers of durable functions, which note what they do.
+"""Test harness: three hosts, each with a node and workers that run durable functions.
 
-A note is one JSON a line in a file that all share. Its moment is of the monotonic clock.
+The workers append events to a shared file, one JSON value per line, with monotonic timestamps.
 """
 
 from __future__ import annotations

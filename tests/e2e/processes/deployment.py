@@ -1,9 +1,11 @@
-"""Hosts get new code one by one under load, in which a step is inserted and another one renamed.
+"""Test a rolling deployment under load that inserts one durable function step and renames another.
 
     python -m tests.e2e.processes.deployment
 
-Runs that are left without their code go back to their first step, as the manual says. Exit status:
-1 if a run fails, does a step twice without being taken back, or mixes old and new steps.
+Runs whose code is no longer deployed are restarted from their first step, as the manual describes.
+
+Exit status: 1 if a run fails, repeats a step without having been restarted, or mixes old and new
+steps.
 """
 
 from __future__ import annotations

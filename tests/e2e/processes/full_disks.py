@@ -1,13 +1,13 @@
-"""Three hosts whose disks are nearly full, under writes of large values; needs root.
+"""Write large values to three hosts whose disks are nearly full. Needs root.
 
     python -m tests.e2e.processes.full_disks --minutes 10
 
-Each node has default settings, and its folder on a small tmpfs that the program mounts and removes.
-A client on each host overwrites a few keys of a shared dict. The log outgrows the disks every few
-seconds, and nobody helps. No client may wait longer than `LONGEST_GAP` for a write, no node may
-end, and at the end each host must have the latest values.
+Each node uses the default settings, and keeps its data directory on a small tmpfs that this script
+mounts and removes. A client on each host overwrites a few keys of a shared dict. The log outgrows
+the disks every few seconds, and no operator intervenes. No write may take longer than
+`LONGEST_GAP`, no node may exit, and every host must have the latest values at the end.
 
-Exit status: 0 when all is well, 1 when something was found (the folder with the logs is kept).
+Exit status: 0 on success, 1 if a check failed (the directory with the logs is kept).
 """
 
 from __future__ import annotations

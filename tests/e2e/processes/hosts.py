@@ -1,4 +1,4 @@
-"""Hosts with a node each, in a process of its own, which can be killed."""
+"""Helpers that run each node in its own `raft serve` process, so that tests can kill it."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from raft.client import RaftClient
 from raft.errors import RaftError
 
 ROOT = Path(__file__).parents[3]
-PATIENCE = 40.0  # seconds
+PATIENCE = 40.0  # seconds to wait for a process to exit
 
 
 class Host:
-    """`raft serve` in a folder, again and again; by default with the shared parts."""
+    """A restartable `raft serve` process. By default it serves the shared primitives."""
 
     def __init__(
         self,
@@ -27,7 +27,7 @@ class Host:
         program: str = "raft.shared:make_node",
         **more: str,
     ) -> None:
-        """Start the node; `more` are variables of its environment."""
+        """Start the node. `more` holds additional environment variables."""
         self.name = name
         self.folder = folder
         self._command = [sys.executable, "-m", "raft", "serve", program]
@@ -44,27 +44,28 @@ class Host:
         self.start()
 
     def start(self) -> None:
-        """Start the node; its clients wait for it."""
+        """Start the node's process, without waiting for it to become ready."""
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 self._command,
                 cwd=self.folder,
                 env=self.environment,
-                stdin=subprocess.DEVNULL,  # a terminal there would change what SIGHUP means
+                # With a terminal on stdin, the node would handle SIGHUP differently.
+                stdin=subprocess.DEVNULL,
                 stderr=log,
             )
 
     def end(self, number: int) -> int:
-        """Send the node a signal; return its exit status."""
+        """Send signal `number` to the node, wait for it to exit, and return its exit status."""
         self.process.send_signal(number)
         return self.process.wait(PATIENCE)
 
     def kill(self) -> None:
-        """End the node at once, as a crash would."""
+        """Kill the node with SIGKILL, to simulate a crash."""
         self.end(signal.SIGKILL)
 
     def command(self, *arguments: str) -> str:
-        """Run an operator's command for this node; return what it says."""
+        """Run a `raft` CLI command against this node, and return its stdout and stderr combined."""
         done = subprocess.run(
             [sys.executable, "-m", "raft", *arguments],
             cwd=self.folder,
@@ -78,14 +79,14 @@ class Host:
 
 
 def start_hosts(folder: Path, program: str = "raft.shared:make_node") -> list[Host]:
-    """Start the nodes of three hosts as one cluster."""
+    """Start a three-node cluster, and return its hosts."""
     names = ["n1", "n2", "n3"]
     members = ",".join(f"{name}={free_address()}" for name in names)
     return [Host(folder, name, members, program) for name in names]
 
 
 def leader_of(hosts: list[Host]) -> Host | None:
-    """Return the host whose node leads, as one of them says."""
+    """Return the leader's host according to the first node that knows a leader, or None."""
     for host in hosts:
         with RaftClient(host.address) as client:
             try:

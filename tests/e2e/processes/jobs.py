@@ -1,12 +1,13 @@
-"""A job that is due each second, on one of twelve processes, while nodes and processes are killed.
+"""Run a job every second on one of twelve workers, while nodes and workers are killed.
 
     python -m tests.e2e.processes.jobs --minutes 5
 
-Three hosts have four workers each. Workers note each run; the nodes tell which due times were
-claimed. No due time may run twice, or while another does. Each of the others was skipped, and
-counted in `turn.missed`, or is `unknown`: its process has ended in it, or before it could begin.
+Three hosts have four workers each. The workers record each execution, and the nodes report which
+scheduled times were claimed. No scheduled time may run twice or overlap with another. One that did
+not run must either be counted as skipped in `turn.missed`, or be `unknown`, which means that its
+worker died before or during the job.
 
-Exit status: 0 when all is well, 1 when something was found (the folder with the logs is kept).
+Exit status: 0 on success, 1 if a check failed (the directory with the logs is kept).
 """
 
 from __future__ import annotations

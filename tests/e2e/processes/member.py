@@ -1,6 +1,7 @@
-"""The server of the benchmarks, which also watches its memory, and how long it hears no leader.
+"""The benchmark server, extended to track its memory use and its time without leader contact.
 
-Its state machine is small, however large its snapshots are: the process's memory is the library's.
+The state machine stays small however large its snapshots are, so the process's memory use reflects
+that of the library.
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
-"""A shop in Flask on three hosts takes orders, while processes, nodes and hosts restart.
+"""Place orders in a Flask shop on three hosts, while processes, nodes and hosts restart.
 
     python -m tests.e2e.processes.orders --orders 1000 --minutes 10
 
-Half of the orders are approved. Half way through, the hosts get code with one more step. The bank
-refuses a key that it has seen. Exit status: 1 unless each order is paid once, and sent once if and
-only if it was approved, and each look at an order has said why it is not further.
+Half of the orders are approved. Halfway through, the hosts are upgraded to code with an additional
+step. The fake bank rejects idempotency keys that it has already seen.
+
+Exit status: 1 unless every order is paid once, exactly the approved orders are shipped once, and
+every status query explains what the order is waiting for.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The node of the web examples, with the quick timeouts of docs/performance.md."""
+"""Node factory for the web examples that uses the short timeouts from docs/performance.md."""
 
 from __future__ import annotations
 

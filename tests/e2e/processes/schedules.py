@@ -1,8 +1,9 @@
-"""A durable function that is due each second, on one of six workers, which are killed.
+"""Schedule a durable function every second on six workers, while workers are killed.
 
     python -m tests.e2e.processes.schedules --minutes 5
 
-Exit status: 1 if a due time has two runs, or none. It may be tried twice, if its worker was killed.
+Exit status: 1 if any scheduled time has two runs or none. A run may be attempted twice if its
+worker was killed.
 """
 
 from __future__ import annotations

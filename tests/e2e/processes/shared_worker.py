@@ -1,7 +1,8 @@
-"""A process that holds a lock, for `test_shared_processes.py`: ADDRESS TTL FILE.
+"""Lock holder process for `test_shared_processes.py`. Arguments: ADDRESS TTL FILE.
 
-It prints its token. After a line on standard input it writes the token to a file that refuses lower
-ones, and prints whether that was refused and how the lock ended.
+The process acquires a lock and prints its fencing token. After reading a line from stdin, it writes
+the token to a file that rejects lower tokens. It then prints whether the write was rejected, and
+how the lock ended.
 """
 
 import sys

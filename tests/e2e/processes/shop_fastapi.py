@@ -1,4 +1,4 @@
-"""The same application as `shop_flask.py` in coroutines, with FastAPI."""
+"""An asyncio version of the application in `shop_flask.py`, built with FastAPI."""
 
 from fastapi import FastAPI
 

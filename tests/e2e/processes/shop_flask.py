@@ -1,4 +1,4 @@
-"""A Flask application with a lock, a flag, a counter and a cache, for `visitors.py`."""
+"""A Flask application that uses a shared lock, flag, counter and cache. Used by `visitors.py`."""
 
 import os
 

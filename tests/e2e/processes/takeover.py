@@ -1,9 +1,12 @@
-"""How soon a durable function goes on after its worker is killed, and after its host is lost.
+"""Measure how soon a durable function resumes after its worker is killed or its host is lost.
 
     python -m tests.e2e.processes.takeover --rounds 20
 
-A host is lost by SIGSTOP for its node and its worker, so that no connection ends. Every other time
-that host leads. Exit status: 1 if it took more than 1 s, or 5 s, or a finished step ran again.
+Host loss is simulated by sending SIGSTOP to the node and its worker, so that no connection is
+closed. In every second round, the lost host is the leader.
+
+Exit status: 1 if resuming took more than 1 s (killed worker) or 5 s (lost host), or if a completed
+step ran again.
 """
 
 from __future__ import annotations

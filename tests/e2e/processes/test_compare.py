@@ -1,4 +1,4 @@
-"""The trials of docs/compare.md end for this library as that page says."""
+"""Test that this library behaves in the experiments of docs/compare.md as that page reports."""
 
 import signal
 import sys

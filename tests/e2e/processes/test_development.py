@@ -1,4 +1,4 @@
-"""`raft serve` without arguments, and programs that find its node."""
+"""Test `raft serve` without arguments, and that programs find its node automatically."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that is closed when Python ends: its threads do not run any more."""
+"""Test closing a node during interpreter shutdown, when its threads no longer run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The check of the job that is due each second."""
+"""Test the checker that `jobs.py` uses to find duplicated or lost job executions."""
 
 from __future__ import annotations
 

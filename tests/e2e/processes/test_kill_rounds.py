@@ -1,4 +1,4 @@
-"""Three processes with SQLite on disk; `kill -9` ten times while a client writes all along."""
+"""Test that no acknowledged write is lost in ten rounds of `kill -9` on a three-node cluster."""
 
 from __future__ import annotations
 

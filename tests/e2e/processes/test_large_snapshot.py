@@ -1,4 +1,4 @@
-"""A follower that was down while the log was compacted comes back by a 200 MB snapshot over TCP."""
+"""Test that a follower that missed a log compaction catches up by a 200 MB snapshot over TCP."""
 
 from __future__ import annotations
 

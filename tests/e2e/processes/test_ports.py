@@ -1,4 +1,4 @@
-"""The ports of `raft serve` for probes and for programs of other machines."""
+"""Test the `raft serve` ports for health probes and remote clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raft serve`: nodes as services, used by other processes, through restarts and crashes."""
+"""Test `raft serve` with clients in other processes, across restarts and crashes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The recipe of docs/servers.md for a node as a service, run as it stands there."""
+"""Run the recipe in docs/servers.md for running a node as a service, exactly as printed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `raft serve` does about signals, and what it tells systemd."""
+"""Test the signal handling and systemd notifications of `raft serve`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Shared parts in processes that are killed, and beside nodes that are.
+"""Test the shared primitives while client processes and nodes are killed.
 
-`RAFT_TEST_ROUNDS=20 pytest -s tests/e2e/processes/test_shared_processes.py -k killed_owner` has more
-kills than the tests of every day, and prints how long the others waited.
+To run more rounds than the default, and print how long the other processes waited:
+
+    RAFT_TEST_ROUNDS=20 pytest -s tests/e2e/processes/test_shared_processes.py -k killed_owner
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A new process takes over from an old one, as in a restart of a web server."""
+"""Test that a new process can take over a store from an old one, as in a web server restart."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A walk over all shared parts as applications use them, while their node comes and goes.
+"""Exercise all shared primitives as an application would, while their node stops and restarts.
 
-Objects are made at the top of a module. Threads, tasks, forked and spawned workers use them, and
-leave by exceptions, `sys.exit` and Ctrl-C.
+The objects are created at module level. Threads, asyncio tasks, and forked and spawned workers use
+them, and exit through exceptions, `sys.exit` and Ctrl-C.
 """
 
 from __future__ import annotations

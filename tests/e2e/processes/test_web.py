@@ -1,4 +1,4 @@
-"""The web applications of the examples, on three hosts each."""
+"""Test the example web applications, each on three hosts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The applications of docs/servers.md and docs/asyncio.md with the shared parts, as they stand."""
+"""Run the `raft.shared` applications in docs/servers.md and docs/asyncio.md as printed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node inside gunicorn and uWSGI, by the recipes of docs/servers.md as they stand there."""
+"""Test the recipes in docs/servers.md for embedding a node in gunicorn and uWSGI."""
 
 from __future__ import annotations
 

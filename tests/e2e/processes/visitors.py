@@ -1,13 +1,14 @@
-"""What visitors of applications with shared parts see while nodes are killed, and at a restore.
+"""Check the responses of web applications that use `raft.shared` during node kills and a restore.
 
     pip install fastapi uvicorn
     python -m tests.e2e.processes.visitors --seconds 60
 
-Three hosts have a node each. On the first a Flask application runs under `gunicorn --preload` with
-two forked workers, on the second the same with FastAPI. Nodes are killed in turn and start again a
-second later, and a flag changes all along. Then a backup is taken and restored. Ends with 1 if,
-before that, a visitor got an error, or two visitors the same number. A restore takes back what was
-under way, so its errors are only shown.
+Three hosts run one node each. The first also runs a Flask application under `gunicorn --preload`
+with two forked workers, and the second runs the FastAPI equivalent. Nodes are killed in turn and
+restarted a second later, while a flag keeps changing. Finally, a backup is taken and restored.
+
+Exit status: 1 if, before the restore, a request failed or two requests got the same counter value.
+A restore rolls back operations in progress, so errors during the restore are only printed.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ from tests.e2e.processes.hosts import PATIENCE, ROOT, Host, start_hosts
 
 VISITORS = 4  # of each application, at a time
 SERVERS = {
-    "flask": "gunicorn --preload --workers=2 --threads=4 --bind={} tests.e2e.processes.shop_flask:app",
+    "flask": (
+        "gunicorn --preload --workers=2 --threads=4 --bind={} tests.e2e.processes.shop_flask:app"
+    ),
     "fastapi": "uvicorn --host=127.0.0.1 --port={} tests.e2e.processes.shop_fastapi:app",
 }
 

@@ -1,7 +1,7 @@
-"""All shared parts as applications use them: made at the top of a module, for `test_walk.py`.
+"""Application for `test_walk.py` that creates every shared primitive at module level.
 
-For each line of standard input, such as "fork exit 3", somebody uses all parts and ends like this,
-in a place such as a forked worker, and a line says how many uses there were or what went wrong.
+Each line on stdin, such as "fork exit 3", says where to use the primitives (here, in a forked
+worker) and how to exit. The application replies with one line: the number of uses, or the error.
 """
 
 from __future__ import annotations

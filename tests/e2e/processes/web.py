@@ -1,9 +1,10 @@
-"""Load on a web application of three hosts, while their nodes are killed and rolled.
+"""Load-test a web application on three hosts during node kills and rolling restarts.
 
     python -m tests.e2e.processes.web --seconds 60
 
-Each host has a node in a process of its own, and gunicorn with two workers of four threads. Clients
-count up by HTTP. One that gets no answer asks the next host, with the same `Idempotency-Key`.
+Each host runs a node in its own process, and gunicorn with two workers of four threads each.
+Clients increment a counter over HTTP. A client that gets no response retries on the next host with
+the same `Idempotency-Key`.
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
-"""A model of a disk that loses power: which states may be found after it, at each point.
+"""A disk model that generates the states that a power failure can leave behind.
 
-- What was written to a file, its size included, is sure to be there once the file was synced after
-  it; names once their folder was. A sync of a file does not keep its name, nor the other way round.
-- Of what was not synced any part may be there, in any order: each write whole, not at all, in some
-  of the sectors it touches (512 or 4,096 bytes), or as zeros where it made the file longer; each
-  change of a size or of a name for itself, whatever came before it. A rename happens or does not.
-- Sectors change as a whole, and nothing changes outside of what was written (SQLite calls that
-  "powersafe overwrite", and expects it of disks unless told otherwise).
+- A file's data and size are durable once the file is synced. A file's name is durable once its
+  directory is synced. Neither sync implies the other.
+- Any subset of the unsynced operations may survive, in any order. A write may survive completely,
+  not at all, in only some of its sectors (512 or 4,096 bytes), or as zeros where it extended the
+  file. Each change of a size or name survives independently of earlier ones. Renames are atomic.
+- Sector writes are atomic, and bytes outside the written range never change. SQLite calls this
+  "powersafe overwrite", and assumes it by default.
 
-File systems keep more of an order than this, so some of these states will not be seen; none of
-what they may leave is missing, but for contents that nobody wrote.
+Real file systems preserve more ordering, so some of these states never occur in practice. The model
+covers every state that they can leave, except for file contents that were never written.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
-"""Flip single bits in the files of a stopped store: is each noticed that matters?
+"""Flip single bits in the files of a stopped store, and check that harmful flips are detected.
 
     python -m tests.faults.crash.flips --flips N
 
-Each flip is made in a copy of a store's files, which is then opened, read, written to and read
-again. It is harmless if everything comes back as it was, and detected if there was an error or an
-entry that does not match its checksum before. Anything else is silent: an entry, vote or value that
-is gone, or another one. Exit status 1 if there was any.
+Each flip is made in a copy of the store's files, which is then opened, read, written to and read
+again. A flip is harmless if all data is unchanged, and detected if an error or a checksum mismatch
+comes first. Any other flip is silent: an entry, vote or value was lost or altered. The exit status
+is 1 if there was a silent flip.
 
-These stores are tried: one that was closed; one whose process was killed, with its last writes in
-the write-ahead log; that one without its mark, as the loss of power may leave it; and a
-`SegmentLog` whose process was killed. Without the mark, the last transaction of the write-ahead log
-has no guard, so that silence is counted and no failure.
+Four stores are tested: a cleanly closed one; one whose process was killed with its last writes in
+the write-ahead log; the same without its high-water mark, as a power failure may leave it; and a
+`SegmentLog` whose process was killed. Without the mark, nothing protects the last transaction in
+the write-ahead log, so silent flips there are counted but are not failures.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What a program does to the files of one folder, in order: recorded by strace, read back here.
+"""Record a program's file operations in one directory with strace, and parse the trace.
 
-The kernel's border is the one place that nothing gets past, whichever library calls. What strace
-shows of the folder and this module does not know is an error, never passed over.
+Tracing system calls captures every operation, whichever library makes it. An unrecognized system
+call on the directory is an error and is never skipped.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
-"""Lose power at every point of what the stores do, and see what is found: `make crash-images`.
+"""Simulate a power failure at every point of the stores' workloads (`make crash-images`).
 
-Each scenario of `workload` is run once under strace. What it wrote and synced is then played back
-on the model of `disk`, and at each point states that a crash may leave there, images, are drawn:
-only what is durable, all that was written, and parts of it. Each is made a real folder, in memory
-where there is such a file system, and opened by the stores. It must hold what had been
-acknowledged, nothing that was never written, and take new entries or snapshots. A call that had
-begun and not returned may have been made or not, whole.
+Each scenario in `workload` runs once under strace. Its writes and syncs are then replayed on the
+model in `disk`. At each point, crash images (states that a crash could leave) are sampled: only the
+durable data, all written data, and subsets in between. Each image is written to a real directory,
+on an in-memory file system if there is one, and opened by the stores. It must contain everything
+that was acknowledged and nothing that was never written, and must accept new entries or snapshots.
+A call that was in progress must have taken effect completely or not at all.
 
-Exit status: 0 when nothing was lost in at least the wanted number of different images, 1 when
-something was, 2 when the check itself cannot be made.
+Exit status: 0 if the requested number of distinct images lost nothing, 1 if data was lost, 2 if the
+check could not be run.
 """
 
 from __future__ import annotations

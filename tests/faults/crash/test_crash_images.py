@@ -1,4 +1,4 @@
-"""Power lost at some points of what the stores do; `make crash-images` tries them at all."""
+"""Test a sample of simulated power failures. `make crash-images` tests every crash point."""
 
 import itertools
 import os

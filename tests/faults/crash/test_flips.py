@@ -1,4 +1,4 @@
-"""Some flipped bits; `python -m tests.faults.crash.flips` flips many more."""
+"""Test a sample of bit flips. `python -m tests.faults.crash.flips` tests many more."""
 
 import random
 from collections import Counter

@@ -1,10 +1,10 @@
-"""What is recorded: programs that use the stores, step by step, and the state after each step.
+"""Store workloads for the crash tests, with the expected state after each step.
 
     python -m tests.faults.crash.workload SCENARIO FOLDER MARKS
 
-A scenario is a list of phases, each a process of its own, that all work on one folder. Each begins
-by opening the stores, and ends by closing them or by dying. A step is announced before it begins
-and acknowledged when it has returned: what it wrote must be found from then on.
+A scenario is a list of phases that work on the same directory, each in its own process. A phase
+opens the stores, and ends by closing them or by crashing. A step is announced before it starts and
+acknowledged when it returns. From then on, its writes must survive a crash.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""What one input may cost others: time in which no other thread runs, and memory.
+"""Measure how long one fuzz input blocks other threads, and how much memory it uses.
 
-A call into C holds the interpreter's lock until it returns, so the longest one is the longest time
-for which all other threads stand still. It is measured in processor time of this thread, so that
-other programs on the machine do not count.
+A call into C holds the GIL until it returns, so the longest such call is the longest stall of all
+other threads. It is measured in this thread's CPU time, to exclude other load on the machine.
 """
 
 from __future__ import annotations

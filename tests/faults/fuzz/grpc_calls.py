@@ -1,8 +1,8 @@
-"""Hostile messages in gRPC's calls, and a node that takes them.
+"""Fuzz inputs and target node for the gRPC transport.
 
-HTTP/2 is gRPC's own concern: what is changed here is what a call carries, and how many messages it
-has. An input is all messages of one call, each after its length. How long a message holds up other
-threads is measured with the native protocol, which has the same decoder.
+HTTP/2 framing is left to gRPC. Only the payload and the number of messages in a call are mutated.
+An input consists of all messages of one call, each prefixed with its length. Thread stalls are
+measured with the native protocol instead, which uses the same decoder.
 """
 
 from __future__ import annotations

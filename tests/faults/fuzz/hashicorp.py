@@ -1,4 +1,4 @@
-"""Hostile input in the protocol of hashicorp/raft, and a node that listens to it."""
+"""Fuzz inputs and target node for the hashicorp/raft wire protocol."""
 
 from __future__ import annotations
 

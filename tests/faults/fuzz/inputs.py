@@ -1,7 +1,7 @@
-"""Bytes that a hostile peer might send, from a seed: whole conversations, mostly almost right.
+"""Generate fuzz inputs for the native protocol from a seed.
 
-What begins right gets further than what is wrong at once, so most inputs are made of well-formed
-greetings and frames in which one thing is changed: a bit, a length, a CBOR item, the order.
+Input that starts out valid reaches deeper code. Most inputs are therefore well-formed handshakes
+and frames with one mutation: a bit, a length, a CBOR item, or the order.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A whole node behind a listener, on the caller's own thread, and what must hold whatever comes in.
+"""Fuzz target: a complete node and its listener on the calling thread, with invariant checks.
 
-The streams are in memory and time is virtual, so a connection costs less than a millisecond; all
-else is the shipped code: accepting, greetings, frames, codec, inbox, roles, stores of memory.
+Streams are in memory and time is virtual, so a connection takes less than a millisecond. Everything
+else is production code: accept loop, handshake, framing, codec, inbox, roles and in-memory stores.
 """
 
 from __future__ import annotations

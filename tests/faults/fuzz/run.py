@@ -1,9 +1,10 @@
-"""Feed hostile input to the listeners: `make fuzz INPUTS=n`, for each protocol so many.
+"""Fuzz the listeners. `make fuzz INPUTS=n` sends n inputs for each protocol.
 
-Nothing that comes in may end a thread or the node, leave a connection open, take memory out of
-proportion, or keep an honest peer from being served. Inputs come in batches of a hundred, each
-from a seed of its own and against a node of its own; a failure prints the command that repeats its
-batch. Exit status: 0 when all is well, 1 when something was found.
+No input may kill a thread or the node, leak a connection, use disproportionate memory, or prevent a
+well-behaved peer from being served. Inputs run in batches of 100, each with its own seed and a
+fresh node. A failure prints the command that reproduces its batch.
+
+Exit status: 0 on success, 1 if a check failed.
 """
 
 from __future__ import annotations

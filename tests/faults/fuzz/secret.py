@@ -1,7 +1,8 @@
-"""A listener that wants a shared secret, and a hostile peer that has seen others use it.
+"""Fuzz target: a listener that requires a shared secret.
 
-It knows the mark, and which secret is meant, from the wire; not the secret. What it says after the
-handshake must end the connection before any of it is taken for data.
+The fuzzing peer knows what is visible on the wire (the magic bytes and the secret's identifier),
+but not the secret. Whatever it sends after the handshake must close the connection before any of it
+is accepted as data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Streams that a listener secures before it takes anything for data, and what must hold then."""
+"""Base fuzz target and invariant checks for streams that authenticate before accepting data."""
 
 from __future__ import annotations
 

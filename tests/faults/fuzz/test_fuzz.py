@@ -1,4 +1,4 @@
-"""A small dose of `make fuzz`, and floods of connections against a live cluster."""
+"""Run a short version of `make fuzz`, and flood a live test cluster with connections."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A TLS listener's streams, and what a hostile peer says to them before it has proved who it is.
+"""Fuzz target: the TLS handshake of a listener, with an unauthenticated peer.
 
-What comes after the handshake is the native protocol again, from a peer whose id is known.
+Traffic after the handshake is not fuzzed here: it is the native protocol, from a known peer.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The mutants of a file: every small change of its syntax tree that breaks a rule.
+"""Generate the mutants of a source file by making small changes to its syntax tree.
 
-Conditions become constant, bounds move by one, halves of an `and` or `or` fall away, and calls and
-assignments to attributes are left out. What only tells people something stays as it is.
+Mutations make conditions constant, shift bounds by one, drop operands of `and` and `or`, and remove
+calls and attribute assignments. Code that only produces diagnostics is not mutated.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
-"""Break the code that decides, one change at a time: do the tests notice? `make mutants`.
+"""Run mutation tests on the consensus code (`make mutants`).
 
-The mutants come from the syntax trees of all modules of the engine and the roles, and a seed draws
-some of them. Each is made in a temporary copy of the tree, where the tests of its file run, then
-those of the engine, the roles and the paper's claims, until the first failure. A test that hangs
-counts as one that failed. Survivors are printed: a rule that no test holds to, or a change that
-nobody could see.
+Mutants are generated from all modules of the engine and the roles, and sampled with a seed. Each is
+applied to a temporary copy of the tree. The tests of the mutated file run first, then those of the
+engine, the roles and the paper's claims, until one fails. A test that hangs counts as a failure.
+Surviving mutants are printed: each is either an untested rule or a change with no visible effect.
 
-Exit status: 0 when enough are caught, 1 when fewer, 2 when the tests fail without any mutant.
+Exit status: 0 if enough mutants are killed, 1 if too few are, 2 if the tests fail without a mutant.
 """
 
 from __future__ import annotations

@@ -1,3 +1,5 @@
+"""Test how mutants are generated and sampled."""
+
 import ast
 
 from tests.faults.mutants.mutants import mutants_of

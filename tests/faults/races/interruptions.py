@@ -1,12 +1,13 @@
-"""Signal handlers in the midst of every public call: they raise, or use the node themselves.
+"""Interrupt every public call with signal handlers that raise an exception or call the node.
 
-`make interrupts` makes each call of `Raft`, `RaftClient` and the stores again
-and again. Each time something happens at another point of it: first an exception, as of Ctrl-C or a
-time limit, then a call from a handler. Python runs handlers where a function begins, and after a
-call of one that is written in C. Afterwards the same object must work as before.
+`make interrupts` repeats each call of `Raft`, `RaftClient` and the stores, and interrupts it at a
+different point each time: first with an exception, as from Ctrl-C or a timeout, and then with a
+reentrant call. The points are those where Python runs signal handlers: on function entry, and after
+a call to a C function. Afterwards, the object must still work.
 
-`--share` takes a part of the points by chance, and `--only` the calls with such a name. Exit
-status: 0 when all went well, 1 when not.
+`--share` tests a random fraction of the points, and `--only` selects calls by name.
+
+Exit status: 0 on success, 1 if a check failed.
 """
 
 from __future__ import annotations

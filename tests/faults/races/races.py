@@ -1,10 +1,11 @@
-"""Starts, transfers and shutdowns that race with every public call: each must be answered in time.
+"""Race every public call against node starts, leadership transfers and shutdowns.
 
-`make races COUNT=n`: so many times three nodes on real threads are started and asked for anything
-by several threads at once, from before there is a leader until after the shutdown; meanwhile
-leaders hand over, and nodes are shut down and started again. A call that blocks must return by its
-own deadline and a second more, every future must have been answered when its node has shut down,
-and no thread may be left. Exit status: 0 when all was so, 1 when not.
+`make races COUNT=n` runs n rounds. Each round starts three nodes on real threads. Several threads
+call them, from before the first election until after shutdown, while leadership is transferred and
+nodes are restarted. A blocking call must return within one second of its deadline, every future
+must be complete once its node has shut down, and no thread may leak.
+
+Exit status: 0 on success, 1 if a check failed.
 """
 
 from __future__ import annotations
@@ -160,7 +161,7 @@ class Race:
             member = chance.choice(members)
             failures = [m.node.failure for m in members if m.node.failure is not None]
             if failures:
-                # A restore that never was committed, and a leader that shows it (departure 19).
+                # A node may halt because of a user restore that was never committed.
                 if not isinstance(failures[0], UnsettledSnapshotError):
                     self._faults.append(f"a node died of {failures[0]!r}")
                 return

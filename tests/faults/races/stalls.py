@@ -1,12 +1,13 @@
-"""An interpreter that stands still again and again, under load, must cost no election.
+"""Check that repeated interpreter stalls under load do not cause elections.
 
-`make stalls MINUTES=n`: two clusters of three durable processes at default timeouts, with clients.
-In one, every process has its interpreter's lock held for 200 ms again and again, half of the time;
-in the other for 600 ms every five seconds, which is longer than the leader's lease; there the
-followers take turns: a leader whose whole quorum stands still for a lease must step down. A C
-extension that computes without letting go of the lock does the same. A server may ask by a pre-vote
-whether it could win, in vain: that is counted. Exit status: 0 when neither cluster had an election,
-1 when one had, 2 when the check could not be made.
+`make stalls MINUTES=n` runs two clusters with clients, each of three processes with durable stores
+and default timeouts. The stalls hold the GIL, as a busy C extension would. In the first cluster,
+every process stalls for 200 ms at a time, for half of the run. In the second, processes stall for
+600 ms every five seconds, which exceeds the leader lease. There the followers take turns, because a
+leader must step down if its whole quorum stalls for a full lease. Failed pre-votes are allowed, and
+are counted.
+
+Exit status: 0 if neither cluster held an election, 1 if one did, 2 if the check could not be run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A sample of `make interrupts`, which interrupts every public call at each of its points."""
+"""Run a sample of `make interrupts`, which interrupts public calls with signal handlers."""
 
 import subprocess
 import sys

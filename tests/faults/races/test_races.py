@@ -1,4 +1,4 @@
-"""A small dose of `make races`; the whole of it finds what happens once in a thousand times."""
+"""Run a short version of `make races`. The full run is needed to find rare races."""
 
 import pytest
 

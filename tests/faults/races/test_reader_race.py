@@ -1,4 +1,4 @@
-"""A read that comes in the very moment in which what it waits for is applied."""
+"""Test a read that arrives just as the entry that it waits for is being applied."""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""What is looked at after each step of a node, and what may be harmed."""
+"""Test the checks that the simulated cluster runs after each step, and its limits on faults."""
 
 import io
 

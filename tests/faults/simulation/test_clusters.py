@@ -1,4 +1,4 @@
-"""Whole clusters from a seed: elections, faults, recovery; and the same again, bit for bit."""
+"""Test that seeded cluster simulations keep all invariants and are exactly reproducible."""
 
 import gc
 import os

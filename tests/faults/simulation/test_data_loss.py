@@ -1,4 +1,4 @@
-"""The runs about forgetting."""
+"""Test the simulations in which servers lose data or restart from an old copy of their disk."""
 
 import pytest
 

@@ -1,9 +1,9 @@
-"""The fuzz scenarios of the original (FUZ-01 to FUZ-09), each from a seed, in virtual time.
+"""Run the fuzz scenarios of hashicorp/raft (FUZ-01 to FUZ-09) with seeds, in virtual time.
 
-Elections take seconds, as by default, and there are no snapshots, so that at the end each log is
-whole. The original sends ten thousand commands; a tenth of them is enough to fill every window.
-While a world runs, every violation of a safety property ends it (`raft.testing.invariants`): two
-leaders of one term, a vote given twice, entries that differ.
+The timeouts are the defaults, so elections take seconds. Snapshots are off, so every log is
+complete at the end. hashicorp/raft sends 10,000 commands, but 1,000 are enough to fill every
+replication window. A simulation stops at the first safety violation (see
+`raft.testing.invariants`), such as two leaders in one term, a double vote, or diverging entries.
 """
 
 from __future__ import annotations

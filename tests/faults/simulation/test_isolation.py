@@ -1,4 +1,4 @@
-"""Runs about service: their disks, their checks, and a few seeds."""
+"""Test the fault isolation (service) simulations: their disks, their checks, and a few seeds."""
 
 import math
 

@@ -1,4 +1,4 @@
-"""Faults that are made of several: each gets the cluster into the state that it is there for."""
+"""Test that each compound fault puts the simulated cluster into its intended state."""
 
 import pytest
 

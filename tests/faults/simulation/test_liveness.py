@@ -1,4 +1,4 @@
-"""What must happen in time: service by those who are left, and what a busy leader has to do."""
+"""Test the simulation's liveness checks for a degraded cluster and for a busy leader."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The simulated network and disk: what gets through, what a crash leaves."""
+"""Test message delivery on the simulated network, and crash behavior of the simulated disk."""
 
 import io
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The client oracle: each lie to a client is found, and nothing else is."""
+"""Test that the client oracle detects incorrect client results, without false positives."""
 
 import io
 

@@ -1,4 +1,4 @@
-"""The simulated runtime: what its objects promise, and that one seed means one run."""
+"""Test the simulated runtime's synchronization primitives, and that a seed determines the run."""
 
 import concurrent.futures
 import queue

@@ -1,4 +1,4 @@
-"""The catalogue of seeded bugs fits the sources; `make bugs` shows that each bug is found."""
+"""Test that every seeded bug applies to the sources. `make bugs` checks that each is detected."""
 
 import json
 from contextlib import nullcontext

@@ -1,4 +1,4 @@
-"""Whole clusters where something is slow, or large messages vanish."""
+"""Test simulated clusters with slow components, or with links that drop large messages."""
 
 import pytest
 

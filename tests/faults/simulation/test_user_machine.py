@@ -1,4 +1,4 @@
-"""`simulate` finds what makes a user's state machine differ between replicas."""
+"""Test that `simulate` detects nondeterminism in a user's state machine."""
 
 from __future__ import annotations
 

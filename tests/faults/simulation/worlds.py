@@ -1,4 +1,4 @@
-"""Simulations that tests run in, and clusters that lead, for those that see what comes next."""
+"""Helpers that run a test inside a simulation, or against a simulated cluster with a leader."""
 
 import inspect
 from functools import wraps
@@ -8,9 +8,10 @@ from raft.testing.simulation.runtime import Scheduler
 
 
 def first_task(make):
-    """Return a decorator: the test runs as the first task of a simulation of its own.
+    """Return a decorator that runs a test as the first task of a new simulation.
 
-    It gets `make(scheduler)`, and then its parameters; one named `seed` is the simulation's.
+    The test receives `make(scheduler)`, followed by its pytest parameters. A parameter named `seed`
+    also seeds the simulation.
     """
 
     def decorate(test):
@@ -21,14 +22,19 @@ def first_task(make):
 
         signature = inspect.signature(test)
         _, *others = signature.parameters.values()
-        run.__signature__ = signature.replace(parameters=others)  # what pytest has to give
+        # Hide the first parameter, so that pytest does not treat it as a fixture.
+        run.__signature__ = signature.replace(parameters=others)
         return run
 
     return decorate
 
 
 def in_led_cluster(story, count=3, *, seed=1, commands=1, configure=lambda _: None):
-    """Run `story(cluster, leader)` once a leader has committed so many; return its answer."""
+    """Call `story(cluster, leader)` in a new simulated cluster, and return its result.
+
+    The call is made once a leader has committed `commands` commands. The safety invariants are
+    checked afterwards.
+    """
     scheduler = Scheduler(seed)
     cluster = SimCluster(scheduler, configure)
     servers = [cluster.add() for _ in range(count)]

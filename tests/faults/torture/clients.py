@@ -1,4 +1,4 @@
-"""Clients of the torture bench: they write, read and compare-and-set, and note what they saw."""
+"""Torture test clients, which write, read and compare-and-set, and record their history."""
 
 from __future__ import annotations
 

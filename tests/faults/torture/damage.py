@@ -1,7 +1,8 @@
-"""A disk that returns other bytes than it was given, or none: damaged entries in one server's log.
+"""Corrupt entries in one server's log for the torture test, or make them unreadable.
 
-Entries are damaged in SQLite's file and in those of a `SegmentLog`. The server may refuse to start
-if nobody else can have them. Then its disk gets the old bytes back, and all must be there.
+Both SQLite files and `SegmentLog` files are corrupted. The server may refuse to start if no other
+server can have the entries. In that case the original bytes are restored, and no data may be
+missing.
 """
 
 from __future__ import annotations

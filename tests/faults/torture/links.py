@@ -1,11 +1,14 @@
-"""All links between the servers of the bench, in one process: one proxy for each directed link.
+"""Fault-injecting proxies for the torture test: one per directed link, all in one process.
 
-Run as `python -m tests.faults.torture.links SERVERS FOLDER`, SERVERS being the JSON of {id: host:port},
-and FOLDER a place to record everything, or "". It obeys one JSON a line and answers each with one:
-to `ports` with {from: {to: port}}, to all others with null. What server `a` says to
-server `b` travels on the connections that `a` dialed, and as answers on those that `b` dialed: a
-way that is closed holds both up. What is held up is not lost, as in any network that TCP runs on;
-`cut` ends the connections.
+    python -m tests.faults.torture.links SERVERS FOLDER
+
+SERVERS is a JSON object {id: host:port}. FOLDER is a directory in which to record all traffic, or
+"". The process reads one JSON command per line and replies to each: {from: {to: port}} for `ports`,
+and null for all others.
+
+Traffic from server `a` to server `b` consists of requests on connections that `a` dialed and
+responses on connections that `b` dialed. Blocking that direction holds up both. As with real TCP,
+blocked data is delayed but not lost. `cut` closes the connections.
 """
 
 from __future__ import annotations

@@ -1,11 +1,14 @@
-"""One durable server in a process of its own, with a port for the clients of the torture bench.
+"""A torture test server: one node with durable stores in its own process, with a client port.
 
-Run as `python -m tests.faults.torture.member SETTINGS`, SETTINGS being the JSON of `Settings`. It prints
-the port when it is ready, and ends with its standard input, so that it never outlives the bench.
-Clients send one JSON a line, and get one back: {"ok": answer}, or {"refused": why, "leader": id}
-when there was certainly no effect, or {"unknown": why}.
+    python -m tests.faults.torture.member SETTINGS
 
-It runs with released sources of `raft`, too, so it imports where it is needed what some lack.
+SETTINGS is a `Settings` object as JSON. The process prints its port when it is ready. It exits when
+stdin closes, so that it never outlives the test. Clients send one JSON request per line. The
+response is {"ok": result}, {"refused": reason, "leader": id} if the request certainly had no
+effect, or {"unknown": reason}.
+
+This module also runs against released versions of `raft`, so names that some releases lack are
+imported only where they are used.
 """
 
 from __future__ import annotations

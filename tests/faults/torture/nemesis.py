@@ -1,4 +1,4 @@
-"""What goes wrong in the torture bench: which fault when, and how all of them are undone."""
+"""The torture test's nemesis, which chooses faults, injects them, and repairs them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""What operators do to a running cluster: several things in a row, then a quiet moment.
+"""Operator actions for the torture test: bursts of cluster changes, each followed by a pause.
 
-All run then that should, or all but one, and the network is whole. So a leader must be there, and
-take a write, within `WRITE_SECONDS`. Who was removed stays out until somebody adds it.
+During a pause the network is healthy, and at most one server that should be running is down. A
+leader must therefore accept a write within `WRITE_SECONDS`. A removed server stays out of the
+cluster until it is added again.
 """
 
 from __future__ import annotations

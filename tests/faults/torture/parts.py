@@ -1,8 +1,10 @@
-"""Processes that use shared locks, queues and counters under faults, and a check of their notes.
+"""Torture test workers that use shared locks, queues and counters, and a checker for their events.
 
-The bench kills and stops them, too. Run as `python -m tests.faults.torture.parts ADDRESS NOTES SEED`, also
-with released sources of `raft`. A note is one JSON a line; its moments are of the monotonic clock,
-which all processes see.
+    python -m tests.faults.torture.parts ADDRESS NOTES SEED
+
+The torture test also kills and pauses the workers, and may run them against released versions of
+`raft`. Events are written to NOTES, one JSON value per line. Their timestamps come from the
+monotonic clock, which all processes share.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Asks Porcupine, a checker that others wrote, about the same histories; it needs Go."""
+"""Cross-check client histories with Porcupine, a third-party linearizability checker. Needs Go."""
 
 from __future__ import annotations
 

@@ -1,20 +1,23 @@
-"""Real processes under every fault that the bench knows, and a check of all that clients saw.
+"""Run the torture test: inject faults into real processes, and check the clients' history.
 
-`make torture MINUTES=n` runs three servers for half of the time and five for the other half: each a
-process with SQLite on disk, a proxy for each directed link between them, clients, a nemesis. At the
-end everything is repaired; all servers must be voters of one cluster with equal states, every key
-is read once more, and the history must be linearizable. What was refused as certainly not applied
-is no part of the history: should it show all the same, a read has seen a value that nobody wrote.
-With `--members` an operator takes the place of the nemesis, and changes the cluster as users do.
-With `--shared` clients use a shared dict, and processes that are killed and stopped, too, take
-locks and items of a queue. With `--runs` these processes run durable functions instead.
-With `--mixed` every other server is the Go program of benchmarks/hashicorp, which takes the same
-orders, and has the same commands, snapshots and states.
-With `--released NAME` every other server runs the sources that tests/released keeps under that
-name, and so do half of the processes of `--shared`.
+`make torture MINUTES=n` runs three servers for half of the time and five for the other half. Each
+server is a process with SQLite on disk, and each directed link goes through a proxy. Clients send
+requests while a nemesis injects faults. At the end, all faults are repaired and every key is read
+once more. All servers must then be voters of one cluster with equal state, and the history must be
+linearizable. Requests that were rejected as certainly not applied are left out of the history, so
+if one did take effect, it shows up as a read of a value that was never written.
 
-Exit status: 0 when all is well, 1 when something was found (the folder with logs, stores and
-histories is kept), 2 when the bench could not do its work.
+- `--members` replaces the nemesis with an operator that changes the cluster as users do.
+- `--shared` makes the clients use a shared dict, and adds workers that take locks and queue items.
+  The workers are also killed and paused.
+- `--runs` makes those workers run durable functions instead.
+- `--mixed` runs every second server as the Go program in benchmarks/hashicorp, which has the same
+  control protocol, commands, snapshots and state.
+- `--released NAME` runs every second server, and half of the `--shared` workers, from the sources
+  of that release in tests/released.
+
+Exit status: 0 on success, 1 if a check failed (the directory with logs, stores and histories is
+kept), 2 if the test could not be run.
 """
 
 from __future__ import annotations

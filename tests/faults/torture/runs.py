@@ -1,7 +1,9 @@
-"""Processes that run a durable function under faults, and a check of their notes.
+"""Torture test workers that run a durable function, and a checker for their events.
 
-Run as `python -m tests.faults.torture.runs ADDRESS NOTES SEED`. Each step returns a random text of its own
-try, so the notes tell which try was recorded, and whether all replays got the same.
+    python -m tests.faults.torture.runs ADDRESS NOTES SEED
+
+Each attempt of a step returns a different random string. The events therefore show which attempt
+was recorded, and whether all replays saw the same result.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The bench's end of the servers: processes that are killed, stopped and started, and asked."""
+"""Start, pause, kill and query the server processes of the torture test."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which `raft` a process of the bench runs: that of this checkout, or that of a released state."""
+"""Select the `raft` sources for a torture test process: this checkout or a released version."""
 
 from __future__ import annotations
 

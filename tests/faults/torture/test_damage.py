@@ -1,4 +1,4 @@
-"""What the torture bench does to a log on the disk, and how that is undone."""
+"""Test how the torture test corrupts a log on disk, and how it undoes the corruption."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The check of what processes have noted about shared parts."""
+"""Test the torture test's checker for events on shared locks, queues and counters."""
 
 from __future__ import annotations
 

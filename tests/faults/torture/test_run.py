@@ -1,4 +1,4 @@
-"""The parts of the torture bench that need no cluster."""
+"""Test the components of the torture test that need no cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The check of durable functions under faults."""
+"""Test the torture test's checker for durable functions."""
 
 import pytest
 

@@ -1,10 +1,10 @@
-"""Our server of the WAN measurements: that of the benchmarks, on a disk that can be made slow.
+"""The server for the WAN measurements: the benchmark server with adjustable disk latency.
 
-It takes these orders, too:
+It accepts these additional commands:
 
-    last      the index of the last entry in its log
-    fill      write `count` commands of so many `bytes`, many at a time
-    disk      have each write of the store take so many `seconds` longer
+    last      return the index of the last log entry
+    fill      write `count` commands of size `bytes`, many at a time
+    disk      add a delay of `seconds` to each write to the store
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Hosts on one machine with slow links between them: namespaces and a router. Needs root."""
+"""Emulate hosts with slow links on one machine, using network namespaces. Needs root."""
 
 from __future__ import annotations
 

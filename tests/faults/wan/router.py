@@ -1,13 +1,15 @@
-"""A router in user space between network namespaces: delay, rate, a bounded queue, a black hole.
+"""A user-space router between network namespaces that emulates delay, rate limits and packet loss.
 
-Run as `python -m tests.faults.wan.router PREFIX COUNT`, as root, once the namespaces PREFIX0, PREFIX1, ...
-exist. Each gets a TUN device `t0`; host i has the address 10.77.0.i+1. Then orders come on standard
-input, one JSON a line, for one direction of one link, and are answered by `null`:
+    python -m tests.faults.wan.router PREFIX COUNT
+
+Run it as root, once the namespaces PREFIX0, PREFIX1, ... exist. Each gets a TUN device `t0`, and
+host i has the address 10.77.0.i+1. The router reads one JSON command per line from stdin, and
+replies `null`. A command configures one direction of one link:
 
     {"ends": [FROM, TO], "link": [SECONDS, BYTES_PER_SECOND, QUEUE_BYTES, LARGEST]}
 
-A rate of 0 is no limit; packets above LARGEST bytes vanish, as behind a link whose MTU nobody tells
-(0: none). It ends with its standard input.
+Packets above LARGEST bytes are dropped silently, as in an MTU black hole. For the rate and for
+LARGEST, 0 means no limit. The router exits when stdin closes.
 """
 
 from __future__ import annotations

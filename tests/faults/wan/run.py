@@ -1,7 +1,9 @@
-"""Elections, failover and slow links over a network that this machine makes up. Needs root.
+"""Measure elections, failover and slow links on an emulated wide-area network. Needs root.
 
-`make wan` runs all; `make wan ARGS="far lag"` some. Each line says what was measured and whether
-it is as it should be. Exit status: 0 when all is, 1 when not, 2 when the bench cannot work here.
+`make wan` runs all scenarios, and `make wan ARGS="far lag"` runs only the named ones. Each output
+line reports a measurement and whether it is acceptable.
+
+Exit status: 0 if all checks pass, 1 if any fails, 2 if the network cannot be emulated here.
 """
 
 from __future__ import annotations

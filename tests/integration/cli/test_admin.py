@@ -1,4 +1,4 @@
-"""The commands of `raft` for a running node, as an operator or a script gives them."""
+"""Test the `raft` commands that administer a running node, as operators and scripts use them."""
 
 from __future__ import annotations
 

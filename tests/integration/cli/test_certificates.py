@@ -1,4 +1,4 @@
-"""The private authority: what it makes is accepted, and what it revokes is not."""
+"""Test the built-in certificate authority: issuing and revoking server certificates."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What the Tab key offers."""
+"""Test shell tab completion for the `raft` command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raft doctor` is content on no host while a server has forgotten, differs, or cannot restart."""
+"""Test that `raft doctor` warns on every host if a server lost data, diverged or cannot restart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raft help`."""
+"""Test the `raft help` command and its list of manual pages."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`raft import`, over files that raft-boltdb and raft-wal have written."""
+"""Test `raft import` with files written by raft-boltdb and raft-wal."""
 
 from __future__ import annotations
 

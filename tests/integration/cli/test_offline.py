@@ -1,4 +1,4 @@
-"""`raft inspect` and `raft recover`, over the folders of stopped servers."""
+"""Test `raft inspect` and `raft recover` on the data directories of stopped servers."""
 
 from __future__ import annotations
 

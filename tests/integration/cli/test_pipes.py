@@ -1,4 +1,4 @@
-"""Backups into pipes and from them, as a shell sets those up."""
+"""Test writing backups to shell pipes and restoring from them."""
 
 from __future__ import annotations
 

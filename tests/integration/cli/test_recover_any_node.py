@@ -1,4 +1,4 @@
-"""`raft recover` with nodes that are built from `Raft(...)`: it never starts one."""
+"""Test `raft recover` on nodes built directly with `Raft(...)`. It must never start the node."""
 
 import sys
 import textwrap

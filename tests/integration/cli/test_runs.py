@@ -1,4 +1,4 @@
-"""`raft work`, `raft runs` and `raft run`, and what doctor and the metrics say of functions."""
+"""Test `raft work`, `raft runs`, `raft run`, and the diagnostics for durable functions."""
 
 import json
 import os

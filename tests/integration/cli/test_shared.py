@@ -1,4 +1,4 @@
-"""`raft shared` and `raft lock`."""
+"""Test the `raft shared` and `raft lock` commands."""
 
 from __future__ import annotations
 

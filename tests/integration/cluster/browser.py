@@ -1,4 +1,4 @@
-"""Chromium without a window, driven by its DevTools protocol: for tests of what people see."""
+"""Drive headless Chromium through the DevTools protocol, for tests of the admin web page."""
 
 from __future__ import annotations
 

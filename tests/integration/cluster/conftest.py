@@ -1,4 +1,4 @@
-"""Clusters of live nodes may take longer than a unit test."""
+"""Give the live cluster tests a longer timeout than the unit tests have."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _HERE = Path(__file__).parent
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give every test of this folder that names no limit of its own a longer one."""
+    """Give a longer timeout to each test in this directory that does not set its own."""
     for item in items:
         if _HERE in item.path.parents and item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(_SECONDS))

@@ -1,4 +1,4 @@
-"""What several files of this folder need: hand-made requests, quiet times, many commands."""
+"""Helpers for the cluster tests: apply commands, change leaders or members, and send raw RPCs."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from raft.messages import RPCHeader
 from raft.testing.cluster import SCALE, Cluster, Member
 from raft.transport import InmemTransport
 
-HEARTBEAT = 0.1 * SCALE  # of `fast_config`
-PROPAGATION = 2 * HEARTBEAT + 0.005 * SCALE  # scenarios' "prop"
-ANSWER = 10.0 * SCALE  # seconds that any answer may take
+HEARTBEAT = 0.1 * SCALE  # heartbeat timeout of `fast_config`, in seconds
+PROPAGATION = 2 * HEARTBEAT + 0.005 * SCALE  # seconds; called "prop" in tests/scenarios.md
+ANSWER = 10.0 * SCALE  # timeout for any future or RPC, in seconds
 
 
 def apply_all(member: Member, commands: Iterable[bytes]) -> list[ApplyFuture]:
-    """Send commands without waiting for the one before; return their futures, all answered."""
+    """Submit all commands at once, wait until they complete, and return their futures."""
     futures = [member.node.apply(command) for command in commands]
     for future in futures:
         future.exception(ANSWER)
@@ -25,7 +25,7 @@ def apply_all(member: Member, commands: Iterable[bytes]) -> list[ApplyFuture]:
 
 
 def apply_count(member: Member, count: int, prefix: bytes = b"command") -> list[ApplyFuture]:
-    """Apply numbered commands; all must succeed."""
+    """Apply `count` numbered commands and return their futures. Raise if any of them fails."""
     futures = apply_all(member, (prefix + b"-%d" % n for n in range(count)))
     for future in futures:
         future.result(ANSWER)
@@ -33,7 +33,10 @@ def apply_count(member: Member, count: int, prefix: bytes = b"command") -> list[
 
 
 def hand_over(cluster: Cluster, target: Member | None = None) -> None:
-    """Hand leadership over, once the others have the log: a transfer has 0.1 s for all it needs."""
+    """Transfer leadership to `target`, or to any follower if `target` is None.
+
+    Wait for the followers to catch up first, because the whole transfer must finish within 0.1 s.
+    """
     leader = cluster.leader()
     others = cluster.followers() if target is None else [target]
     cluster.wait_for(
@@ -46,7 +49,7 @@ def hand_over(cluster: Cluster, target: Member | None = None) -> None:
 
 
 def add_voter(cluster: Cluster, joiner: Member) -> None:
-    """Give a server a vote; once more if another leader is elected meanwhile."""
+    """Add `joiner` as a voter, retrying if the leader changes in the meantime."""
 
     def is_added() -> bool:
         added = cluster.leader().node.add_voter(joiner.id, joiner.address)
@@ -58,7 +61,7 @@ def add_voter(cluster: Cluster, joiner: Member) -> None:
 
 
 def setting(**values: Any) -> Callable[[Config], None]:
-    """Return what gives a configuration these values, for `Cluster(configure=...)`."""
+    """Return a callback for `Cluster(configure=...)` that sets these `Config` attributes."""
 
     def configure(config: Config) -> None:
         for name, value in values.items():
@@ -68,19 +71,19 @@ def setting(**values: Any) -> Callable[[Config], None]:
 
 
 def stranger(target: Member) -> InmemTransport:
-    """Return a transport that can call one member and belongs to no node."""
+    """Return a transport that belongs to no node and can send RPCs to `target`."""
     transport = InmemTransport("stranger:1", ANSWER)
     transport.connect(target.address, target.transport)
     return transport
 
 
 def header_of(member: Member) -> RPCHeader:
-    """Return the header that a member puts on its requests."""
+    """Return the RPC header that `member` puts on its requests."""
     return RPCHeader(member.id, member.address)
 
 
 def stays_so(cluster: Cluster, what: str, seconds: float, predicate: Callable[[], bool]) -> None:
-    """Assert that a predicate holds at every look for so long."""
+    """Poll `predicate` for `seconds`, and assert that it stays true."""
     until = time.monotonic() + seconds
     cluster.wait_for(lambda: not predicate() or time.monotonic() >= until, seconds + 5, what)
     assert predicate(), f"did not stay so: {what}"

@@ -1,4 +1,4 @@
-"""An application that has something of each kind in the shared parts, for tests of the page."""
+"""A sample application that uses every shared primitive, for tests of the admin web page."""
 
 from __future__ import annotations
 

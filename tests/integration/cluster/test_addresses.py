@@ -1,4 +1,4 @@
-"""A live node refuses an address that nobody could ever dial, before it counts for a majority."""
+"""Test that a node rejects an undialable address before that server can count toward a quorum."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What clients of a follower want of the leader: the follower has it done there."""
+"""Test that a follower forwards its clients' admin requests to the leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups in one file."""
+"""Test saving a backup to a single file and restoring it."""
 
 from __future__ import annotations
 

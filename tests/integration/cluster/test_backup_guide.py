@@ -1,4 +1,4 @@
-"""The programs of docs/backup.md, as they stand there."""
+"""Run the programs in docs/backup.md exactly as printed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups and restores that a client begins and leaves cost the node nothing for long."""
+"""Test that a node releases the resources of backup and restore transfers that clients abandon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups that cannot be restored: their caller is told, and the cluster stays as it was."""
+"""Test that restoring an unusable backup raises an error and leaves the cluster unchanged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Raft.call`: a command through any server, whichever leads."""
+"""Test `Raft.call`, which submits a command through any server, leader or follower."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`apply`, `barrier` and `read_barrier` behave alike on a node and on a client of that node."""
+"""Test that `apply`, `barrier` and `read_barrier` behave the same on a node and on its client."""
 
 import asyncio
 import gc

@@ -1,4 +1,4 @@
-"""A client whose process ends is no reason for a warning."""
+"""Test that a node logs no warning when a client process exits."""
 
 import select
 

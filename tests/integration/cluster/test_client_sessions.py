@@ -1,4 +1,4 @@
-"""Sessions of clients: forgotten ones, and more clients than there is room for."""
+"""Test client sessions that have been dropped, and more clients than the session limit allows."""
 
 from __future__ import annotations
 

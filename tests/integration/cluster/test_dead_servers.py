@@ -1,4 +1,4 @@
-"""Servers that are gone for good are removed, if somebody wants that."""
+"""Test the optional automatic removal of servers that are permanently down."""
 
 from __future__ import annotations
 

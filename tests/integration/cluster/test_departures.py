@@ -1,4 +1,4 @@
-"""Departures from the original that show in live clusters; numbers as in docs/architecture.md."""
+"""Test the differences from hashicorp/raft (see docs/architecture.md) on live clusters."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def tcp_node(server_id: str, store: InmemStore) -> tuple[Raft, TCPTransport]:
 
 
 def test_a_node_of_another_cluster_gets_nothing_from_this_one() -> None:
-    """Departure 15, cluster id: old data under a known id and address is not mixed in."""
+    """Covers cluster id check: old data under a known id and address is not mixed in."""
     first, transport_of_first = tcp_node("n1", InmemStore())
     other, transport_of_other = tcp_node("n2", InmemStore())
     try:
@@ -63,7 +63,7 @@ def test_a_node_of_another_cluster_gets_nothing_from_this_one() -> None:
 
 
 def test_a_member_with_a_spoiled_entry_gets_it_again_and_is_whole() -> None:
-    """Departure 16, checksums: it neither votes nor leads until its log is as long as it was."""
+    """Covers entry checksums: it neither votes nor leads until its log is as long as it was."""
     with Cluster(3) as cluster:
         leader, follower = cluster.leader(), cluster.followers()[0]
         apply_count(leader, 10)
@@ -80,7 +80,7 @@ def test_a_member_with_a_spoiled_entry_gets_it_again_and_is_whole() -> None:
 
 
 def test_a_voter_that_was_led_astray_stops_nobody() -> None:
-    """Departure 3, conflicts in the log: its own looks newer than the others, so it is elected."""
+    """Covers conflict truncation: its own looks newer than the others, so it is elected."""
     with Cluster(3) as cluster:
         leader, (other, astray) = cluster.leader(), cluster.followers()
         apply_count(leader, 5)
@@ -109,7 +109,7 @@ def test_a_voter_that_was_led_astray_stops_nobody() -> None:
 
 
 def test_a_limited_rate_slows_a_snapshot_and_nothing_else() -> None:
-    """Departure 14, large messages"""
+    """Covers large messages."""
 
     with Cluster(3, configure=setting(trailing_logs=0, snapshot_send_rate=200_000)) as cluster:
         leader, away = cluster.leader(), cluster.followers()[0]

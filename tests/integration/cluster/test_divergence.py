@@ -1,4 +1,4 @@
-"""The leader compares the state machines of all servers, and names the one that differs."""
+"""Test that the leader compares all state machines and identifies a server that has diverged."""
 
 from __future__ import annotations
 

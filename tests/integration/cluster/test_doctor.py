@@ -1,4 +1,4 @@
-"""Troubles of a night, staged: `raft doctor` says what is wrong, and what to do next."""
+"""Stage typical incidents, and test that `raft doctor` reports the problem and the next step."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes with SQLite on disk and TCP between them, several in one process."""
+"""Test nodes that use SQLite on disk and TCP, all running in one process."""
 
 from __future__ import annotations
 

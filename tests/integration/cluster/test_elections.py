@@ -1,4 +1,4 @@
-"""Elections, leadership, lease, verification (scenario area ELE)."""
+"""Test elections, the leader lease and leadership verification (scenario area ELE)."""
 
 from __future__ import annotations
 

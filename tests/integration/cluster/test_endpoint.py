@@ -1,4 +1,4 @@
-"""A node used by other processes: `raft.endpoint` and `raft.client`."""
+"""Test access to a node from other processes through `raft.endpoint` and `raft.client`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`ExactlyOnce`: callers get their answers although leaders are lost, each command counts once."""
+"""Test that `ExactlyOnce` applies each command once and returns its result across failovers."""
 
 from __future__ import annotations
 

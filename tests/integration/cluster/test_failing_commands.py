@@ -1,4 +1,4 @@
-"""Commands on which a state machine raises: the cluster outlives them, and says what happened."""
+"""Test that a cluster survives and reports commands that make the state machine raise."""
 
 from __future__ import annotations
 

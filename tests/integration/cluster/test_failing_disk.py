@@ -1,4 +1,4 @@
-"""Disks that stall and fail under a leader or a follower (departure 8; the laws)."""
+"""Test disk failure handling and the write invariants with disks that stall or fail."""
 
 from __future__ import annotations
 

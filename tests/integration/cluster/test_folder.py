@@ -1,4 +1,4 @@
-"""`open_node`: a node over a folder, and clusters that form by themselves."""
+"""Test `open_node`, which runs a node from a data directory and forms clusters automatically."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `apply` and `barrier` tell their caller on a follower."""
+"""Test the advice in the errors that `apply` and `barrier` raise on a follower."""
 
 import pytest
 from flask import Flask

@@ -1,4 +1,4 @@
-"""A voter that lost its disk and comes back empty under its id (departure 21)."""
+"""Test disk-loss detection: a voter loses its disk and restarts empty with the same id."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Timeouts use the real clock under freezegun."""
+"""Test that timeouts keep using the real clock under freezegun."""
 
 import subprocess
 import sys

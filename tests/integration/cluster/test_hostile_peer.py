@@ -1,4 +1,4 @@
-"""A stranger that answers at a peer's address harms nobody but the calls made to it."""
+"""Test that malformed responses from a peer's address fail only the RPCs sent to that address."""
 
 from __future__ import annotations
 

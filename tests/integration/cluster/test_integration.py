@@ -1,4 +1,4 @@
-"""The original's integration tests over TCP on loopback, with short timings (INT-01 to INT-04)."""
+"""Run hashicorp/raft's integration tests (INT-01 to INT-04) over loopback TCP."""
 
 from __future__ import annotations
 
@@ -198,9 +198,9 @@ def leader_changes(server: TCPServer) -> list[str]:
 def test_a_restarted_follower_does_not_depose_its_leader(servers: Servers, slow: bool) -> None:
     """INT-02, INT-03, ELE-13: with the same timings, and with a longer timeout that is reloaded.
 
-    A departure in INT-02: the original expects a change of leader, because a leader that has paused
-    for long comes too late. Here heartbeats end the pause (departure 12, returning peers), and
-    pre-votes are refused as long as the leader is known.
+    INT-02 differs from hashicorp/raft, which expects a leader change because the leader's long
+    backoff makes it contact the follower too late. Here heartbeats end the backoff (peer
+    reconnection), and pre-votes are rejected as long as the leader is known.
     """
     trio = servers.start(3)
     servers.bootstrap(trio)

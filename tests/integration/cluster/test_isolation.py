@@ -1,6 +1,6 @@
-"""A server comes back from isolation: candidates that lose, follow, or cost one election.
+"""Test elections when an isolated server rejoins the cluster.
 
-Scenarios of etcd's (area ETC). What one node decides in them, `tests/unit/roles` shows case by case.
+These are etcd's scenarios (area ETC). `tests/unit/roles` tests each decision on a single node.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Starting, bootstrapping, stopping (scenario area LIF, departure 11)."""
+"""Test startup, bootstrap and bounded shutdown (scenario area LIF)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The log of the process: who does not read it, or cannot write it, stops no node."""
+"""Test that blocked or failing logging output never stops a node."""
 
 from __future__ import annotations
 

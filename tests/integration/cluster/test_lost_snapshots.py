@@ -1,4 +1,4 @@
-"""Snapshots that are gone, or cannot be read, while others need them."""
+"""Test recovery from snapshots that are missing or unreadable when a follower needs them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Servers that come, go, and change what they are (scenario area MEM)."""
+"""Test adding, removing, promoting and demoting servers (scenario area MEM)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""That a live node emits every metric of the table, with its kind and labels."""
+"""Test that a live node emits every documented metric with the right type and labels."""
 
 import sys
 import threading

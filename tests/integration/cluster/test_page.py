@@ -1,4 +1,4 @@
-"""The operators' page: what it shows, whom it refuses, and that a browser runs it."""
+"""Test the admin web page: its content, its access control, and its behavior in a browser."""
 
 from __future__ import annotations
 

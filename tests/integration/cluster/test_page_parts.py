@@ -1,4 +1,4 @@
-"""What the operators' page shows of an application: locks, runs, queues, and their buttons."""
+"""Test how the admin web page shows and controls an application's locks, runs and queues."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node says of the others: `Raft.peers`, and `Raft.stats`."""
+"""Test the peer status that `Raft.peers` and `Raft.stats` report."""
 
 import pytest
 

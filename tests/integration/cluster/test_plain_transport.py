@@ -1,4 +1,4 @@
-"""A transport that offers the contract and no capability beyond it is enough for a cluster."""
+"""Test that a cluster works over a transport that has none of the optional capabilities."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leadership goes to the server with the highest priority, and stays away from one that fails."""
+"""Test that leadership moves to the highest-priority server, unless that server is unhealthy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a node notices that the process of a client has ended."""
+"""Test how a node detects that a client's process has exited."""
 
 from __future__ import annotations
 

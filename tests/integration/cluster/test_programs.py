@@ -1,4 +1,4 @@
-"""Clusters whose servers have different programs: during a deployment, or by mistake."""
+"""Test clusters whose servers run different application versions, as in a rolling deployment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clusters that are recovered by hand, all servers down."""
+"""Test manual recovery of a cluster while all of its servers are stopped."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_a_cluster_recovered_with_its_own_configuration_goes_on(tmp_path: Path, 
 
 
 def test_a_server_left_behind_is_refused() -> None:
-    """Departure 15: it knows the address, and has a log of its own, but another cluster's id."""
+    """Covers the cluster id check: the server has a known address but another cluster's id."""
     with Cluster(3) as cluster:
         apply_count(cluster.leader(), 3)
         commands = cluster.assert_same_state()

@@ -1,4 +1,4 @@
-"""Commands, followers that lag, snapshots sent to them (scenario area REP)."""
+"""Test log replication, lagging followers and catch-up by snapshot (scenario area REP)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One server that is stopped and started again over its stores."""
+"""Test restarting a single server from its existing stores."""
 
 from __future__ import annotations
 

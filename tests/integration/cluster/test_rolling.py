@@ -1,4 +1,4 @@
-"""A new version of a program goes out to one server after the other, while clients write."""
+"""Test a rolling upgrade of the application while clients keep writing."""
 
 from __future__ import annotations
 

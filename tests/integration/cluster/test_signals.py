@@ -1,4 +1,4 @@
-"""Signal handlers that call the node, in the midst of whatever the program does with it."""
+"""Test signal handlers that call the node while the interrupted code is also using it."""
 
 from __future__ import annotations
 

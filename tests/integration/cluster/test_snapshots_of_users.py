@@ -1,4 +1,4 @@
-"""What a state machine is told, and may do, when snapshots are taken and restored."""
+"""Test the callbacks that a user's state machine gets when snapshots are taken and restored."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store has one node."""
+"""Test that a store can be used by only one node at a time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Live nodes over TLS: they agree, take new certificates, and keep a stranger out."""
+"""Test live clusters over TLS: replication, certificate rotation, and rejecting untrusted peers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leadership that is handed over, on live nodes (scenario area XFR)."""
+"""Test leadership transfer on live nodes (scenario area XFR)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Code of the application that fails, blocks, forks or leaves: the node stays what it is."""
+"""Test that a node survives application code that raises, blocks, forks or exits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replacing the state of a cluster by a snapshot of the user's (SNP-16 to SNP-39, departure 19)."""
+"""Test user restore, which replaces a cluster's state with a snapshot (SNP-16 to SNP-39)."""
 
 from __future__ import annotations
 
@@ -341,7 +341,7 @@ def test_only_a_leader_restores() -> None:
 
 
 def test_leadership_lost_while_copying_leaves_the_cluster_as_it_was() -> None:
-    """Departure 19: what only the old leader has stored is removed there, too."""
+    """Covers user restore: what only the old leader has stored is removed there, too."""
     with Cluster(3) as cluster:
         old = cluster.leader()
         apply_count(old, 5)
@@ -363,7 +363,7 @@ def test_leadership_lost_while_copying_leaves_the_cluster_as_it_was() -> None:
 
 
 def test_a_restore_that_only_its_leader_has_is_given_up() -> None:
-    """Departure 19: its leader is alone when it happens; the others' next snapshot replaces it."""
+    """Covers a user restore on an isolated leader: the others' next snapshot replaces it."""
 
     with Cluster(3, configure=setting(trailing_logs=0)) as cluster:
         old = cluster.leader()

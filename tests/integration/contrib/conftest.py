@@ -1,4 +1,4 @@
-"""One node with shared parts, as an object and at an address."""
+"""Fixtures for the adapter tests: a single node with the shared primitives, and its address."""
 
 from __future__ import annotations
 

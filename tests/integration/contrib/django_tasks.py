@@ -1,6 +1,8 @@
-"""The contract of Django's `BaseTaskBackend`: `python -m tests.integration.contrib.suites django-tasks`.
+"""Test our task backend against the contract of Django's `BaseTaskBackend`.
 
-It needs Django 6, and a node at RAFT_SOCKET. `manage.py raft work` runs in a process of its own.
+    python -m tests.integration.contrib.suites django-tasks
+
+The tests need Django 6 and a node at RAFT_SOCKET. `manage.py raft work` runs in a separate process.
 """
 
 # ruff: noqa: PT027 - the environment of Django 6 has no pytest

@@ -1,10 +1,14 @@
-"""Run the suites of caches and tasks with Django 6: `python -m tests.integration.contrib.newer_django FOLDER`.
+"""Run the cache and task test suites with Django 6.
 
-It also runs the released programs that need Django 6 (tests/released/README.md).
+    python -m tests.integration.contrib.newer_django FOLDER
 
-Django 6 needs Python 3.12 or newer. If this one is older, FOLDER gets an environment with a newer
-one: from PATH, or from conda-forge by `micromamba`. Exit status: 1 if a test failed. If there is no
-newer Python, that is a failure only where the environment variable CI is set.
+This also runs the released programs that need Django 6 (see tests/released/README.md).
+
+Django 6 needs Python 3.12 or newer. If this interpreter is older, an environment is created in
+FOLDER with a newer one, taken from PATH or installed from conda-forge by `micromamba`.
+
+Exit status: 1 if a test failed. Finding no newer Python is a failure only if the environment
+variable CI is set.
 """
 
 from __future__ import annotations

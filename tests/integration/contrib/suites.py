@@ -1,10 +1,11 @@
-"""Run the public tests of other projects against our adapters: `python -m tests.integration.contrib.suites`.
+"""Run other projects' own test suites against our adapters.
 
     python -m tests.integration.contrib.suites django limits cachelib
     python -m tests.integration.contrib.suites django-tasks  # needs Django 6
 
-Each takes the source archive of the version that is installed, which has the tests, and a node of
-its own. Exit status: 1 if a test failed.
+Each suite is taken from the source archive of the installed version, and gets its own node.
+
+Exit status: 1 if a test failed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What caches do with values, keys, time and room, by the one for cachelib."""
+"""Test how the caches handle values, keys, expiry and size limits, using the cachelib adapter."""
 
 from __future__ import annotations
 

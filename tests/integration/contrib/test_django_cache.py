@@ -1,4 +1,7 @@
-"""Django's cache: which keys are whose. `tests.integration.contrib.suites` runs Django's own tests of it."""
+"""Test that each Django cache reads and clears only its own keys.
+
+`tests.integration.contrib.suites` runs Django's own cache tests against the backend.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The storage for `limits`; `tests.integration.contrib.suites` runs what that package has for every storage."""
+"""Test the storage backend for the `limits` package.
+
+`tests.integration.contrib.suites` runs that package's own storage tests against the backend.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The fixture `raft_node`, as users meet it: in a run of pytest of their own."""
+"""Test the `raft_node` pytest fixture in a separate pytest run, as users would use it."""
 
 from __future__ import annotations
 

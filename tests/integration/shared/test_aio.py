@@ -1,4 +1,4 @@
-"""The shared parts in tasks of asyncio."""
+"""Test the shared primitives from asyncio tasks."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""What a client's call accepts can be read back by everybody, also from a snapshot.
+"""Test that any value that a client call accepts can be read back, also from a snapshot.
 
-Two machines apply the same commands, with odd names, values, times and numbers among them. One is
-replaced by its own snapshot again and again, and is asked what the other is not. They must give the
-same answers all the same. RAFT_TEST_SEEDS says how many histories are tried.
+Two state machines apply the same commands, which include unusual names, values, times and numbers.
+One is repeatedly restored from its own snapshot, and receives extra queries. Both must still return
+the same results. RAFT_TEST_SEEDS sets the number of histories.
 """
 
 from __future__ import annotations

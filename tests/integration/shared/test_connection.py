@@ -1,4 +1,4 @@
-"""How a `Shared` checks its address, and what `close` ends."""
+"""Test how `Shared` validates its address, and what `Shared.close` shuts down."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The environment variables of `raft.shared:make_node`."""
+"""Test the environment variables that configure `raft.shared:make_node`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Many who follow changes in one process."""
+"""Test many subscribers in one process that follow changes to the shared state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A test moves the time of entries, TTLs, sleeps and schedules with freezegun."""
+"""Test that freezegun controls entry timestamps, TTLs, sleeps and schedules."""
 
 import queue
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,4 @@
-"""Durable functions as people write them, on three nodes of one process."""
+"""Test durable functions through the public API, on three nodes in one process."""
 
 import asyncio
 import multiprocessing

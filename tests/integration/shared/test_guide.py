@@ -1,4 +1,4 @@
-"""The programs of the guides to the shared parts, and those of the README, as they stand there."""
+"""Run the `raft.shared` programs in the guides and the README exactly as printed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queues, rate limits, and jobs that run on one of several processes."""
+"""Test shared queues, rate limits, and jobs that run on only one of several processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One lock object across blocks and threads: its token, handovers and self-deadlocks."""
+"""Test reusing a lock object across blocks and threads: tokens, handovers and self-deadlocks."""
 
 from __future__ import annotations
 

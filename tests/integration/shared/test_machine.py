@@ -1,4 +1,4 @@
-"""The state machine of the shared parts, command by command."""
+"""Test the state machine behind the shared primitives, one command at a time."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The commands of durable functions, against a model, through snapshots, and in simulated clusters.
+"""Test the durable function commands against a model, across snapshots, and in simulated clusters.
 
-RAFT_TEST_SEEDS says how many histories and clusters are tried.
+RAFT_TEST_SEEDS sets the number of histories and clusters.
 """
 
 import inspect

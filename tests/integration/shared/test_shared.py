@@ -1,4 +1,4 @@
-"""The shared parts on three nodes of one process: dicts, counters, locks."""
+"""Test shared dicts, counters and locks on three nodes in one process."""
 
 from __future__ import annotations
 

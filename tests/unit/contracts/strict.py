@@ -1,4 +1,4 @@
-"""What only our own log stores are tested for."""
+"""Extra contract tests that apply only to this project's own log stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The stores of `raft.stores` keep the contracts that third parties' stores are tested for."""
+"""Run the public store contract tests against the stores in `raft.stores`."""
 
 import pytest
 

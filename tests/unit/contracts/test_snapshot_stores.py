@@ -1,4 +1,4 @@
-"""The stores of `raft.snapshots` keep the contract that third parties' stores are tested for."""
+"""Run the public snapshot store contract tests against the stores in `raft.snapshots`."""
 
 import pytest
 

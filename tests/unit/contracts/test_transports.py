@@ -1,4 +1,4 @@
-"""The transports of `raft.transport` keep the contract that third parties' are tested for."""
+"""Run the public transport contract tests against the transports in `raft.transport`."""
 
 import pytest
 

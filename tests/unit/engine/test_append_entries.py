@@ -1,4 +1,4 @@
-"""The receiver of AppendEntries: Figure 3.1 row by row, and the departures that live there."""
+"""Test the AppendEntries receiver: each rule of Figure 3.1, and differences from hashicorp/raft."""
 
 from dataclasses import replace
 
@@ -166,7 +166,7 @@ def test_only_what_is_not_there_yet_is_written(prev, new, writes):
 
 
 def test_what_is_acknowledged_is_durable():
-    """Law 6: a duplicate waits for the disk like the first."""
+    """Entries are durable before acknowledged: a duplicate request also waits for the disk."""
     node = node_with(1)
     door = node.runtime.event()
     node.store.before_write = lambda _: door.wait()
@@ -188,7 +188,7 @@ def test_what_is_acknowledged_is_durable():
     ids=["storing", "deleting"],
 )
 def test_entries_that_a_store_has_raised_at_are_taken_when_the_leader_sends_them_again(prev, new):
-    """GAP-13, departure 8, failing disks: no acknowledgement before the stores are read anew."""
+    """GAP-13, disk failure handling: no acknowledgement before the stores are read anew."""
     node = node_with(1, 1, hard_state=HardState(2))
     before = node.stored()
 
@@ -205,7 +205,7 @@ def test_entries_that_a_store_has_raised_at_are_taken_when_the_leader_sends_them
 
 
 def test_after_a_half_done_truncation_the_log_is_what_the_store_still_has():
-    """Departure 3, conflicts in the log, without the ability: truncated, nothing appended (T4)."""
+    """Covers conflict truncation, without the ability: truncated, nothing appended (T4)."""
 
     class Plain:
         def __init__(self):
@@ -265,7 +265,7 @@ def test_exactly_what_is_committed_is_applied_in_order(new, commit, applied):
     [((2, 1), [], 2), ((2, 1), entries(3, terms=(1,)), 3), ((1, 1), [], 1)],
 )
 def test_only_what_the_request_has_shown_to_match_is_committed(prev, new, commit):
-    """GAP-14, departure 1, commit index of a follower: what follows may be of another leader."""
+    """GAP-14, follower commit index: what follows may be of another leader."""
     node = node_with(1, 1, 1, 1)
 
     node.ask(append(2, prev, new, commit=99))
@@ -274,7 +274,7 @@ def test_only_what_the_request_has_shown_to_match_is_committed(prev, new, commit
 
 
 def test_the_commit_index_never_goes_down():
-    """GAP-14, ETC-50, departure 1: empty requests tell it, heartbeats do not carry it."""
+    """GAP-14, ETC-50, follower commit index: empty requests tell it, heartbeats do not carry it."""
     node = node_with(1, 1, 1)
     node.ask(append(1, (4, 1), commit=4))
 
@@ -284,7 +284,7 @@ def test_the_commit_index_never_goes_down():
     assert node.core.state.commit_index == 4
 
 
-# ---- what is committed or snapshotted stays (departures 3 and 4) ----
+# ---- conflict truncation and snapshot installation keep committed entries ----
 
 
 def committed_node():
@@ -298,7 +298,7 @@ def committed_node():
     [((2, 1), entries(3, terms=(2,))), ((3, 2), []), ((1, 1), entries(2, terms=(2, 2)))],
 )
 def test_a_leader_that_contradicts_what_is_committed_is_refused(prev, new):
-    """Departure 3."""
+    """Covers conflict truncation."""
     node = committed_node()
 
     asked = node.ask(append(2, prev, new))
@@ -310,7 +310,7 @@ def test_a_leader_that_contradicts_what_is_committed_is_refused(prev, new):
 
 
 def test_a_leader_with_another_past_is_not_followed_again_nor_elected():
-    """Departure 3: also not after a restart, which knows less of what is committed."""
+    """Covers conflict truncation after a restart, when less is known to be committed."""
     node = committed_node()
     node.ask(append(2, (9, 2), commit=9))  # it says that more is committed than anybody has
     node.ask(append(2, (3, 2), commit=9))
@@ -323,7 +323,7 @@ def test_a_leader_with_another_past_is_not_followed_again_nor_elected():
 
 
 def test_a_conflict_above_what_is_committed_truncates():
-    """Departure 3."""
+    """Covers conflict truncation."""
     node = committed_node()
 
     assert node.ask(append(2, (3, 1), entries(4, terms=(2,)))).response.success
@@ -333,7 +333,7 @@ def test_a_conflict_above_what_is_committed_truncates():
 
 @pytest.mark.parametrize("prev", [(1, 1), (2, 1), (3, 1)])
 def test_a_previous_entry_that_a_snapshot_covers_matches(prev):
-    """GAP-04, GAP-05, departure 4: else that acknowledgement loops for ever."""
+    """GAP-04, GAP-05, snapshot installation: else that acknowledgement loops for ever."""
     node = compacted(committed_node(), 3)
 
     asked = node.ask(append(1, prev, entries(prev[0] + 1, terms=(1,) * (6 - prev[0]))))
@@ -343,7 +343,7 @@ def test_a_previous_entry_that_a_snapshot_covers_matches(prev):
 
 
 def test_entries_that_a_snapshot_covers_are_skipped():
-    """Departure 4."""
+    """Covers snapshot installation."""
     node = compacted(committed_node(), 4)
 
     assert node.ask(append(1, (1, 1), entries(2, terms=(1, 1)))).response.success
@@ -356,7 +356,10 @@ def test_entries_that_a_snapshot_covers_are_skipped():
     ("prev", "new"), [((3, 2), []), ((2, 1), entries(3, terms=(2,)))], ids=["previous", "entry"]
 )
 def test_another_entry_at_the_snapshots_index_is_refused(prev, new):
-    """GAP-05, departure 4: what is there must have the snapshot's term, else departure 3."""
+    """GAP-05, snapshot installation: the entry at the snapshot's index must have its term.
+
+    Otherwise the conflict truncation rule rejects the request.
+    """
     node = compacted(committed_node(), 3)
 
     assert isinstance(node.ask(append(2, prev, new)).error, CommittedConflictError)
@@ -383,7 +386,7 @@ def test_a_configuration_is_in_force_as_soon_as_it_is_stored():
 
 
 def test_a_configuration_that_another_follows_is_never_truncated():
-    """Section 4.1: the second would not have begun before the first was committed; departure 3."""
+    """Section 4.1, conflict truncation: a second change implies that the first is committed."""
     node = node_with(1)
     node.ask(append(1, (2, 1), [configuration_entry(3, 1, BIGGER)]))
 
@@ -406,7 +409,7 @@ def test_a_truncated_configuration_is_out_of_force():
 
 
 def test_committed_configurations_that_our_disk_had_lost_come_back_as_committed():
-    """Law 3: a leader may know the next one committed before its own disk has either."""
+    """Covers commit ahead of the disk: the next one may commit before the leader stores either."""
     node = node_with(1)
     newest = servers("n1", "n2")
     members = node.core.membership
@@ -427,10 +430,9 @@ def test_committed_configurations_that_our_disk_had_lost_come_back_as_committed(
     ("log", "error"),
     [
         pytest.param(Log(4, 1, LogType.CONFIGURATION, b"\x91").sealed(), Exception, id="spoiled"),
-        # Departure 16, checksums.
+        # Covers entry checksums.
         pytest.param(Log(4, 1).sealed()._replace(data=b"x"), RemoteError, id="changed on its way"),
-        # GAP-17, departure 17, protocol version: nobody is taken for a member whose id is not
-        # known.
+        # GAP-17, protocol version: a sender without a known id is never treated as a member.
         *(
             pytest.param(Log(4, 1, kind).sealed(), UnsupportedProtocolError, id=kind.name)
             for kind in (LogType.ADD_PEER_DEPRECATED, LogType.REMOVE_PEER_DEPRECATED)
@@ -447,7 +449,7 @@ def test_an_entry_that_is_refused_leaves_nothing_of_its_request(log, error):
 
 
 def test_an_entry_without_a_checksum_is_given_one():
-    """Departure 16: a leader of the original sends none."""
+    """Covers entry checksums: a leader of the original sends none."""
     node = node_with(1)
     (log,) = entries(3, terms=(1,))
 
@@ -456,11 +458,11 @@ def test_an_entry_without_a_checksum_is_given_one():
     assert node.store.get_log(3) == log
 
 
-# ---- cluster ids (departure 15) ----
+# ---- cluster id check ----
 
 
 def test_a_node_without_a_cluster_takes_its_leaders_before_it_acknowledges():
-    """Departure 15."""
+    """Covers cluster id check."""
     node = node_with(1)
 
     node.ask(append(1, (2, 1), entries(3, terms=(1,))), cluster_id="c1")
@@ -473,7 +475,7 @@ def test_a_node_without_a_cluster_takes_its_leaders_before_it_acknowledges():
     ("cluster_id", "error"), [("c2", ClusterMismatchError), (None, type(None))]
 )
 def test_a_leader_of_another_cluster_is_refused(cluster_id, error):
-    """Departure 15: one that does not say matches every cluster."""
+    """Covers cluster id check: one that does not say matches every cluster."""
     node = node_with(1)
     node.ask(append(1, (2, 1)), cluster_id="c1")
 
@@ -483,7 +485,7 @@ def test_a_leader_of_another_cluster_is_refused(cluster_id, error):
     assert stored_terms(node) == ([1, 1] if asked.error else [1, 1, 1])
 
 
-# ---- the fast path of heartbeats (departure 6) ----
+# ---- heartbeat handling: the fast path ----
 
 
 def beat(node, request):
@@ -511,7 +513,7 @@ def test_a_heartbeat_of_another_protocol_version_is_refused_as_all_requests_are(
 
 
 def test_a_heartbeat_of_the_known_leader_is_answered_off_the_main_thread():
-    """Departure 6."""
+    """Covers heartbeat handling."""
     node = following()
 
     asked = beat(node, append(1))
@@ -531,7 +533,7 @@ def test_a_heartbeat_of_the_known_leader_is_answered_off_the_main_thread():
     ids=["newer term", "older term", "other leader", "other address"],
 )
 def test_a_heartbeat_that_would_change_something_goes_to_the_main_thread(request_):
-    """Departure 6."""
+    """Covers heartbeat handling."""
     node = following()
 
     asked = beat(node, request_)

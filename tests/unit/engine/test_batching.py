@@ -1,4 +1,4 @@
-"""Commands wait for others, to go into the log together, and never for long."""
+"""Test request batching: commands wait briefly so that they can be appended to the log together."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Commands that are applied exactly once: they are sent again until there is an answer."""
+"""Test the client session, which retries a command until it has been applied exactly once."""
 
 import pytest
 

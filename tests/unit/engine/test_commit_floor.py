@@ -1,4 +1,7 @@
-"""What a server knows to be committed and its log does not have (departure 21, emptied voters)."""
+"""Test the commit floor: entries that a server knows are committed but does not have in its log.
+
+The commit floor is part of disk-loss detection.
+"""
 
 import pytest
 

@@ -1,7 +1,7 @@
-"""Config.restore_committed_logs: the commit index kept with the log, and what a start makes of it.
+"""Test `Config.restore_committed_logs`, which stores the commit index and uses it at startup.
 
-The index is only trusted as far as it cannot be wrong: what a quorum is known to have, in entries
-that are on this disk.
+The stored index is trusted only for entries that are on the local disk and are known to be on a
+quorum.
 """
 
 import pytest
@@ -83,7 +83,7 @@ def test_more_than_one_batch_is_applied(store, runtime):
 
 
 def test_an_entry_spoiled_while_it_is_applied_holds_up_nobody(store, runtime):
-    """Departure 16, checksums: the node starts, and then sees to it as it would at any time."""
+    """Covers entry checksums: the node starts, and then sees to it as it would at any time."""
     fill(store, *entries(2, terms=(1, 1, 1)), commit=4)
     read, looks = store.get_range, []
 
@@ -141,7 +141,7 @@ def test_a_snapshot_counts_as_committed_anyway(store, runtime, commit, applied):
 
 @pytest.mark.parametrize(("commit", "known"), [(2, 2), (4, 4)])
 def test_a_user_restore_is_settled_by_a_commit_behind_it_alone(store, runtime, commit, known):
-    """Departure 19, restores by users: what was committed before it says nothing about it."""
+    """Covers user restore: what was committed before it says nothing about it."""
     snapshots = InmemSnapshotStore(runtime=runtime)
     sink = snapshots.create(1, 3, 1, MEMBERS, 1, unsettled=True)
     RecordedSnapshot(entries(2, terms=(1, 1))).persist(sink)
@@ -165,7 +165,7 @@ def test_an_index_above_the_log_is_not_trusted(store, runtime):
 
 
 def test_a_log_that_a_snapshot_replaces_takes_its_index_along(store, runtime):
-    """Departure 4, installed snapshots."""
+    """Covers snapshot installation."""
     fill(store, *entries(2, terms=(1,) * 8), commit=4)
     snapshots = InmemSnapshotStore(runtime=runtime)
     sink = snapshots.create(1, 7, 2, MEMBERS, 1)
@@ -217,7 +217,7 @@ def test_a_cache_passes_it_on(runtime):
 
 
 def test_no_write_takes_along_an_index_above_its_own_end(store, runtime):
-    """Law 3: a quorum may have more than this disk."""
+    """Covers commit ahead of the disk: a quorum may have more than this disk."""
     staged = []
     store.stage_commit_index = staged.append
     log = RaftLog(runtime, store, 1 << 20)

@@ -1,3 +1,5 @@
+"""Test how the leader computes the commit index from the voters' match indexes."""
+
 from itertools import product
 from types import SimpleNamespace
 
@@ -226,7 +228,7 @@ def test_the_majority_index_is_what_more_than_half_have(matches, expected):
     assert majority_index(matches) == expected
 
 
-# ---- incarnations (departure 21, emptied voters) ----
+# ---- incarnations (disk-loss detection) ----
 
 
 def test_an_incarnation_counts_once_it_is_admitted_with_what_it_reported_before():

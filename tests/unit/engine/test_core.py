@@ -1,4 +1,4 @@
-"""What all roles rest on: durable before known, and the laws when a leadership ends."""
+"""Test the core that all roles share: persisting state before publishing it, and stepping down."""
 
 import logging
 
@@ -111,7 +111,7 @@ def test_a_bootstrap_waits_for_the_write_that_the_main_thread_waits_for():
 
 
 def test_a_shutdown_gets_through_to_a_main_thread_that_waits_for_its_disk():
-    """Law 1, one write at a time."""
+    """Covers serialized writes."""
     node = node_with()
     door, ended = node.runtime.event(), []
 
@@ -130,11 +130,11 @@ def test_a_shutdown_gets_through_to_a_main_thread_that_waits_for_its_disk():
     assert ended == ["stopped"]
 
 
-# ---- the laws when a leadership ends ----
+# ---- write invariants when stepping down ----
 
 
 def test_a_tail_that_is_not_durable_is_forgotten_with_its_configuration():
-    """Law 5, end of a leadership."""
+    """Covers stepping down."""
     node = node_with(1)
     changed = servers("n1", "n2", "n3", "n4")
     node.core.raft_log.append([*entries(3, terms=(1,)), configuration_entry(4, 1, changed)])
@@ -150,7 +150,7 @@ def test_a_tail_that_is_not_durable_is_forgotten_with_its_configuration():
 
 
 def test_settling_waits_for_the_write_under_way():
-    """Law 5."""
+    """Covers stepping down."""
     node = node_with(1)
     door = node.runtime.event()
     node.store.before_write = lambda _: door.wait()
@@ -182,7 +182,7 @@ def committed_ahead_of_the_disk(tail):
 
 
 def test_what_was_committed_ahead_of_the_disk_comes_back_from_the_next_leader():
-    """Law 3, commits ahead of the disk."""
+    """Covers commit ahead of the disk."""
     node = committed_ahead_of_the_disk(entries(3, terms=(1, 1)))
     wait_for_writes(node.core)
     assert node.core.raft_log.last() == EntryID(1, 2)
@@ -194,7 +194,7 @@ def test_what_was_committed_ahead_of_the_disk_comes_back_from_the_next_leader():
 
 
 def test_a_configuration_committed_ahead_of_the_disk_comes_back_as_well():
-    """Law 3: what is stored again in place of nothing truncates nothing, nor does an older one."""
+    """Covers commit ahead of the disk: storing missing or older entries truncates nothing."""
     changed = servers("n1", "n2", "n3", "n4")
     tail = [*entries(3, terms=(1,)), configuration_entry(4, 1, changed)]
     node = committed_ahead_of_the_disk(tail)
@@ -211,7 +211,7 @@ def test_a_configuration_committed_ahead_of_the_disk_comes_back_as_well():
 
 @pytest.mark.parametrize("is_late", [False, True])
 def test_a_log_that_ends_before_the_own_snapshot_is_dropped_whole(is_late):
-    """Law 3 and departure 4: no hole may be left between them.
+    """Covers commit ahead of the disk and snapshot installation: no hole may be left between them.
 
     A snapshot may be written while leadership ends, and known after the log was read anew.
     """
@@ -230,7 +230,7 @@ def test_a_log_that_ends_before_the_own_snapshot_is_dropped_whole(is_late):
 
 
 def test_a_log_that_cannot_be_dropped_now_is_dropped_once_the_disk_is_fit():
-    """Law 5: until then nothing is decided."""
+    """Covers stepping down: until then nothing is decided."""
     node = committed_ahead_of_the_disk(entries(3, terms=(1, 1)))
     node.core.snapshot_taken(SnapshotMeta("s", 4, 1, node.configuration, 1))
     node.store.before_write = failing

@@ -1,4 +1,4 @@
-"""Entries that the disk has changed, and a node that has some (departure 16, checksums)."""
+"""Test entry checksums, and how a node behaves when its log has corrupt entries."""
 
 import io
 

@@ -1,4 +1,4 @@
-"""A server that has come back over an older copy of its data directory (departure 21)."""
+"""Test disk-loss detection for a server that restarts from an old copy of its data directory."""
 
 from dataclasses import replace
 

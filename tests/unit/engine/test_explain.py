@@ -1,4 +1,4 @@
-"""`Raft.explain`: each trouble, staged on one node, gets a sentence that says what to do."""
+"""Test that `Raft.explain` describes each problem on a node and says how to fix it."""
 
 from __future__ import annotations
 

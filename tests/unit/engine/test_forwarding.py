@@ -1,4 +1,4 @@
-"""Commands on their way to the leader: each takes effect once, and its caller hears the truth."""
+"""Test that a command forwarded to the leader is applied once and reports its true outcome."""
 
 from collections import deque
 from dataclasses import replace

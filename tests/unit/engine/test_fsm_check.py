@@ -1,4 +1,4 @@
-"""A state machine is looked at when it comes in."""
+"""Test the validation of the state machine object that a user passes to a node."""
 
 import pytest
 

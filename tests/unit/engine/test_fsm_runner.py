@@ -1,3 +1,5 @@
+"""Test the runner that applies committed entries to the state machine and completes futures."""
+
 import errno
 from functools import partial
 from itertools import pairwise
@@ -207,7 +209,7 @@ def test_a_restore_comes_before_applying():
 
 
 def test_a_restore_that_fails_poisons():
-    """Departure 9, failed restores: nothing more is applied or captured."""
+    """Covers failed restores: nothing more is applied or captured."""
     node = node_with(5, Broken())
     commit(node, 5)
 
@@ -236,7 +238,7 @@ def test_a_restore_that_fails_keeps_no_caller_waiting():
 
 
 def test_a_failed_restore_is_tried_again_with_growing_patience():
-    """Departure 9."""
+    """Covers failed restores."""
     tries = []
 
     class Counting(Broken):
@@ -356,13 +358,13 @@ def test_there_is_nothing_to_capture_after_a_start_without_new_entries():
     assert isinstance(failed.error(0), NothingNewToSnapshotError)
 
 
-# ---- the log may end before what is committed (law 3, commits ahead of the disk) ----
+# ---- the log may end before what is committed (commit ahead of the disk) ----
 
 
 def test_committed_entries_that_the_log_lost_are_waited_for():
-    """Law 3: a leader's commit may run ahead of its own disk; law 5: its tail is then dropped.
+    """Covers commit ahead of the disk, and stepping down, which drops the unwritten log tail.
 
-    The next leader sends the entries again, and whatever it commits goes on from there.
+    The next leader sends the entries again, and applying continues from there.
     """
     node = node_with(1)
     node.core.raft_log.append(entries(3, terms=(1, 1)))

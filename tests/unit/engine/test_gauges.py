@@ -1,4 +1,4 @@
-"""What the metrics thread emits, and when."""
+"""Test which gauges the metrics thread emits, and when."""
 
 import pytest
 

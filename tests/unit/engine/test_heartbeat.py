@@ -1,4 +1,4 @@
-"""The beat thread of one peer, whose answers the test gives."""
+"""Test the leader's heartbeat thread for one peer, with scripted responses."""
 
 from itertools import pairwise
 
@@ -159,11 +159,11 @@ def test_an_answer_of_no_honest_server_is_a_failure_and_ends_nothing(bench):
     assert [type(event) for event in bench.observed] == [FailedHeartbeatObservation]
 
 
-# ---- verification (departure 5) ----
+# ---- leadership verification ----
 
 
 def test_a_round_that_began_before_the_request_confirms_nothing(bench):
-    """Departure 5."""
+    """Covers leadership verification."""
     bench.runtime.advance(0.1)
     assert bench.beat
 
@@ -174,7 +174,7 @@ def test_a_round_that_began_before_the_request_confirms_nothing(bench):
 
 
 def test_a_round_asked_for_while_one_is_under_way_follows_it(bench):
-    """Departure 5."""
+    """Covers leadership verification."""
     bench.runtime.advance(0.1)
     bench.sequence = 1
     bench.heart.beat_now()
@@ -187,7 +187,7 @@ def test_a_round_asked_for_while_one_is_under_way_follows_it(bench):
 
 
 def test_the_same_request_is_confirmed_once(bench):
-    """Departure 5: by the first round that begins after it."""
+    """Covers leadership verification: by the first round that begins after it."""
     bench.sequence = 1
     for _ in range(3):
         bench.next_beat()
@@ -231,7 +231,7 @@ def test_failed_beats_are_tried_again_as_often_as_others_at_least(bench):
 
 
 def test_the_first_answer_after_failures_is_told_to_the_replicator(bench):
-    """Departure 12, returning peers."""
+    """Covers peer reconnection."""
     for _ in range(2):
         bench.next_beat()
         bench.fail()

@@ -1,3 +1,5 @@
+"""Test the main thread's inbox, including the priority order of its messages."""
+
 import pytest
 
 from raft.engine.backpressure import ByteBudget

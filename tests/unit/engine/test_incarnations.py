@@ -1,4 +1,4 @@
-"""Which data directory of a voter counts (departure 21, emptied voters)."""
+"""Test disk-loss detection by incarnations, which identify each voter's data directory."""
 
 import pytest
 
@@ -169,7 +169,7 @@ def test_a_note_is_void_once_the_removal_of_its_server_is_committed():
     assert node.core.incarnations.notes == ()
 
 
-# ---- leaders with another past (departure 3) ----
+# ---- leaders with another past (conflict truncation) ----
 
 
 def disown(node):

@@ -1,4 +1,4 @@
-"""The receiver of InstallSnapshot (section 7), and departure 4 when a snapshot is installed."""
+"""Test the InstallSnapshot receiver (section 7) and the rules for snapshot installation."""
 
 import io
 from dataclasses import replace
@@ -96,7 +96,7 @@ def fail_to_delete(name):
 
 
 def test_a_snapshot_replaces_state_and_log(make):
-    """ETC-60, ETC-67, Figure 5.3; its sender leads, and its cluster's id is ours (departure 15)."""
+    """ETC-60, ETC-67, Figure 5.3: the sender is the leader, and passes the cluster id check."""
     node = make()
 
     asked = send(node, install(5, 9, 2), cluster_id="c1")
@@ -146,7 +146,7 @@ def test_a_snapshot_that_replaces_the_log_ends_what_was_held_against_leaders(mak
 
 @pytest.mark.parametrize("index", [1, 2, 3])
 def test_a_snapshot_of_what_is_committed_is_acknowledged_and_not_installed(make, index):
-    """ETC-65, departure 4, H4: the state never goes backwards."""
+    """ETC-65, snapshot installation, H4: the state never goes backwards."""
     node = make(1, 1)
     commit(node, 3)
 
@@ -159,7 +159,7 @@ def test_a_snapshot_of_what_is_committed_is_acknowledged_and_not_installed(make,
 
 @pytest.mark.parametrize("applied", [5, 6])
 def test_a_snapshot_of_what_is_committed_is_installed_where_the_log_lacks_it(make, applied):
-    """A leader whose disk failed may know more to be committed than its disk has kept (law 3).
+    """Covers commit ahead of the disk: a leader whose disk failed may lack committed entries.
 
     Found by the simulation: acknowledged and not installed, it was sent for ever.
     """
@@ -179,7 +179,7 @@ def test_a_snapshot_of_what_is_committed_is_installed_where_the_log_lacks_it(mak
 
 
 def test_the_same_snapshot_again_is_acknowledged_and_not_installed(make):
-    """Departure 4."""
+    """Covers snapshot installation."""
     node = make()
     send(node, install(2, 9, 2))
 
@@ -240,11 +240,11 @@ def test_a_disk_that_failed_meanwhile_ends_the_installation(make):
     assert (node.fsm.restores, node.core.state.commit_index) == (0, 0)
 
 
-# ---- taking it in (departure 14, large messages) ----
+# ---- taking it in (large messages) ----
 
 
 def test_the_node_answers_others_while_the_bytes_come_in(make):
-    """Departure 14."""
+    """Covers large messages."""
     node = make(1)
 
     asked, go_on = send_slowly(node, install(1, 9, 1))
@@ -329,9 +329,10 @@ def test_a_stream_that_breaks_is_an_error_and_the_next_one_is_taken(make):
 @pytest.mark.parametrize("unsettled", [True, False])
 @pytest.mark.parametrize("term", [2, 3])
 def test_a_leader_heard_meanwhile_ends_the_installation(make, term, unsettled):
-    """Departures 14 and 19: main looks anew at the end, and what is not installed is removed.
+    """Covers large messages and user restore: the main thread checks again after the transfer.
 
-    In the same term the sender had said so in the name of another, and was removed since.
+    A snapshot that is not installed is removed. In the same-term case, the sender used another
+    server's name and has since been removed.
     """
     node = make()
     asked, go_on = send_slowly(node, install(2, 9, 2, unsettled=unsettled))
@@ -345,7 +346,7 @@ def test_a_leader_heard_meanwhile_ends_the_installation(make, term, unsettled):
 
 
 def test_a_candidacy_begun_meanwhile_ends_the_installation():
-    """Departure 14: one that asks for pre-votes is still in the leader's term."""
+    """Covers large messages: one that asks for pre-votes is still in the leader's term."""
     node = ScriptedNode()
     request = install(2, 9, 2)
     asked = Asked(request, io.BytesIO(CONTENT))
@@ -370,7 +371,7 @@ def test_the_leader_s_snapshot_takes_the_place_of_another_sender_s(make):
 
 
 def test_a_log_that_overtook_it_meanwhile_stays(make):
-    """Departure 14, departure 4."""
+    """Covers large messages, snapshot installation."""
     node = make(1)
     asked, go_on = send_slowly(node, install(1, 3, 1))
     node.deliver(AppendEntriesRequest(header("n2"), 1, 2, 1, tuple(entries(3, terms=(1, 1))), 4))
@@ -396,11 +397,11 @@ def test_a_log_that_was_compacted_further_meanwhile_stays(make):
     assert (node.store.first_index(), node.core.raft_log.last_index()) == (5, 5)
 
 
-# ---- departure 4: what becomes of the log ----
+# ---- snapshot installation: what becomes of the log ----
 
 
 def test_a_log_that_holds_the_snapshots_last_entry_is_kept(make):
-    """Departure 4."""
+    """Covers snapshot installation."""
     node = make(1, 1, 1)
 
     send(node, install(1, 3, 1))
@@ -419,7 +420,7 @@ def test_a_log_that_holds_the_snapshots_last_entry_is_kept(make):
     ],
 )
 def test_a_log_that_does_not_hold_it_is_dropped_whole(make, terms, index, last_term):
-    """Departure 4: the log never has a hole, and nothing divergent below one."""
+    """Covers snapshot installation: the log never has a hole, and nothing divergent below one."""
     node = make(*terms)
 
     send(node, install(2, index, last_term))
@@ -429,7 +430,7 @@ def test_a_log_that_does_not_hold_it_is_dropped_whole(make, terms, index, last_t
 
 
 def test_replication_goes_on_behind_an_installed_snapshot(make):
-    """Departure 4: the log begins right behind the snapshot."""
+    """Covers snapshot installation: the log begins right behind the snapshot."""
     node = make(1)
     send(node, install(2, 9, 2))
 
@@ -461,7 +462,7 @@ def test_a_log_that_cannot_be_dropped_is_a_failed_disk(make):
 
 
 def test_a_crash_before_the_log_was_dropped_is_made_up_for_at_start(make):
-    """Departure 4: again at start."""
+    """Covers snapshot installation: again at start."""
     node = make(1, 1)
 
     node.store.before_write = fail_to_delete
@@ -540,7 +541,7 @@ def test_a_snapshot_that_makes_a_nonvoter_a_voter_lets_it_campaign(make):
 
 
 def test_a_restore_that_fails_is_acknowledged_all_the_same():
-    """Departure 9, failed restores: the snapshot is durable, the FSM poisoned until a retry."""
+    """Covers failed restores: the snapshot is durable, the FSM poisoned until a retry."""
 
     def fail(_):
         raise ValueError("bad")

@@ -1,4 +1,4 @@
-"""What a server promises its leader, and how it keeps that (departure 23)."""
+"""Test the lease promise, by which a follower agrees not to elect another leader for a time."""
 
 import pytest
 

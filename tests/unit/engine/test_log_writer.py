@@ -1,3 +1,5 @@
+"""Test the log writer: write order, completion reports, and failing or stalled disks."""
+
 import pytest
 
 from raft.engine.log.writer import PROBE_KEY, Disk
@@ -89,7 +91,7 @@ def test_a_write_is_done_when_it_is_reported(runtime, disk):
 
 
 def test_behind_a_write_that_failed_nothing_is_written_until_a_probe_succeeds(runtime, disk, notes):
-    """Law 4: what comes later in the log must not be stored without what failed."""
+    """Because sent entries are immutable, no entry may be stored after one whose write failed."""
     failed = disk.submit("a", failing, ignoring)
     refused = disk.submit("b", noting(notes, "b"), ignoring)
     runtime.run()
@@ -130,7 +132,7 @@ def test_writes_that_nobody_waits_for_are_repeated_before_the_disk_is_fit(runtim
 
 
 def test_a_disk_that_failed_is_unfit_until_a_probe_is_durable(runtime, disk):
-    """Departure 8, failing disks."""
+    """Covers disk failure handling."""
     disk.submit("a", failing, ignoring)
     runtime.run()
     assert not disk.is_fit()
@@ -145,7 +147,7 @@ def test_a_disk_that_failed_is_unfit_until_a_probe_is_durable(runtime, disk):
 
 
 def test_a_probe_opens_the_stores_anew_before_it_writes(runtime, careful_disk, store, notes):
-    """Departure 8."""
+    """Covers disk failure handling."""
     careful_disk.submit("a", failing, ignoring)
     runtime.run()
     notes.clear()
@@ -168,7 +170,7 @@ def test_a_probe_that_fails_leaves_the_disk_unfit(runtime, careful_disk, store):
 
 
 def test_a_write_under_way_for_too_long_is_a_stall(runtime, disk):
-    """Departure 8: it leaves the disk unfit although it ended."""
+    """Covers disk failure handling: it leaves the disk unfit although it ended."""
     door = runtime.event()
     write = disk.submit("a", door.wait)
 
@@ -235,7 +237,7 @@ def test_background_work_that_fails_makes_the_disk_unfit_and_is_dropped(runtime,
 
 
 def test_background_work_that_overran_makes_the_disk_unfit(runtime, disk):
-    """Departure 8: whatever it was that took so long, the disk is not to be trusted."""
+    """Covers disk failure handling: any slow operation makes the disk count as unhealthy."""
     door = runtime.event()
     disk.submit_background(lambda: door.wait() and False)
     runtime.advance(STALL + 1.0)

@@ -1,3 +1,5 @@
+"""Test the rules that compute the next cluster configuration from a membership change."""
+
 import pytest
 
 from raft.engine.membership.configurations import Membership, next_configuration

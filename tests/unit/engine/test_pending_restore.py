@@ -1,4 +1,4 @@
-"""User restores that are not committed yet, on a follower and at start (departure 19)."""
+"""Test an uncommitted user restore, on a follower and at startup."""
 
 import io
 
@@ -456,7 +456,7 @@ def test_what_a_lost_leader_has_stored_is_removed():
 
 
 def test_a_restore_that_the_fsm_does_not_take_poisons_it():
-    """Departure 9, failed restores: as any other."""
+    """Covers failed restores: as any other."""
     node = ScriptedNode(configuration=MEMBERS, log=entries(2, terms=(1,)))
     node.start(Follower)
 

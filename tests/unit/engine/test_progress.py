@@ -1,4 +1,4 @@
-"""What is logged while a snapshot is restored."""
+"""Test the progress messages that are logged while a snapshot is restored."""
 
 import io
 import pickle

@@ -1,3 +1,5 @@
+"""Test `RaftLog`, the engine's view of the log store."""
+
 import pytest
 
 from raft.engine.log.raft_log import RaftLog
@@ -116,7 +118,7 @@ def test_a_failed_write_leaves_the_tail_not_durable(runtime):
 
 
 def test_a_dropped_tail_is_not_stored_and_forgotten_when_read_anew(runtime, store):
-    """Law 5: batches not begun are dropped."""
+    """Covers stepping down: batches not begun are dropped."""
     log = loaded(runtime, store, *entries(1, terms=(1,)))
     log.append(entries(2, terms=(2,)))
 
@@ -222,7 +224,7 @@ def spoil(store, index):
 
 
 def test_an_entry_that_the_disk_has_changed_is_found_when_read(runtime, store):
-    """Departure 16, checksums."""
+    """Covers entry checksums."""
     log = loaded(runtime, store, *entries(1, terms=(1, 1, 1)))
     spoil(store, 2)
 
@@ -249,7 +251,7 @@ def test_a_changed_last_entry_is_found_at_start(runtime, store):
     ("before", "writes"), [((1,), ["store 2-3"]), ((1, 1, 1), ["replace 2 by 2-3"])]
 )
 def test_a_suffix_is_stored_or_replaced_in_one_transaction(runtime, before, writes):
-    """Departure 3, conflicts in the log."""
+    """Covers conflict truncation."""
     store = ScriptedStore(runtime)
     log = loaded(runtime, store, *entries(1, terms=before))
     store.writes.clear()
@@ -409,7 +411,7 @@ def test_dropping_everything_begins_behind_the_snapshot(runtime, store):
     assert log.last() == EntryID(4, 10)
 
 
-# ---- departure 4 at start: does the log join the newest snapshot? ----
+# ---- snapshot installation at start: does the log join the newest snapshot? ----
 
 
 @pytest.mark.parametrize(
@@ -428,7 +430,7 @@ def test_dropping_everything_begins_behind_the_snapshot(runtime, store):
 def test_at_start_the_log_is_kept_only_if_it_holds_the_snapshots_last_entry(
     runtime, store, first, log_terms, boundary, drops
 ):
-    """Departure 4."""
+    """Covers snapshot installation."""
     log = loaded(runtime, store, *entries(first, terms=log_terms), boundary=boundary)
 
     assert log.must_drop() is drops
@@ -436,7 +438,7 @@ def test_at_start_the_log_is_kept_only_if_it_holds_the_snapshots_last_entry(
 
 @pytest.mark.parametrize(("first", "boundary"), [(6, EntryID(2, 4)), (2, NO_ENTRY)])
 def test_a_gap_above_the_snapshot_is_refused(runtime, store, first, boundary):
-    """Departure 4."""
+    """Covers snapshot installation."""
     log = loaded(runtime, store, *entries(first, terms=(2, 2)), boundary=boundary)
 
     with pytest.raises(LogGapError, match="entries are missing"):
@@ -444,7 +446,7 @@ def test_a_gap_above_the_snapshot_is_refused(runtime, store, first, boundary):
 
 
 def test_a_spoiled_entry_does_not_tell_whether_the_log_goes_on(runtime, store):
-    """Departure 16: its term may be what the disk has changed."""
+    """Covers entry checksums: its term may be what the disk has changed."""
     log = loaded(runtime, store, *entries(1, terms=(1, 1, 1)), boundary=EntryID(1, 2))
     store.store_logs([store.get_log(2)._replace(data=b"rotten")])
 

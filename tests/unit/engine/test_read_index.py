@@ -1,4 +1,4 @@
-"""Reads on a server that does not lead: the leader says how far, its own state machine when."""
+"""Test follower reads, which get a read index from the leader and wait to apply up to it."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Recovery by hand: what is read, what is written in which order, and what a crash leaves."""
+"""Test manual recovery: what it reads, the order of its writes, and crashes in between."""
 
 import errno
 
@@ -175,7 +175,7 @@ def test_a_node_started_over_it_has_the_state_and_the_configuration():
     ],
 )
 def test_log_or_snapshot_is_enough(given, ends_at, commands):
-    """Departure 4, installed snapshots."""
+    """Covers snapshot installation."""
     site = Site(**given)
 
     site.recover()
@@ -203,7 +203,7 @@ def test_only_commands_are_applied_and_one_by_one():
 
 
 def test_a_server_that_waited_for_spoiled_entries_waits_no_more():
-    """Departure 16, checksums: it may lack what it acknowledged, and nobody is left to send it."""
+    """Covers entry checksums: it may lack what it acknowledged, and nobody is left to send it."""
     site = Site()
     site.node().core.damage.note(EntryID(4, 9))
     assert not site.node().core.damage.is_whole()
@@ -433,7 +433,7 @@ def test_after_a_crash_a_node_starts_and_recovery_can_be_done_again(crash_at):
 
 @pytest.mark.parametrize("crash_at", [0, 1, 2, 3])  # the log is gone, so there is no fourth write
 def test_a_mistaken_configuration_can_be_made_up_for(crash_at):
-    """Departure 15, cluster id: that of a survivor which was recovered once, and right."""
+    """Covers cluster id check: that of a survivor which was recovered once, and right."""
     once, twice = Site(), Site()
     once.recover()
     twice.recover(OTHER)
@@ -451,7 +451,7 @@ def test_a_mistaken_configuration_can_be_made_up_for(crash_at):
 
 
 def test_survivors_recovered_alike_agree_whatever_their_logs_hold():
-    """Departure 15"""
+    """Covers cluster id check."""
     one, other = Site(), Site(log=entries(1, terms=(1, 1, 1)))
     turned = Configuration(AFTER.servers[::-1])
 
@@ -464,7 +464,7 @@ def test_survivors_recovered_alike_agree_whatever_their_logs_hold():
 
 
 def test_another_cluster_or_configuration_gives_another_id():
-    """Departure 15"""
+    """Covers cluster id check."""
     ids = {"c1"}
     for cluster_id, configuration in (
         (b"c1", AFTER),
@@ -480,7 +480,7 @@ def test_another_cluster_or_configuration_gives_another_id():
 
 
 def test_a_cluster_that_has_lived_on_gets_another_id_from_the_same_configuration():
-    """Departure 15: what joined it in between is left behind in its turn."""
+    """Covers cluster id check: what joined it in between is left behind in its turn."""
     site = Site()
     site.recover()
     first = site.cluster_id()

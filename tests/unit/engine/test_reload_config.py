@@ -1,4 +1,4 @@
-"""Settings that the leader brings, as `Raft.reload_all` asks it to."""
+"""Test how a node handles the settings that the leader sends for `Raft.reload_all`."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""One leader's work for one peer, whose answers the test gives."""
+"""Test the leader's log replication to one peer, with scripted responses."""
 
 from collections import deque
 
@@ -372,12 +372,12 @@ def test_a_transport_without_pipelines_is_used_call_by_call():
     assert bench.matches == [0, 2]
 
 
-# ---- law 4, sent entries stay ----
+# ---- sent entries are immutable ----
 
 
 @pytest.mark.parametrize("terms", [(TERM + 1,), (TERM, TERM + 1)])
 def test_an_entry_of_a_later_term_is_never_sent(terms):
-    """Law 4: the log belongs to another leader by now."""
+    """Checks that sent entries are immutable: the log belongs to another leader by now."""
     bench = Bench(1).into_pipeline()
     count = len(bench.pipeline.requests)
 
@@ -390,7 +390,7 @@ def test_an_entry_of_a_later_term_is_never_sent(terms):
 
 
 def test_a_log_that_ends_in_a_later_term_is_not_asked_about():
-    """Law 4."""
+    """Checks that sent entries are immutable."""
     bench = Bench(1, TERM + 1)
 
     assert bench.transport.open_calls(AppendEntriesRequest) == []
@@ -549,7 +549,7 @@ def test_failures_are_waited_out_longer_each_time():
 
 
 def test_an_answered_heartbeat_ends_the_patience():
-    """Departure 12, returning peers."""
+    """Covers peer reconnection."""
     bench = Bench(1, peer_beats=False, heartbeat_timeout=0.1)
     for _ in range(12):
         bench.probe.answer(PeerUnreachableError("down"))
@@ -604,7 +604,7 @@ def test_a_match_never_falls_for_an_answer_that_comes_late():
 
 
 def test_an_entry_that_the_own_disk_has_changed_is_not_sent_but_reported():
-    """Departure 16, checksums: checked when read to send."""
+    """Covers entry checksums: checked when read to send."""
     bench = Bench(1, 1, next_index=2, start=False)
     log = bench.node.store.get_log(2)
     bench.node.store.store_logs([type(log)(2, 1, data=b"rotten", checksum=log.checksum)])
@@ -680,7 +680,7 @@ def test_a_newer_term_in_the_answer_to_a_snapshot_ends_the_replication():
 
 
 def test_a_snapshot_of_a_later_term_is_never_sent():
-    """Law 4."""
+    """Checks that sent entries are immutable."""
     bench = compacted(1, 1, TERM + 1, TERM + 1, upto=3)
 
     assert bench.transport.open_calls(InstallSnapshotRequest) == []
@@ -710,7 +710,7 @@ def test_a_log_compacted_while_the_pipeline_runs_falls_back_to_the_snapshot():
 
 
 def test_a_snapshot_goes_out_no_faster_than_the_rate():
-    """Departure 14, large messages."""
+    """Covers large messages."""
     bench = compacted(1, 1, 2, upto=2, snapshot_send_rate=1)
     reader = bench.snapshot.reader
     began = bench.runtime.now

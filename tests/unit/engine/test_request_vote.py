@@ -1,4 +1,4 @@
-"""The receivers of RequestVote, RequestPreVote and TimeoutNow."""
+"""Test the receivers of RequestVote, RequestPreVote and TimeoutNow."""
 
 from functools import partial
 
@@ -94,7 +94,7 @@ def test_a_vote_is_durable_before_it_is_given():
 
 
 def test_a_vote_that_cannot_be_stored_is_not_given():
-    """Departure 2, vote record."""
+    """Covers atomic vote record."""
     node = node_with(1)
 
     node.store.before_write = failing
@@ -286,7 +286,7 @@ def test_a_known_leader_is_not_disturbed(candidate, transfer, granted):
 @pytest.mark.parametrize("candidate", ["n3", "n9"], ids=["nonvoter", "removed"])
 @pytest.mark.parametrize("ask", [vote, partial(vote, transfer=True), pre_vote])
 def test_who_is_no_voter_is_refused_and_cannot_raise_the_term(ask, candidate):
-    """ELE-15, departure 22, strangers: a leader hears an honest one's term by sending entries."""
+    """ELE-15, non-member check: a leader hears an honest one's term by sending entries."""
     node = node_with(1, configuration=servers("n1", "n2", nonvoters=["n3"]))
 
     asked = node.ask(ask(11, candidate))
@@ -297,7 +297,7 @@ def test_who_is_no_voter_is_refused_and_cannot_raise_the_term(ask, candidate):
 @pytest.mark.parametrize("ask", [vote, pre_vote])
 @pytest.mark.parametrize("unfit", ["failed", "fault"])
 def test_a_node_whose_disk_is_unfit_neither_votes_nor_adopts_a_term(ask, unfit):
-    """Departure 8, failing disks."""
+    """Covers disk failure handling."""
     node = node_with(1)
     if unfit == "failed":
         node.core.disk.is_unfit = True
@@ -310,7 +310,7 @@ def test_a_node_whose_disk_is_unfit_neither_votes_nor_adopts_a_term(ask, unfit):
 
 
 def test_a_node_whose_disk_stalls_does_not_vote():
-    """Departure 8."""
+    """Covers disk failure handling."""
     node = node_with(1)
     door = node.runtime.event()
     node.core.disk.submit("slow", door.wait)
@@ -352,7 +352,7 @@ def test_a_pre_vote_disturbs_no_known_leader(candidate, granted):
 
 
 def test_a_voter_says_who_the_voters_are():
-    """Departure 22. A server without a vote may have been removed, and says nothing."""
+    """Covers non-member check. A server without a vote may have been removed, and says nothing."""
     voter, other = node_with(1), node_with(1, configuration=servers("n2", nonvoters=["n1"]))
 
     answer = voter.ask(pre_vote(9, "n9")).response
@@ -402,7 +402,7 @@ def test_a_nonvoter_refuses_to_campaign():
 
 @pytest.mark.parametrize("fault", ["disk", "fault", "fsm"])
 def test_who_is_not_fit_to_lead_refuses_to_campaign(fault):
-    """Departures 8 and 9, failing disks and failed restores."""
+    """Covers disk failure handling and failed restores."""
     node = led_by("n2")
     if fault == "disk":
         node.core.disk.is_unfit = True
@@ -418,12 +418,12 @@ def test_who_is_not_fit_to_lead_refuses_to_campaign(fault):
     assert (node.core.state.role, node.core.transfer_candidacy) == (RaftState.FOLLOWER, False)
 
 
-# ---- protocol versions (departure 17) ----
+# ---- protocol version ----
 
 
 @pytest.mark.parametrize("version", [0, 1, 2, 4, 99])
 def test_other_protocol_versions_are_refused(version):
-    """Departure 17."""
+    """Covers protocol version."""
     node = node_with(1)
 
     asked = node.ask(RequestVoteRequest(RPCHeader("n2", "n2:1", version), 2, 99, 99))

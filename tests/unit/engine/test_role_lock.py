@@ -1,4 +1,4 @@
-"""Guests: threads that bring news, and handle them while the main thread waits."""
+"""Test the role lock, which lets other threads handle a message while the main thread is idle."""
 
 import pytest
 

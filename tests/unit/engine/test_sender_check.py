@@ -1,6 +1,7 @@
-"""Strangers change nothing while there is a leader, and are believed when there is none for long.
+"""Test the non-member check on incoming requests.
 
-Departure 22, strangers.
+Requests from non-members change nothing while there is a leader. They are accepted only after a
+long time without one.
 """
 
 import pytest

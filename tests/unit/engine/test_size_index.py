@@ -1,4 +1,4 @@
-"""How many bytes of the log there are behind an entry."""
+"""Test the index that tracks how many bytes of log follow a given entry."""
 
 from raft.engine.log.size_index import MIB, Marks
 

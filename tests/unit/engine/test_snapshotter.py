@@ -1,3 +1,5 @@
+"""Test when and how a node takes snapshots."""
+
 from contextlib import closing
 
 import pytest
@@ -281,7 +283,7 @@ def test_what_a_start_has_applied_counts_as_growth():
 
 
 def test_a_snapshot_after_a_membership_change_alone_is_taken():
-    """Departure 18, position of the state machine: no command follows the configuration."""
+    """Covers state machine position: no command follows the configuration."""
     bigger = servers("n1", "n2", "n3", "n4")
     bench = Bench(log=[configuration_entry(2, 1, bigger)])
 

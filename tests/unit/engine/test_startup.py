@@ -1,4 +1,4 @@
-"""What a node makes of its stores before its threads run, and the first state of all."""
+"""Test how a node loads its initial state from its stores, and how it is bootstrapped."""
 
 import base64
 import json
@@ -207,7 +207,7 @@ def fallen_back(store, runtime, configuration=MEMBERS):
 
 
 def test_who_fell_back_behind_what_it_has_acknowledged_does_not_vote(store, runtime):
-    """Departure 16, checksums: who lacks entries of the lost snapshot must not win by it."""
+    """Covers entry checksums: who lacks entries of the lost snapshot must not win by it."""
     node = fallen_back(store, runtime)
     ask = vote(2, last=EntryID(1, 7))
 
@@ -409,7 +409,7 @@ def test_a_snapshot_of_the_oldest_version_is_restored(store, runtime, tmp_path):
 def test_a_log_with_peer_entries_of_an_old_protocol_refuses_to_start(
     store, snapshots, runtime, kind
 ):
-    """GAP-17, departure 17, protocol version: it names no ids.
+    """GAP-17, protocol version: it names no ids.
 
     What a snapshot covers does not matter.
     """
@@ -423,7 +423,7 @@ def test_a_log_with_peer_entries_of_an_old_protocol_refuses_to_start(
     assert started(store, snapshots, runtime).core.membership.latest == MEMBERS
 
 
-# ---- departure 4, installed snapshots, at start ----
+# ---- snapshot installation, at start ----
 
 
 @pytest.mark.parametrize(
@@ -438,7 +438,7 @@ def test_a_log_with_peer_entries_of_an_old_protocol_refuses_to_start(
 def test_a_log_that_does_not_join_the_snapshot_is_dropped(
     store, snapshots, runtime, first, terms, kept
 ):
-    """Departure 4."""
+    """Covers snapshot installation."""
     store.store_logs(entries(first, terms=terms))
     take_snapshot(snapshots, 3, 1)
 
@@ -450,7 +450,7 @@ def test_a_log_that_does_not_join_the_snapshot_is_dropped(
 
 @pytest.mark.parametrize(("first", "with_snapshot"), [(5, True), (2, False)])
 def test_a_gap_refuses_to_start(store, snapshots, runtime, first, with_snapshot):
-    """Departure 4."""
+    """Covers snapshot installation."""
     store.store_logs(entries(first, terms=(1, 1)))
     if with_snapshot:
         take_snapshot(snapshots, 3, 1, servers("n1"))
@@ -529,7 +529,7 @@ def test_a_configuration_that_cannot_work_bootstraps_nothing():
 
 
 def test_servers_bootstrapped_alike_and_apart_agree_on_the_clusters_id(runtime):
-    """Departure 15, cluster id: one that is alone invents it, unless it is given."""
+    """Covers cluster id check: one that is alone invents it, unless it is given."""
     one, turned = servers("n1"), Configuration(MEMBERS.servers[::-1])
 
     assert choose_cluster_id(runtime, MEMBERS, "mine") == "mine"

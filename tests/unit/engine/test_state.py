@@ -1,3 +1,5 @@
+"""Test a node's Raft state, including the atomic vote record."""
+
 import pytest
 
 from raft import Config, Raft
@@ -32,7 +34,7 @@ def state(runtime):
 
 
 def test_term_and_vote_are_one_record(runtime):
-    """Departure 2, vote record."""
+    """Covers atomic vote record."""
     store = ScriptedStore(runtime)
 
     HardState(7, "n2", "n2:1").save(store)
@@ -164,7 +166,7 @@ def following(state):
 
 @pytest.mark.parametrize("role", [RaftState.CANDIDATE, RaftState.LEADER, RaftState.SHUTDOWN])
 def test_a_heartbeat_to_no_follower_is_not(state, role):
-    """Departure 6, heartbeats."""
+    """Covers heartbeat handling."""
     following(state)
     state.set_role(role)
     state.set_leader("n2", "n2:1")

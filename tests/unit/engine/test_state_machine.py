@@ -1,3 +1,5 @@
+"""Test the wrapper that calls the user's state machine and classifies its exceptions."""
+
 import asyncio
 import errno
 import os
@@ -374,7 +376,7 @@ def test_nothing_can_be_captured_before_something_was_applied():
     ids=["among commands", "a membership change alone"],
 )
 def test_a_capture_knows_its_place_and_the_configuration_there(logs, last, configuration, index):
-    """Departure 18, position of the state machine: no command has to follow a membership change."""
+    """Covers state machine position: no command has to follow a membership change."""
     machine = machine_of(RecordingFSM())
     machine.apply(logs)
 

@@ -1,4 +1,4 @@
-"""What no honest server sends is refused with an error, and changes nothing."""
+"""Test that requests that no correct server would send are rejected and change nothing."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What a program knows, what entries and snapshots need, and by which versions a state goes."""
+"""Test state machine versions: which are supported, which are required, and which is active."""
 
 import io
 

@@ -1,10 +1,10 @@
-"""The figures of the thesis, and its safety claims that take several steps.
+"""Test the figures in the Raft thesis, and its safety claims that involve several steps.
 
-Each other claim has its test beside the rule: look for its section, as "section 5.2", in
-`tests/unit/engine` and `tests/unit/roles`.
+The other claims are tested next to the rule that implements them. Search for the section, such as
+"section 5.2", in `tests/unit/engine` and `tests/unit/roles`.
 
-One node, peers played by the test. Clusters under chance check the same from outside: see
-`tests/faults/simulation` and `raft.testing.invariants`.
+These tests run one node with scripted peers. Randomized cluster simulations check the same
+properties from the outside: see `tests/faults/simulation` and `raft.testing.invariants`.
 """
 
 import pytest

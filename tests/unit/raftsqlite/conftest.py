@@ -1,4 +1,4 @@
-"""A store in a folder of its own, for tests that want no other."""
+"""Fixtures that provide a fresh `SQLiteStore` in a temporary directory."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Python programs run beside the test, for what only another process can show."""
+"""Helpers that run Python code in a subprocess, for store tests that need a second process."""
 
 import subprocess
 import sys
@@ -16,7 +16,7 @@ path = sys.argv[1]
 
 
 def start(program, path):
-    """Start a program that finds the path of its store in `path`, its streams being pipes."""
+    """Start Python source `program` with piped stdin and stdout. It gets `path` as a global."""
     return subprocess.Popen(
         [sys.executable, "-c", PRELUDE + program, str(path)],
         cwd=ROOT,
@@ -27,14 +27,14 @@ def start(program, path):
 
 
 def run(program, path):
-    """Run a program to its end; return its exit status, negative for a signal, and its output."""
+    """Run `program` to completion. Return its exit status (negative for a signal) and output."""
     process = start(program, path)
     output, _ = process.communicate(timeout=30)
     return process.returncode, output
 
 
 def opens(path):
-    """Tell whether another process could open the store."""
+    """Return True if another process can open the store, or False if the store is locked."""
     status, output = run(
         """
 try:

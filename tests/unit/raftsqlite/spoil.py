@@ -1,4 +1,4 @@
-"""Damage to single entries of a store, as a disk might do it."""
+"""Helper that simulates disk corruption of a single entry in a SQLite store."""
 
 import sqlite3
 
@@ -6,7 +6,7 @@ from raft.encoding.entries import pack_entries, unpack_entries
 
 
 def spoil(connection: sqlite3.Connection, index: int, **fields: object) -> None:
-    """Give an entry other fields and leave its checksum as it was."""
+    """Corrupt the entry at `index` by overwriting `fields` without updating its checksum."""
     first, packed = connection.execute(
         "SELECT first, entries FROM batches WHERE ? BETWEEN first AND last", (index,)
     ).fetchone()

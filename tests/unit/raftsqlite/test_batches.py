@@ -1,4 +1,4 @@
-"""Rows of several entries behave as if each entry had a row of its own."""
+"""Test that entries packed into one SQLite row behave as if each had its own row."""
 
 import random
 

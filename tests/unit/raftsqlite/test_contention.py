@@ -1,4 +1,4 @@
-"""Nothing runs beside a commit on the connection, and everything else in the process does."""
+"""Test that a slow SQLite commit blocks other users of the store, but no other threads."""
 
 import shutil
 import subprocess

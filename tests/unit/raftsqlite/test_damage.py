@@ -1,6 +1,6 @@
-"""What a disk has spoiled or lost of a stopped store is noticed when it is opened, or before use.
+"""Test that corrupt or missing data in a stopped store is detected on open or before use.
 
-`tests/faults/crash/flips.py` flips bits everywhere; here is one test for each guard.
+Each safeguard has one test here. `tests/faults/crash/flips.py` flips bits throughout the files.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""A store whose files are taken away, or came without what belongs to them."""
+"""Test a store whose files are deleted while it is open, or are only partly present."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""A data directory from elsewhere is input: what a crafted one could have done."""
+"""Test that a store treats a data directory from elsewhere as untrusted input."""
 
 import shutil
 import sqlite3

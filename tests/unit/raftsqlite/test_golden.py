@@ -1,9 +1,9 @@
-"""Files written by older versions are read for ever; those of a version not known yet are refused.
+"""Test that store files from all older versions stay readable, and unknown versions are rejected.
 
-`tests/vectors/store-v1` was made once, by version 1 of store and snapshots, and never changes: the
-directory of a server whose log begins behind a compaction, and that was shut down in good order.
-`store-v2` is the same as version 2 left it, whose keys have checksums. `store-v3` is the same as
-version 3 left it, where entries that were written together are one row.
+`tests/vectors/store-v1` was written once by version 1 of the store and snapshot formats, and must
+never change. It is the data directory of a cleanly stopped server with a compacted log. `store-v2`
+has the same data in version 2, which adds checksums to keys. `store-v3` has it in version 3, which
+packs entries that were written together into one row.
 """
 
 import json

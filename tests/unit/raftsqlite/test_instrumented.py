@@ -1,4 +1,4 @@
-"""Something else stands in for `sqlite3.connect`, as under OpenTelemetry's instrumentation."""
+"""Test the store when `sqlite3.connect` is wrapped, as by OpenTelemetry's instrumentation."""
 
 import sqlite3
 

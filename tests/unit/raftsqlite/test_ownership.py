@@ -1,4 +1,4 @@
-"""One process, and only it, has the file; a child of it has not."""
+"""Test that only one process can own a store file, and that its children do not inherit it."""
 
 import os
 import shutil

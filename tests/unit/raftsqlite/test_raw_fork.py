@@ -1,4 +1,4 @@
-"""A fork that runs no hooks of Python, as uWSGI's with a master, while a node runs."""
+"""Test a fork that bypasses Python's fork hooks while a node runs, as uWSGI's master does."""
 
 from __future__ import annotations
 

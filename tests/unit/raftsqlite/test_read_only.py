@@ -1,4 +1,4 @@
-"""Looking at the store of a stopped node, without changing it."""
+"""Test opening the store of a stopped node in read-only mode."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""Space kept back for a full disk."""
+"""Test the reserve file, which holds disk space that is released when the disk is nearly full."""
 
 import errno
 import logging

@@ -1,4 +1,4 @@
-"""An older store is rewritten only where the disk has room for that."""
+"""Test that a store in an older format is migrated only if there is enough free disk space."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""Test the basic behavior and the file layout of `SQLiteStore`."""
+
 import errno
 import gc
 import os

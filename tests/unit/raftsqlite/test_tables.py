@@ -1,4 +1,4 @@
-"""What people see of a store by way of sqlite-utils."""
+"""Test querying a store through sqlite-utils."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""A leader in a task, over peers and a disk that the test answers for."""
+"""Test harness that runs the leader role as a task, with scripted peers and a controllable disk."""
 
 from dataclasses import replace
 
@@ -17,19 +17,21 @@ from raft.testing.script import ScriptedNode, entries, header, servers
 from raft.types import RaftState
 
 TERM = 2
-NOOP = 3  # where the no-op of the term stands: behind the configuration and one command
+NOOP = 3  # index of the leader's no-op entry, which follows the configuration and one command
 THREE = servers("n1", "n2", "n3")
 
 
 def failing(_):
-    """Stand in for a write: this disk takes none."""
+    """Raise OSError. Used as a write hook to simulate a failed disk."""
     raise OSError("disk")
 
 
 class Bench:
-    """A leader of term 2. Peers answer heartbeats while they are in `beating`, and acknowledge
-    entries while they are in `storing`; `term` is what they say theirs is, and `promise` for how
-    many milliseconds they elect nobody else.
+    """A leader in term 2, with scripted peers.
+
+    Peers in `beating` respond to heartbeats, and peers in `storing` acknowledge entries. `term` is
+    the term in their responses. `promise` is their lease promise: the number of milliseconds for
+    which they will not vote for another server.
     """
 
     def __init__(self, configuration=THREE, storing=(), log=None, committed=0, **config):
@@ -44,7 +46,7 @@ class Bench:
         self.beating, self.storing = {"n2", "n3", "n4", "n5"}, set(storing)
         self.term = TERM
         self.promise = 0
-        self.incarnations = {}  # of those that name theirs
+        self.incarnations = {}  # by peer id, for the peers that report an incarnation
         self.runs = {}
         self.transport.has_pipelines = False
         self.transport.respond = self._respond
@@ -72,7 +74,7 @@ class Bench:
         )
 
     def store(self, *peers):
-        """Have these peers acknowledge entries from now on."""
+        """Make these peers acknowledge entries from now on, including pending requests."""
         self.storing |= set(peers)
         for call in self.transport.open_calls(AppendEntriesRequest):
             result = self._respond(call)
@@ -81,7 +83,7 @@ class Bench:
         self.runtime.run()
 
     def advance_far_away(self, seconds, way):
-        """Let time pass while each answer comes `way` seconds after its question was sent."""
+        """Advance the clock by `seconds`, delaying each peer response by `way` seconds."""
         self.beating.clear()
         asked, end = {}, self.runtime.now + seconds
         while self.runtime.now < end:
@@ -94,13 +96,13 @@ class Bench:
         self.runtime.run()
 
     def empty(self, peer):
-        """Have a peer come back with another data directory than the one that is counted on."""
+        """Simulate disk loss: make `peer` report one incarnation and then a different one."""
         for incarnation in ("old", "new"):
             self.incarnations[peer] = incarnation
             self.runtime.advance(0.03)
 
     def shut_disk(self):
-        """Let no write begin before the door is opened; return the door."""
+        """Block writes to the leader's log store, and return the event that unblocks them."""
         door = self.runtime.event()
         self.node.store.before_write = lambda _: door.wait()
         return door
@@ -122,7 +124,7 @@ class Bench:
         return self.ask(TransferLeadership(server_id, address, Future(self.node.host)))
 
     def ask(self, message):
-        """Put a client's message into the inbox and let everything happen; return its future."""
+        """Submit a client message to the inbox, run all ready tasks, and return its future."""
         self.core.inbox.submit(message, Deadline(self.runtime, None))
         self.runtime.run()
         return message.future
@@ -131,7 +133,7 @@ class Bench:
         return self.state.role is RaftState.LEADER
 
     def sent_to(self, peer):
-        """The entries that were sent to a peer, by index and term."""
+        """Return the (index, term) of every entry that was sent to `peer`."""
         return {
             (log.index, log.term)
             for call in self.transport.calls

@@ -1,3 +1,5 @@
+"""Test the candidate role: requesting votes, and winning or losing elections."""
+
 import pytest
 
 from raft.engine.inbox_messages import ConfigReloaded, FSMPoisoned, LogCorrupted, VoteReceived
@@ -113,7 +115,7 @@ def test_votes_are_asked_of_all_other_voters_with_the_end_of_the_own_log():
 
 
 def test_the_own_vote_is_in_the_record_of_the_new_term_before_any_request_leaves():
-    """PAP-07, departure 2, vote record; section 5.2"""
+    """PAP-07, atomic vote record; section 5.2"""
     node = node_with()
     door = node.runtime.event()
     node.store.before_write = lambda _: door.wait()
@@ -338,7 +340,7 @@ def test_the_privilege_of_a_transfer_ends_with_the_candidacy():
 
 
 def test_a_candidate_that_loses_its_disk_becomes_a_follower():
-    """Departure 8, failing disks."""
+    """Covers disk failure handling."""
     node = node_with()
 
     node.store.before_write = failing
@@ -351,7 +353,7 @@ def test_a_candidate_that_loses_its_disk_becomes_a_follower():
 
 @pytest.mark.parametrize("what", ["disk", "fsm"])
 def test_a_candidate_that_is_not_fit_any_more_becomes_a_follower(what):
-    """Departures 8 and 9, failing disks and failed restores."""
+    """Covers disk failure handling and failed restores."""
     node = node_with()
 
     def spoil():
@@ -368,7 +370,10 @@ def test_a_candidate_that_is_not_fit_any_more_becomes_a_follower(what):
 @pytest.mark.parametrize("what", ["fsm", "log"])
 @pytest.mark.parametrize("pre_vote", [True, False])
 def test_a_candidate_that_is_not_fit_any_more_does_not_win(pre_vote, what):
-    """Departures 9 and 16: a leader would step down, but only the candidate is told."""
+    """Covers failed restores and entry checksums: only the candidate role is notified.
+
+    A leader would step down.
+    """
     node = node_with(pre_vote)
 
     def spoil():

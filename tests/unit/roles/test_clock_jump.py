@@ -1,4 +1,4 @@
-"""A leader whose wall clock was set."""
+"""Test how a leader reacts when its wall clock jumps."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A leader that is heard, and commits nothing (departure 20)."""
+"""Test commit stall detection: a leader steps down if it reaches its peers but cannot commit."""
 
 import pytest
 
@@ -51,7 +51,7 @@ def test_a_voter_that_has_the_entry_shows_no_progress():
 
 
 def test_a_voter_that_came_back_empty_shows_no_progress():
-    """It gets the log, and counts for nothing (departure 21, emptied voters)."""
+    """It gets the log, and counts for nothing (disk-loss detection)."""
     bench = Bench(commit_stall_timeout=STALL, storing=["n2"])
     bench.incarnations["n2"] = "old"
     bench.node.apply(b"x")

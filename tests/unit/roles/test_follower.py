@@ -1,3 +1,5 @@
+"""Test the follower role, including when it starts an election."""
+
 from itertools import pairwise
 
 import pytest
@@ -281,7 +283,7 @@ def test_the_first_vote_is_given_at_once_and_the_next_when_the_leader_is_silent(
 
 
 def test_a_poisoned_fsm_keeps_a_node_from_campaigning():
-    """Departure 9, failed restores."""
+    """Covers failed restores."""
     node = ScriptedNode()
     node.core.fsm.restores.poison = ValueError("half restored")
 
@@ -291,7 +293,7 @@ def test_a_poisoned_fsm_keeps_a_node_from_campaigning():
 
 
 def test_a_failed_disk_keeps_a_node_from_campaigning_until_a_probe_is_durable():
-    """Departure 8, failing disks."""
+    """Covers disk failure handling."""
     node = ScriptedNode()
     node.store.before_write = failing
     node.play(Follower, Asked(vote(2)), DEADLINE, DEADLINE)
@@ -304,7 +306,7 @@ def test_a_failed_disk_keeps_a_node_from_campaigning_until_a_probe_is_durable():
 
 
 def test_a_failed_disk_is_probed_with_a_leader_as_well():
-    """Departure 8: until then the node can acknowledge nothing."""
+    """Covers disk failure handling: until then the node can acknowledge nothing."""
     node = ScriptedNode()
     node.store.before_write = failing
     node.play(Follower, Asked(vote(2)))

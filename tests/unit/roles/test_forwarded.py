@@ -1,4 +1,4 @@
-"""Commands that other members forward to the leader."""
+"""Test how the leader handles commands that other members forward to it."""
 
 import pytest
 

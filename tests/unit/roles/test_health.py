@@ -1,4 +1,4 @@
-"""A leader whose disk gets full (design: refused before anything is written or sent)."""
+"""Test that a leader with a nearly full disk rejects commands before writing or sending them."""
 
 from dataclasses import replace
 

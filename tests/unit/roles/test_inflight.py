@@ -1,3 +1,5 @@
+"""Test how the leader tracks in-flight entries and completes their futures."""
+
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.inflight import Dispatches, InFlight
 from raft.errors import LeadershipLostError

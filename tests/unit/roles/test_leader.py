@@ -1,4 +1,4 @@
-"""The leader's role: commands, commits, membership, and what ends it."""
+"""Test the leader role: commands, commits, membership changes and stepping down."""
 
 import gc
 from dataclasses import replace
@@ -115,7 +115,7 @@ def test_a_barrier_is_answered_by_nothing_once_all_before_it_is_applied():
 
 
 def test_a_majority_of_the_others_commits_without_the_own_disk():
-    """Law 3: the peers get a batch while it is still busy, and commit may run ahead of it."""
+    """Covers commit ahead of the disk: peers get a batch while the leader is still writing it."""
     bench = Bench(storing=["n2", "n3"])
     bench.shut_disk()
 
@@ -127,7 +127,7 @@ def test_a_majority_of_the_others_commits_without_the_own_disk():
 
 
 def test_the_own_match_moves_only_when_the_own_write_has_ended():
-    """Law 3."""
+    """Covers commit ahead of the disk."""
     bench = Bench(storing=["n2"])
     door = bench.shut_disk()
     future = bench.node.apply(b"x")
@@ -177,7 +177,7 @@ def test_callers_who_were_answered_together_share_the_next_message():
 
 
 def test_entries_carry_the_term_of_this_leadership_and_a_checksum():
-    """Departures 6 and 16: whatever somebody else makes of the published term."""
+    """Covers heartbeat handling and entry checksums, even if the published term is changed."""
     bench = Bench(servers("n1"))
     bench.state.set_term(TERM + 5)
 
@@ -187,11 +187,11 @@ def test_entries_carry_the_term_of_this_leadership_and_a_checksum():
     assert (log.term, log.is_intact()) == (TERM, True)
 
 
-# ---- the own disk fails or stalls (laws 4 and 5, departure 8) ----
+# ---- disk failure handling and stepping down (sent entries are immutable) ----
 
 
 def test_a_failed_write_ends_the_leadership_and_its_callers_are_told_unknown():
-    """Law 4, departure 8: the peers may have the entry."""
+    """Covers disk failure handling: sent entries are immutable, because peers may have them."""
     bench = Bench()
     bench.node.store.before_write = failing
 
@@ -203,7 +203,7 @@ def test_a_failed_write_ends_the_leadership_and_its_callers_are_told_unknown():
 
 
 def test_nothing_more_is_appended_in_a_term_whose_write_failed():
-    """Law 4: an index and term once handed to a peer never get other content."""
+    """Checks that sent entries are immutable: an index and term never get different content."""
     bench = Bench()
     bench.store("n2")
     bench.node.store.before_write = failing
@@ -227,7 +227,7 @@ def test_nothing_more_is_appended_in_a_term_whose_write_failed():
 
 
 def test_a_follower_that_led_before_does_not_acknowledge_on_a_failed_disk():
-    """Law 5 and law 6: also when the leadership ended for another reason first."""
+    """Covers stepping down and durable before acknowledged, also if leadership was lost first."""
     bench = Bench()
     door = bench.runtime.event()
 
@@ -264,7 +264,7 @@ def test_the_end_of_a_leadership_does_not_wait_until_the_log_is_read():
 
 
 def test_a_stalled_disk_ends_the_leadership_and_the_heartbeats():
-    """Departure 8: so that another one is elected."""
+    """Covers disk failure handling: so that another one is elected."""
     bench = Bench(storing=["n2", "n3"], disk_stall_timeout=1.0)
     bench.shut_disk()
     bench.node.apply(b"x")
@@ -280,7 +280,7 @@ def test_a_stalled_disk_ends_the_leadership_and_the_heartbeats():
 
 
 def test_a_write_that_overran_ends_the_leadership_although_it_has_ended():
-    """Departure 8: a probe has to be durable first."""
+    """Covers disk failure handling: a probe has to be durable first."""
     bench = Bench(storing=["n2", "n3"])
 
     bench.core.disk.is_unfit = True
@@ -290,7 +290,7 @@ def test_a_write_that_overran_ends_the_leadership_although_it_has_ended():
 
 
 def test_a_batch_that_was_not_begun_when_leadership_ended_is_not_stored():
-    """Law 5."""
+    """Covers stepping down."""
     bench = Bench()
     door = bench.shut_disk()
     first, second = bench.node.apply(b"x"), bench.node.apply(b"y")
@@ -305,7 +305,7 @@ def test_a_batch_that_was_not_begun_when_leadership_ended_is_not_stored():
 
 
 def test_a_write_of_an_earlier_leadership_moves_no_match_of_a_later_one():
-    """Law 3."""
+    """Covers commit ahead of the disk."""
     bench = Bench()
     old = bench.leader
     later = Leader(bench.core, bench.node.receiver)
@@ -445,7 +445,7 @@ def test_a_nonvoter_that_ends_leaderships_is_not_believed_for_a_while(times, pau
 
 
 def test_a_poisoned_fsm_ends_the_leadership():
-    """Departure 9, failed restores."""
+    """Covers failed restores."""
     bench = Bench()
 
     bench.core.inbox.post(FSMPoisoned(ValueError("half restored")))

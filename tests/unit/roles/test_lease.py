@@ -1,3 +1,5 @@
+"""Test the leader lease and leadership verification."""
+
 import pytest
 
 from raft.engine.inbox_messages import VerifyLeader
@@ -50,7 +52,7 @@ def test_looks_are_never_closer_than_the_shortest_check():
     assert contact(THREE, n2=LEASE)[1] == SHORTEST_CHECK
 
 
-# ---- verification (departure 5) ----
+# ---- leadership verification ----
 
 
 def settle(verifications, configuration, local_id):
@@ -78,7 +80,7 @@ def test_a_quorum_of_confirmations_answers():
 
 
 def test_confirmations_of_others_than_voters_do_not_count():
-    """Departure 5."""
+    """Covers leadership verification."""
     verifications = Verifications()
     future = request(verifications)
 
@@ -90,7 +92,7 @@ def test_confirmations_of_others_than_voters_do_not_count():
 
 
 def test_a_confirmation_counts_for_what_was_asked_before_its_round_only():
-    """Departure 5."""
+    """Covers leadership verification."""
     verifications = Verifications()
     first, second = request(verifications), request(verifications)
 

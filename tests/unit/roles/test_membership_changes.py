@@ -1,4 +1,7 @@
-"""Changes that wait for other servers, as voters that catch up do; other changes: test_leader."""
+"""Test membership changes that wait for other servers, such as a new voter catching up.
+
+The other membership changes are tested in `test_leader.py`.
+"""
 
 import pytest
 
@@ -342,7 +345,7 @@ def test_a_change_whose_time_passed_while_the_main_thread_was_busy_is_not_made()
 
 @pytest.mark.parametrize("kind", [ChangeKind.DEMOTE_VOTER, REMOVE])
 def test_who_lost_its_vote_may_have_another_directory_though_it_had_none(kind):
-    """Its old one must not be what the next vote is for (departure 21, emptied voters)."""
+    """Its old one must not be what the next vote is for (disk-loss detection)."""
     leader = bench()
     leader.change(ADD_NONVOTER, "n4", "n4:1")
     leader.core.inbox.post(PeerMet(TERM, "n4", "old"))

@@ -1,4 +1,4 @@
-"""Which messages of the inbox each role takes."""
+"""Test that every type of inbox message is handled by some role."""
 
 from raft.engine.inbox_messages import ClientMessage, ControlMessage
 from raft.engine.roles.candidate import Candidate

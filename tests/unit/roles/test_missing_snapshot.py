@@ -1,4 +1,7 @@
-"""A leader without a snapshot to send takes one, or hands over; what follows it is kept."""
+"""Test that a leader with no snapshot to send takes one or transfers leadership.
+
+While a snapshot is being sent, the entries that follow it must be kept.
+"""
 
 from raft.engine.inbox_messages import SnapshotWanted
 from raft.errors import SnapshotError

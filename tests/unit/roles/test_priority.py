@@ -1,4 +1,4 @@
-"""When a leader hands over to a server with a higher priority."""
+"""Test when a leader transfers leadership to a server with a higher priority."""
 
 import pytest
 

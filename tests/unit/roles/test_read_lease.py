@@ -1,4 +1,4 @@
-"""Reads that a leader answers by the promises of the voters (thesis 6.4.1; departure 23)."""
+"""Test lease reads, which rely on each voter's lease promise (thesis 6.4.1)."""
 
 import pytest
 
@@ -113,7 +113,7 @@ def test_the_latest_configuration_counts_committed_or_not():
 
 
 def test_the_promise_of_a_directory_that_does_not_count_is_none():
-    """Departure 21, emptied voters: the one that counts now has promised nothing."""
+    """Covers disk-loss detection: the one that counts now has promised nothing."""
     bench = promised(promising=["n2"])
     replicator = bench.leader.peers._replicators["n2"].heart
     replicator.promised = replicator.promised._replace(incarnation="a")

@@ -1,4 +1,4 @@
-"""Reads without a log entry (thesis 6.4), and confirmations after a time of not running."""
+"""Test reads that need no log entry (thesis 6.4), and leadership checks after a process pause."""
 
 from raft.engine.inbox_messages import (
     BeatAnswered,
@@ -50,7 +50,7 @@ def test_a_question_without_a_quorum_ends_with_the_lease():
 
 
 def test_rounds_that_began_before_the_read_do_not_count():
-    """Departure 5, `verify_leader`"""
+    """Covers leadership verification, `verify_leader`"""
     bench = Bench(storing=["n2", "n3"])
     bench.beating.clear()
     bench.storing.clear()
@@ -85,7 +85,7 @@ def test_the_contact_that_keeps_the_lease_confirms_no_read():
 
 
 def test_an_answer_counts_once_the_note_on_its_voter_is_durable():
-    """Departure 21, emptied voters: one answers once a round, so an early answer has to be kept."""
+    """Covers disk-loss detection: one answers once a round, so an early answer has to be kept."""
     bench = Bench(storing=["n2", "n3"])
     bench.beating.clear()
     door = bench.shut_disk()

@@ -1,4 +1,4 @@
-"""The only voter asks the other members before it leads: its data may be an older copy."""
+"""Test that a sole voter probes the other members before leading, in case its data is stale."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""State machines for which time passes, on the leader."""
+"""Test that the leader appends entries on time for state machines that have timers."""
 
 import pytest
 

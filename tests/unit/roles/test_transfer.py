@@ -1,4 +1,4 @@
-"""Handing leadership over (thesis 3.10), over peers that the test answers for."""
+"""Test leadership transfer (thesis 3.10) with scripted peers."""
 
 import pytest
 

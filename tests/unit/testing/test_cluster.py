@@ -1,4 +1,4 @@
-"""The cluster on threads: that it does what the tests built on it rely on."""
+"""Test `Cluster`, the threaded test cluster that other tests rely on."""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""The contract tests: what they ask of the stores of others."""
+"""Test what the contract suites require of third-party stores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checks of Raft's safety properties: each finds a breach of its own, and nothing else."""
+"""Test that each Raft safety check detects its own violation, without false positives."""
 
 import itertools
 

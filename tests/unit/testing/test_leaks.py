@@ -1,4 +1,4 @@
-"""The suite's own check: a leak is blamed on the test that leaked, and on no other."""
+"""Test that the suite's leak check fails only the test that caused the leak."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checker of histories, on histories known to be good and known to be bad."""
+"""Test the linearizability checker on known good and known bad histories."""
 
 import random
 from itertools import permutations

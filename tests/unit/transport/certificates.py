@@ -1,4 +1,4 @@
-"""Certificates for tests: an authority that issues whatever a test wants to be shown."""
+"""A certificate authority for tests, which issues valid and invalid certificates."""
 
 import datetime
 from itertools import count
@@ -34,7 +34,7 @@ def _builder(subject, issuer, key, until, since=_EARLIER):
 
 
 class Authority:
-    """A certificate authority; files go below `folder`, `file` is its own certificate."""
+    """A test certificate authority that writes into `folder`. `file` is the CA certificate."""
 
     def __init__(self, folder, name="cluster ca"):
         self._folder = folder
@@ -48,10 +48,13 @@ class Authority:
         self.file.write_bytes(builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM))
 
     def issue(self, *ids, names=None, expired=False, early=False, password=None, days=60):
-        """Return the files of a certificate and its key; `names` are used in place of `ids`."""
+        """Issue a certificate for the server `ids`, and return the certificate and key paths.
+
+        If given, `names` are used as the subject alternative names instead of `ids`.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         until = _NOW - _DAY if expired else _NOW + days * _DAY
-        # The common name must not count.
+        # The common name is always "b", to check that it is never used as the server id.
         builder = _builder("b", self._name, key, until, since=_NOW + _DAY if early else _EARLIER)
         if names is None:
             names = [x509.UniformResourceIdentifier(server_uri(each)) for each in ids]
@@ -69,14 +72,15 @@ class Authority:
         return certificate, key_file
 
     def contexts(self, *ids, trust=None, **options):
-        """Return the contexts of a server with such a certificate; it trusts this authority.
+        """Issue a certificate for `ids`, and return TLS contexts that use it.
 
-        Whether anybody would accept them is for the test.
+        The contexts trust the authority `trust`, by default this one. The certificate is not
+        validated, so that tests can present invalid ones.
         """
         return MutualTLS._load(*self.issue(*ids, **options), (trust or self).file, None)
 
     def revoke(self, certificate, days=30, early=False):
-        """Return the file of a list in which this certificate is the only one."""
+        """Write a revocation list that contains only `certificate`, and return its path."""
         number = x509.load_pem_x509_certificate(certificate.read_bytes()).serial_number
         revoked = x509.RevokedCertificateBuilder().serial_number(number).revocation_date(_NOW)
         made = (

@@ -1,4 +1,4 @@
-"""The bytes of one connection: greetings, frames, and what comes instead of them."""
+"""Test the wire format of one connection: the handshake, frames and malformed input."""
 
 import math
 import struct

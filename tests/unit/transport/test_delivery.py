@@ -1,4 +1,4 @@
-"""Which way requests go in, and how what was raised goes back."""
+"""Test how incoming requests are dispatched, and how their exceptions are sent back."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""The protocol of hashicorp/raft, with a peer that is slow, or sends much."""
+"""Test the hashicorp/raft wire protocol with slow peers and large messages."""
 
 import socket
 import threading

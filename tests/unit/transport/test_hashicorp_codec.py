@@ -1,4 +1,4 @@
-"""Messages of hashicorp/raft, compared with bytes that it has written (tests/vectors/hashicorp)."""
+"""Test the hashicorp/raft codec against bytes recorded from Go (tests/vectors/hashicorp)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The transport in memory, where it differs: connections by hand, one way, and by reference."""
+"""Test what is specific to the in-memory transport: manual one-way connections, and no copying."""
 
 import io
 import queue

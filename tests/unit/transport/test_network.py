@@ -1,4 +1,4 @@
-"""The native protocol between transports, and with peers that do not keep it."""
+"""Test the native protocol between transports, and with peers that violate it."""
 
 import gc
 import io

@@ -1,4 +1,4 @@
-"""How fast large frames leave, over links that the test makes up, in a time that it makes up."""
+"""Test the pacing of large frames over simulated links, in virtual time."""
 
 from collections import deque
 

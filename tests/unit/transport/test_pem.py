@@ -1,4 +1,4 @@
-"""Mistakes with certificate files: each is named, with the file."""
+"""Test that each mistake in certificate files gives an error that names the problem and file."""
 
 import shutil
 

@@ -1,4 +1,4 @@
-"""Idle connections: which are kept, which are taken, which are thrown away."""
+"""Test when the connection pool keeps, reuses and discards idle connections."""
 
 import pytest
 

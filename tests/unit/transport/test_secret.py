@@ -1,4 +1,4 @@
-"""A shared secret: who does not know it gets nowhere, and nobody changes what is sent."""
+"""Test shared-secret authentication: peers without the secret and altered data are rejected."""
 
 import logging
 import socket

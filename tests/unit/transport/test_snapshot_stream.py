@@ -1,4 +1,4 @@
-"""A snapshot over one connection: whole, broken, refused, stalled; and memory on both sides."""
+"""Test snapshot streaming: complete, broken, rejected and stalled transfers, and memory use."""
 
 import hashlib
 import io

@@ -1,4 +1,4 @@
-"""Addresses, listening and dialing."""
+"""Test TCP address parsing, listening and dialing."""
 
 import socket
 import threading

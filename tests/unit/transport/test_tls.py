@@ -1,4 +1,4 @@
-"""TLS: who may talk to whom, what is refused and how, and that nothing stays behind."""
+"""Test TLS peer authentication, the errors for rejected peers, and resource cleanup."""
 
 import io
 import os

@@ -1,4 +1,4 @@
-"""What streams that code their bytes have in common."""
+"""Test the behavior that is common to all streams that wrap and encode another stream."""
 
 import socket
 import threading

@@ -1,4 +1,4 @@
-"""What the tests of the transports share: peers that keep the protocol, or break it on cue."""
+"""Helpers for the transport tests, including fake peers that follow or violate the protocol."""
 
 import logging
 import os
@@ -36,7 +36,7 @@ def connection(sock, peer="peer:1"):
 
 @contextmanager
 def connected():
-    """Two connections with each other, and nothing said yet."""
+    """Yield both ends of a new connection, before the handshake."""
     left, right = socket.socketpair()
     ours, theirs = connection(left), connection(right)
     try:
@@ -48,7 +48,7 @@ def connected():
 
 @contextmanager
 def bare():
-    """A connection, and the plain socket at its other end."""
+    """Yield a `Connection` and the raw socket at its other end."""
     left, right = socket.socketpair()
     right.settimeout(PATIENCE)
     ours = connection(left)
@@ -60,7 +60,7 @@ def bare():
 
 
 def dial(transport):
-    """A plain socket connected with a transport that serves."""
+    """Return a raw socket that is connected to a listening transport."""
     host, _, port = transport.local_addr().rpartition(":")
     sock = socket.create_connection((host, int(port)), PATIENCE)
     sock.settimeout(PATIENCE)
@@ -68,7 +68,7 @@ def dial(transport):
 
 
 def is_closed_by_peer(sock):
-    """Wait for the other side to close; False when it sends something or keeps silent."""
+    """Return True if the peer closes the socket, or False on data or a timeout."""
     try:
         return sock.recv(1) == b""
     except ConnectionResetError:
@@ -79,14 +79,14 @@ def is_closed_by_peer(sock):
 
 @contextmanager
 def address_without_listener():
-    """An address that is taken, so that nobody else can begin to listen there."""
+    """Yield an address that is bound but not listening, so that no other process can take it."""
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{sock.getsockname()[1]}"
 
 
 class FakePeer:
-    """A listener that runs a script on each connection, one after the other."""
+    """A listener that accepts connections one at a time and runs the next script on each."""
 
     def __init__(self, *scripts):
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -118,7 +118,7 @@ class FakePeer:
 
 
 def answer(link, times=1):
-    """Script: keep the protocol for so many requests."""
+    """Complete the handshake and respond to `times` requests. A script for `FakePeer`."""
     link.welcome(identity("b"), PATIENCE)
     for _ in range(times):
         link.receive(PATIENCE)
@@ -138,7 +138,7 @@ def complaints(caplog):
 
 
 def telling(event, call):
-    """The same call, which sets an event when it has returned."""
+    """Wrap `call` so that `event` is set when the call returns."""
 
     def call_and_tell(*args, **options):
         result = call(*args, **options)

@@ -1,4 +1,4 @@
-"""All seeded bugs, in one list."""
+"""The list of all seeded bugs that the simulation must detect."""
 
 from __future__ import annotations
 

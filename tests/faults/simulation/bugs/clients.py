@@ -1,4 +1,4 @@
-"""Bugs of what clients are told: outcomes and reads."""
+"""Seeded bugs in the command outcomes and read results that clients receive."""
 
 from __future__ import annotations
 

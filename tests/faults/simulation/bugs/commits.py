@@ -1,4 +1,4 @@
-"""Bugs of what counts as committed, and of the leader's own disk beside the peers'."""
+"""Seeded bugs in the commit rule, including how the leader counts its own disk writes."""
 
 from __future__ import annotations
 
@@ -51,7 +51,8 @@ BUGS = (
     ),
     bug(
         "own match moves at once",
-        "law 3: the leader counts before its own disk has the entry (thesis 10.2.1, gone wrong)",
+        "commit ahead of the disk: the leader counts before its own disk has the entry"
+        " (thesis 10.2.1, gone wrong)",
         "Leader._dispatch",
         "        self.peers.kick()  # first: theirs is the longer way\n",
         "        self.peers.kick()  # first: theirs is the longer way\n"
@@ -59,14 +60,14 @@ BUGS = (
     ),
     bug(
         "own match counts the tail",
-        "law 3: a write that has returned counts for what came after it",
+        "commit ahead of the disk: a write that has returned counts for what came after it",
         "Leader._tail_written",
         "            self.commitment.match(self.core.local_id, self.core.raft_log.durable_index())",
         "            self.commitment.match(self.core.local_id, self.core.raft_log.last_index())",
     ),
     bug(
         "own match moves though the write failed",
-        "law 3: a failed write counts (H2)",
+        "commit ahead of the disk: a failed write counts (H2)",
         "Leader._tail_written",
         "            self.core.inbox.post(TailWriteFailed(write.error))\n        else:\n"
         "            self.commitment.match(self.core.local_id, self.core.raft_log.durable_index())",

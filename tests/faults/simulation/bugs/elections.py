@@ -1,4 +1,4 @@
-"""Bugs of terms, votes and the vote record."""
+"""Seeded bugs in terms, voting and the persistent vote record."""
 
 from __future__ import annotations
 
@@ -79,14 +79,14 @@ BUGS = (
     ),
     bug(
         "voter that forgot counts",
-        "2026: a volume is lost, the pod restarts empty under its id (departure 21)",
+        "2026: a volume is lost, the pod restarts empty under its id (disk-loss detection)",
         "Incarnations.verdict",
         "        return Verdict.ANOTHER\n",
         "        return Verdict.KNOWN\n",
     ),
     bug(
         "vote of one that forgot counts",
-        "only what it has stored is not believed (departure 21)",
+        "only what it has stored is not believed (disk-loss detection)",
         "Candidate.on_vote",
         "        if verdict is Verdict.ANOTHER:\n            noted.report(",
         "        if False:\n            noted.report(",

@@ -1,4 +1,4 @@
-"""Bugs by which a server that has forgotten does harm; runs about forgetting find them."""
+"""Seeded bugs that are triggered by a server's data loss. The data-loss simulations find them."""
 
 from __future__ import annotations
 

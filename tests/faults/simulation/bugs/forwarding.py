@@ -1,4 +1,4 @@
-"""Bugs of commands that servers forward to the leader."""
+"""Seeded bugs in forwarding commands to the leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs of the short ways: threads that decide, write and send in place of others."""
+"""Seeded bugs in the fast paths, where a thread handles, writes or sends a message inline."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.faults.simulation.bugs.model import bug
 BUGS = (
     bug(
         "guest answers before its write is durable",
-        "the write is left to the disk thread, and nobody waits for it (law 6)",
+        "durable before acknowledged: nobody waits for the write that is left to the disk thread",
         "core._write_as_guest",
         "    write = None if inbox.closed else disk.do(name, action)\n",
         "    write = None if inbox.closed else disk.submit(name, action)\n",

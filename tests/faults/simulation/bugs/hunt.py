@@ -1,8 +1,8 @@
-"""Run seeds until one finds a bug; inside a changed copy of the tree, started by `run`.
+"""Run simulation seeds until one detects a bug. `run.py` starts this in a patched copy of the tree.
 
-Only what an invariant, the client oracle or the liveness phase has found counts, and a node that
-halts because it sees that something it rests on does not hold (`RaftInternalError`). Any other
-exception is the change's own fault: the hunt goes on with the next seed.
+A bug counts as detected only if an invariant, the client oracle or the liveness phase fails, or if
+a node halts with `RaftInternalError`. Any other exception is a side effect of the patch, so the
+search continues with the next seed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Bugs of reads that rest on promises and clocks (departure 23)."""
+"""Seeded bugs in lease reads, which depend on clocks and on the lease promise."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs of the log: log matching, what is acknowledged, the parallel write, damage."""
+"""Seeded bugs in log matching, acknowledgements, parallel log writes and corruption handling."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ BUGS = (
     ),
     bug(
         "tail outlives its leadership",
-        "law 5: what was never durable still counts as the log's end",
+        "stepping down: what was never durable still counts as the log's end",
         "RaftLog.reload",
         "                self._recent.reset(EntryID(last_log.term, last), last + 1)",
         "                pass",
     ),
     bug(
         "leadership ends before its write",
-        "law 5: a write under way is not waited for",
+        "stepping down: a write under way is not waited for",
         "Leader.leave",
         "        if not core.inbox.closed:\n            wait_for_writes(core)",
         "        if not core.inbox.closed:\n            core.raft_log.reload()",

@@ -1,4 +1,4 @@
-"""Bugs of membership, and of who is who."""
+"""Seeded bugs in membership changes and server identity."""
 
 from __future__ import annotations
 

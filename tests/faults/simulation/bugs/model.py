@@ -1,4 +1,4 @@
-"""What a seeded bug is: a small change of the shipped code, and the history it stands for."""
+"""Define a seeded bug: a small patch to the production code, and the failure that it reproduces."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Which seed found each bug when it was last searched for, and by what.
+"""The seed and the check that detected each seeded bug in the most recent search.
 
-A change of the schedule moves these; the search goes on from the recorded seed, so that it costs
-time and not the proof.
+A change in scheduling can invalidate these seeds. The search then continues from the recorded seed,
+so a stale entry only makes it slower.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Bugs that two reviews found in commit 2236290, each put back into today's code."""
+"""Seeded bugs that reintroduce defects found in reviews of version 0.0.2."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.patching import Change
 BUGS = (
     bug(
         "whole entries behind a spoiled one are deleted",
-        "2236290: nobody else may have them (departure 16)",
+        "2236290: nobody else may have them (entry checksums)",
         "store_recovery._end_before",
         "    core.raft_log.end_before(spoiled)\n",
         "    core.logs.delete_range(spoiled, last.index)\n",

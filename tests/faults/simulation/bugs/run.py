@@ -1,11 +1,11 @@
-"""Put known bugs into the sources, one at a time: the simulation must find each (`make bugs`).
+"""Inject known bugs one at a time, and check that the simulation detects each (`make bugs`).
 
-Each bug of the catalogue is made in a copy of the tree, and seeds run there from the recorded one
-on, until one of them finds it: at most 300. With `--from-zero` they run from seed 0 on; what is
-printed is what `recorded` should say.
+Each bug in the catalogue is applied to a copy of the tree. Up to 300 seeds are tried, starting at
+the recorded one, until one detects the bug. `--from-zero` starts at seed 0 instead, and prints the
+values to put in `recorded.py`.
 
-Exit status: 0 when all were found, 1 when one was not, 2 when the check itself is wrong (a bug that
-does not fit the sources any more, or a seed that fails without it, too).
+Exit status: 0 if all bugs were detected, 1 if one was not, 2 if the check itself is broken (a patch
+no longer applies, or a seed also fails without the bug).
 """
 
 from __future__ import annotations

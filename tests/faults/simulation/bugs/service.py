@@ -1,4 +1,4 @@
-"""Bugs by which one server's trouble reaches all others; runs about service find them."""
+"""Seeded bugs that spread one server's fault to the others. The service simulations find them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs of snapshots: installing, starting from one, and restores by users."""
+"""Seeded bugs in snapshot installation, startup from a snapshot, and user restore."""
 
 from __future__ import annotations
 
@@ -62,14 +62,14 @@ BUGS = (
     ),
     bug(
         "backup is not tried first",
-        "a snapshot that no state machine can read takes the place of the log (departure 19)",
+        "a snapshot that no state machine can read takes the place of the log (user restore)",
         "stored.begin",
         "                core.fsm.restores.try_out(trial)\n",
         "                self._tried(current, None)\n",
     ),
     bug(
         "refused backup stays on the disk",
-        "a restart starts from what its caller was told to have no effect (departure 19)",
+        "a restart starts from what its caller was told to have no effect (user restore)",
         "UserRestores._tried",
         "            error = self._take_back(restore.meta, error)\n",
         "            pass\n",
@@ -121,28 +121,28 @@ BUGS = (
     ),
     bug(
         "user restore counts at once",
-        "hashicorp/raft: it shows before it is committed; its leader dies (departure 19)",
+        "hashicorp/raft: it shows before it is committed; its leader dies (user restore)",
         "UserRestores.begin",
         "            unsettled=True,\n",
         "            unsettled=False,\n",
     ),
     bug(
         "user restore counts at its receivers",
-        "the mark of an uncommitted restore is not sent along (departure 19)",
+        "the mark of an uncommitted restore is not sent along (user restore)",
         "SnapshotSender._send",
         "                unsettled=meta.unsettled,\n",
         "                unsettled=False,\n",
     ),
     bug(
         "user restore counts after a restart",
-        "the mark of an uncommitted restore is not looked at when a node starts (departure 19)",
+        "the mark of an uncommitted restore is not looked at when a node starts (user restore)",
         "startup.load_state",
         "        if meta.unsettled:\n            core.pending_restore.meta = meta\n",
         "        if False:\n            core.pending_restore.meta = meta\n",
     ),
     Bug(
         "reads show an uncommitted restore",
-        "what may never have happened is read (departure 19)",
+        "what may never have happened is read (user restore)",
         (
             Change(
                 "Reads.answer_confirmed",
