@@ -68,9 +68,10 @@ class Change:
 
     def apply_to(self, text: str) -> str:
         """Return the file's contents, `text`, with the replacement applied."""
-        inside = re.sub(r"(?<=\S)\s+(?=\S)", "\0", self.old)
+        inside = re.sub(r"(?<=\S)\s+(?=\S)", "\0", _without_comments(self.old))
         pattern = re.escape(inside).replace("\0", r"\s+")
         before, body, after = _cut_out(text, self.function)
+        body = _without_comments(body)
         changed, count = re.subn(pattern, lambda _: self.new, body)
         if count != 1 or changed == body:
             raise WrongCheckError(
@@ -82,6 +83,11 @@ class Change:
     def check(self) -> None:
         """Raise `WrongCheckError` unless this change applies to the current sources."""
         self.apply_to((ROOT / self.file).read_text())
+
+
+def _without_comments(code: str) -> str:
+    """Remove comments, so that rewording one does not invalidate a change."""
+    return re.sub(r"(?m)^ *# .*\n|  # .*$", "", code)
 
 
 @cache
