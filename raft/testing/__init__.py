@@ -1,4 +1,4 @@
-"""What tests of Raft, of its parts and of programs that use it need."""
+"""Utilities for testing Raft, its storage and transport back ends, and applications built on it."""
 
 from raft.testing.cluster import Cluster
 from raft.testing.determinism import NotDeterministicError, check_interpreters

@@ -1,4 +1,4 @@
-"""Clusters of real nodes on real threads in one process, for tests.
+"""An in-process test cluster of real nodes that run on real threads.
 
     with Cluster(3) as cluster:
         leader = cluster.leader()
@@ -8,9 +8,9 @@
         cluster.heal()
         cluster.assert_same_state()
 
-Everything is in memory. Leaving the `with` block shuts all nodes down and fails when one of Raft's
-safety properties did not hold (`raft.testing.invariants`). Timeouts are short, and multiplied by
-the environment variable RAFT_TEST_SCALE: raise it on a machine that is slow or busy.
+Stores and transports are in memory. Leaving the `with` block shuts down all nodes, and fails the
+test if one of Raft's safety properties was violated (see `raft.testing.invariants`). Timeouts are
+short. On a slow or busy machine, set the environment variable RAFT_TEST_SCALE to multiply them.
 """
 
 from __future__ import annotations
@@ -46,17 +46,19 @@ from raft.types import (
 )
 
 SCALE = float(os.environ.get("RAFT_TEST_SCALE", "1"))
-"""What all durations of tests on real threads are multiplied by."""
+"""The multiplier for all timeouts in tests that run on real threads."""
 
-_PATIENCE = 10.0  # seconds that a wait may take before the test fails, times SCALE
-_POLL_PERIOD = 0.002  # seconds between two looks at a predicate
-_SHUTDOWN_SECONDS = 20.0  # for one node; shutdown itself is bounded by Config.shutdown_timeout
+_PATIENCE = 10.0  # default seconds to wait before failing the test, multiplied by SCALE
+_POLL_PERIOD = 0.002  # seconds between evaluations of a predicate
+# Seconds to wait for one node to shut down. The shutdown itself is bounded by
+# `Config.shutdown_timeout`.
+_SHUTDOWN_SECONDS = 20.0
 
 MakeFSM = Callable[..., FSM]
 
 
 def fast_config(server_id: ServerID) -> Config:
-    """Return a configuration whose elections take a fraction of a second, times SCALE."""
+    """Return a `Config` with election timeouts of 0.1 seconds, multiplied by `SCALE`."""
     return Config(
         local_id=server_id,
         heartbeat_timeout=0.1 * SCALE,
@@ -69,7 +71,10 @@ def fast_config(server_id: ServerID) -> Config:
 def wait_for(
     predicate: Callable[[], Any], timeout: float | None = None, what: str = "the condition"
 ) -> Any:
-    """Return the predicate's first true value; fail when there is none in time (times SCALE)."""
+    """Poll `predicate` until it returns a truthy value, and return that value.
+
+    Raises `AssertionError` after `timeout` seconds (10 by default), multiplied by `SCALE`.
+    """
     seconds = (_PATIENCE if timeout is None else timeout) * SCALE
     until = THREADS.monotonic() + seconds
     pause = threading.Event()
@@ -90,12 +95,12 @@ def _needs_nothing(make_fsm: MakeFSM) -> bool:
     except TypeError:
         return False
     except ValueError:
-        pass  # a builtin that does not tell
+        pass  # some builtins have no signature to inspect
     return True
 
 
 class WatchedStore(InmemStore):
-    """An `InmemStore` that reports what it is given to store."""
+    """An `InmemStore` that reports every stored entry to the invariant checker."""
 
     def __init__(self, server_id: ServerID, invariants: Invariants) -> None:
         super().__init__()
@@ -111,21 +116,21 @@ class WatchedStore(InmemStore):
 
 
 class WatchedTransport(InmemTransport):
-    """An `InmemTransport` that reports the requests sent."""
+    """An `InmemTransport` that reports every outgoing request to the invariant checker."""
 
     def __init__(self, address: ServerAddress, timeout: float, invariants: Invariants) -> None:
         super().__init__(address, timeout)
         self._invariants = invariants
 
     def begin(self, server_id: ServerID, address: ServerAddress, request: Any, *rest: Any) -> Any:
-        """Send a request."""
+        """Report the request to the invariant checker, and then send it."""
         self._invariants.sent(request)
         return super().begin(server_id, address, request, *rest)
 
 
 @dataclass(slots=True)
 class Member:
-    """One server of a cluster: its node while it runs, and what outlives a restart."""
+    """One server of a test cluster: its current node, and the stores that survive a restart."""
 
     id: ServerID
     address: ServerAddress
@@ -134,27 +139,30 @@ class Member:
     stable: StableStore
     snapshots: SnapshotStore
     make_fsm: MakeFSM
-    fsm: Any  # what `make_fsm` returned
+    fsm: Any  # the state machine that `make_fsm` returned
     transport: InmemTransport
     node: Raft
     is_running: bool = True
 
     def server(self, suffrage: ServerSuffrage = ServerSuffrage.VOTER) -> Server:
-        """Return this member as a configuration names it."""
+        """Return the `Server` record that represents this member in a cluster configuration."""
         return Server(self.id, self.address, suffrage)
 
     def is_leader(self) -> bool:
-        """Tell whether the node runs and believes to lead."""
+        """Return True if the node is running and considers itself the leader."""
         return self.is_running and self.node.state() is RaftState.LEADER
 
 
 class Cluster:
-    """Servers n1, n2, ... connected with each other; use it with `with`. One thread drives it.
+    """A fully connected test cluster of servers named n1, n2, and so on.
+
+    Use it as a context manager, from a single thread.
 
     The first `count` servers are bootstrapped as voters, unless `bootstrap` is False. `configure`
-    may change each `Config` (the durations in it should be multiplied by SCALE). `make_fsm` returns
-    a blank state machine: `Cluster(make_fsm=MyMachine)` runs your own. If it cannot be called
-    without arguments, it gets two functions, for commands applied and for commands restored.
+    may modify each server's `Config`, and should multiply any durations by `SCALE`. `make_fsm`
+    returns an empty state machine, so `Cluster(make_fsm=MyMachine)` runs your own. If `make_fsm`
+    requires arguments, it is passed two callbacks: one for applied commands and one for restored
+    commands.
     """
 
     def __init__(
@@ -169,7 +177,7 @@ class Cluster:
         self.members: dict[ServerID, Member] = {}
         self._configure = configure
         self._make_fsm = make_fsm
-        self._cut: set[tuple[ServerID, ServerID]] = set()  # ways that are closed: (from, to)
+        self._cut: set[tuple[ServerID, ServerID]] = set()  # blocked (source, target) pairs
         try:
             for _ in range(count):
                 self.add()
@@ -205,7 +213,7 @@ class Cluster:
         return self.members[server_id]
 
     def running(self) -> list[Member]:
-        """Return the members whose nodes run."""
+        """Return the members whose nodes are running."""
         return [member for member in self.members.values() if member.is_running]
 
     def add(
@@ -216,9 +224,9 @@ class Cluster:
         snapshots: SnapshotStore | None = None,
         make_fsm: MakeFSM | None = None,
     ) -> Member:
-        """Start one more server, connected with all; it joins nothing by itself.
+        """Start a new server and connect it to the others, without adding it to the configuration.
 
-        Over blank stores in memory, or over those given.
+        Any store that is not passed in defaults to an empty in-memory store.
         """
         server_id = f"n{len(self.members) + 1}"
         store = WatchedStore(server_id, self.invariants)
@@ -240,7 +248,9 @@ class Cluster:
         stores: tuple[LogStore, StableStore, SnapshotStore],
         make_fsm: MakeFSM,
     ) -> Member:
-        nodes: list[Raft] = []  # the node, once it is made: restoring happens while it is made
+        # This list stays empty until `Raft()` returns, but the constructor may already call the
+        # state machine to restore it.
+        nodes: list[Raft] = []
 
         def on_apply(log: Log) -> None:
             self.invariants.applied(server_id, nodes[0].current_term() if nodes else None, log)
@@ -256,21 +266,21 @@ class Cluster:
         return Member(server_id, address, config, *stores, make_fsm, fsm, transport, node=nodes[0])
 
     def bootstrap(self, members: Iterable[Member] | None = None) -> None:
-        """Bootstrap members, all by default, as the voters of one cluster."""
+        """Bootstrap `members` as the voters of one cluster. Defaults to all running members."""
         chosen = self.running() if members is None else list(members)
         configuration = Configuration([member.server() for member in chosen])
         for member in chosen:
             member.node.bootstrap_cluster(configuration).result(_PATIENCE * SCALE)
 
     def stop(self, member: Member) -> None:
-        """Shut a node down; its stores stay for `restart`."""
+        """Shut down a member's node, and keep its stores for `restart`."""
         member.is_running = False
         member.node.shutdown().result(_SHUTDOWN_SECONDS)
 
     def restart(self, member: Member) -> Member:
-        """Shut a node down if it runs, and start one over the same stores, with a blank FSM.
+        """Restart a member with its existing stores and a new state machine.
 
-        `member` itself is changed and returned.
+        A running node is shut down first. `member` is updated in place and returned.
         """
         if member.is_running:
             self.stop(member)
@@ -284,11 +294,11 @@ class Cluster:
     # ---- connections ----
 
     def disconnect(self, member: Member) -> None:
-        """Cut a server off from all others, both ways."""
+        """Disconnect a server from all other servers, in both directions."""
         self.partition([member], [m for m in self.members.values() if m is not member])
 
     def partition(self, *groups: Iterable[Member]) -> None:
-        """Cut every way between servers of different groups; others stay as they are."""
+        """Block all traffic between servers in different groups, leaving other links unchanged."""
         sides = [list(group) for group in groups]
         for side in sides:
             others = [member for other in sides if other is not side for member in other]
@@ -296,24 +306,24 @@ class Cluster:
         self._rewire()
 
     def cut(self, source: Member, target: Member) -> None:
-        """Cut the way from one server to another; the way back stays open."""
+        """Block requests from `source` to `target`, leaving the reverse direction unchanged."""
         self._cut.add((source.id, target.id))
         self._rewire()
 
     def heal(self, *members: Member) -> None:
-        """Open all ways from and to these servers; all ways when none is named."""
+        """Unblock traffic to and from the given servers, or all traffic if none are given."""
         ids = [member.id for member in members] or list(self.members)
         self._cut = {(a, b) for a, b in self._cut if a not in ids and b not in ids}
         self._rewire()
 
     def _rewire(self) -> None:
-        """Bring the transports of running nodes to what is cut and what is not."""
+        """Connect or disconnect each running node's transport to match the current partitions."""
         for source in self.running():
             for target in self.members.values():
                 if (source.id, target.id) in self._cut or not target.is_running:
                     source.transport.disconnect(target.address)
                 elif target is not source:
-                    with suppress(TransportShutdownError):  # the node may have ended by itself
+                    with suppress(TransportShutdownError):  # the node may have shut itself down
                         source.transport.connect(target.address, target.transport)
 
     # ---- waiting ----
@@ -321,9 +331,9 @@ class Cluster:
     wait_for = staticmethod(wait_for)
 
     def leader(self, timeout: float | None = None) -> Member:
-        """Wait until exactly one running member leads, and return it.
+        """Wait until exactly one running member is the leader, and return that member.
 
-        A leader that was just cut off counts as long as it has not noticed.
+        A disconnected leader still counts as a leader until it steps down.
         """
         found: Member = wait_for(self._only_leader, timeout, "exactly one leader")
         return found
@@ -333,7 +343,7 @@ class Cluster:
         return leaders[0] if len(leaders) == 1 else None
 
     def followers(self, timeout: float | None = None) -> list[Member]:
-        """Wait until all other running members know the one leader, and return them."""
+        """Wait until all running members agree on a single leader, and return the followers."""
         wait_for(self._all_follow, timeout, "all to follow one leader")
         return [member for member in self.running() if not member.is_leader()]
 
@@ -344,7 +354,7 @@ class Cluster:
         )
 
     def wait_for_commands(self, count: int, timeout: float | None = None) -> None:
-        """Wait until every running member's `RecordingFSM` holds so many commands."""
+        """Wait until every running member's `RecordingFSM` has at least `count` commands."""
         wait_for(
             lambda: all(len(member.fsm.logs()) >= count for member in self.running()),
             timeout,
@@ -352,10 +362,11 @@ class Cluster:
         )
 
     def assert_same_state(self, timeout: float | None = None) -> Any:
-        """Wait until all running state machines hold the same and nothing is under way; return it.
+        """Wait until all running members have applied the whole log and have equal state.
 
-        That is the list of commands of a `RecordingFSM`, and the snapshot of any other.
-        The cluster must have a leader; members cut off from it make this fail.
+        Return that state: the list of commands for a `RecordingFSM`, or the snapshot bytes for any
+        other state machine. Raises `AssertionError` on timeout, for example if there is no leader
+        or a member is disconnected from it.
         """
         try:
             wait_for(self._is_settled, timeout, "equal state machines")
@@ -374,7 +385,7 @@ class Cluster:
         return leader.node.last_index() == last and all(state == states[0] for state in states)
 
     def describe(self) -> str:
-        """Return one line about each server, for the message of a failed test."""
+        """Return a summary of each server's role, term and indexes, for use in failure messages."""
         parts = []
         for member in self.members.values():
             node, fsm = member.node, member.fsm

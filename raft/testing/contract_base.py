@@ -1,4 +1,4 @@
-"""What the contracts share: entries, comparisons, threads."""
+"""Base classes and helpers shared by the store and transport contract tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from unittest import SkipTest
 
 from raft.types import Configuration, Log, Server, ServerSuffrage
 
-PATIENCE = 8.0  # seconds until a test gives up waiting for what must happen
+PATIENCE = 8.0  # seconds to wait for an expected event before failing the test
 
 CONFIGURATION = Configuration(
     [Server("a", "a:1"), Server("b", "b:1"), Server("c", "c:1", ServerSuffrage.NONVOTER)]
@@ -20,7 +20,7 @@ CONFIGURATION = Configuration(
 
 
 def entries(first: int, last: int, *, term: int = 1, size: int = 10) -> list[Log]:
-    """Return sealed commands with the indexes from `first` to `last`, each with data of its own."""
+    """Return checksummed command entries with distinct data, from index `first` through `last`."""
     return [
         Log(index, term, data=(b"%d/%d " % (index, term) * size)[:size]).sealed()
         for index in range(first, last + 1)
@@ -28,7 +28,7 @@ def entries(first: int, last: int, *, term: int = 1, size: int = 10) -> list[Log
 
 
 def stored(store: Any) -> list[tuple[int, int]]:
-    """Return (index, term) of all entries of a log store without gaps."""
+    """Return the (index, term) of every entry in a log store. The log must have no gaps."""
     first, last = store.first_index(), store.last_index()
     return [(log.index, log.term) for log in map(store.get_log, range(first, last + 1)) if first]
 
@@ -44,19 +44,23 @@ def raises(expected: type[BaseException]) -> Iterator[None]:
 
 
 class Contract:
-    """What the classes of tests have in common."""
+    """Base class of the store contract test suites."""
 
     def restarted(self, store: Any) -> Any:
-        """Return the store as it is after it was closed and opened again."""
+        """Simulate a restart and return the reopened store. Override this for a durable store."""
         return store
 
 
 class StrictContract(Contract):
-    """Makes tests fail that are skipped else: of what no node needs, and our own stores do."""
+    """Mixin that makes the optional contract tests fail instead of being skipped.
+
+    The optional tests cover behavior that nodes do not rely on, but that the built-in stores
+    provide.
+    """
 
 
 def not_needed(test: Callable[[Any, Any], None]) -> Callable[[Any, Any], None]:
-    """Skip a test of what no node needs if a store fails it."""
+    """Mark a test as optional: a failure skips it, unless the suite is a `StrictContract`."""
 
     @wraps(test)
     def run(self: Contract, store: Any) -> None:
@@ -71,7 +75,7 @@ def not_needed(test: Callable[[Any, Any], None]) -> Callable[[Any, Any], None]:
 
 
 class InBackground:
-    """A call on a thread of its own; `outcome` waits for what it returned or raised."""
+    """Runs a function on a background thread. Call `outcome` to wait for its result."""
 
     def __init__(self, call: Callable[[], object]) -> None:
         self._outcome: queue.Queue[Any] = queue.Queue()
@@ -80,9 +84,9 @@ class InBackground:
     def _run(self, call: Callable[[], object]) -> None:
         try:
             self._outcome.put(call())
-        except Exception as exc:  # noqa: BLE001 - whatever it is, the test looks at it
+        except Exception as exc:  # noqa: BLE001 - the test inspects the exception
             self._outcome.put(exc)
 
     def outcome(self, timeout: float = PATIENCE) -> Any:
-        """Return what the call returned or raised; `queue.Empty` when it goes on too long."""
+        """Wait for and return the call's result or exception. Raises `queue.Empty` on timeout."""
         return self._outcome.get(timeout=timeout)

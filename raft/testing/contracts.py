@@ -1,7 +1,7 @@
-"""Tests that every log store, stable store and snapshot store must pass, for use with pytest.
+"""Pytest suites that every log store, stable store and snapshot store must pass.
 
-Take the classes whose contracts a store offers and give it to them by a fixture called `store`,
-which hands out an empty one:
+Subclass the suites for the interfaces that your store implements, and define a `store` fixture that
+provides an empty store:
 
     from raft.testing.contracts import LogStoreContract, StableStoreContract
 
@@ -11,12 +11,11 @@ which hands out an empty one:
             with MyStore(tmp_path / "log") as store:
                 yield store
 
-A few tests pass arguments that no node passes. They are skipped if the store fails them, unless the
-class inherits from `StrictContract`, too.
+A few tests use arguments that a node never passes. If the store fails one of them, the test is
+skipped, unless your class also inherits from `StrictContract`.
 
-For a store that keeps its data elsewhere than in memory, override `restarted`, too. A project
-that wants pytest's long explanations of a failed assertion calls
-`pytest.register_assert_rewrite("raft.testing")` in its `conftest.py`.
+For a durable store, also override `restarted`. To get pytest's detailed assertion messages, call
+`pytest.register_assert_rewrite("raft.testing")` in your `conftest.py`.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ __all__ = [
 
 
 class LogStoreContract(Contract):
-    """What `LogStore` promises."""
+    """Contract tests for the `LogStore` interface."""
 
     def test_an_empty_store_has_no_indexes(self, store: Any) -> None:
         assert store.first_index() == 0
@@ -236,14 +235,14 @@ class LogStoreContract(Contract):
 
 
 class MonotonicContract(Contract):
-    """What `MonotonicLogStore` promises on top."""
+    """Contract tests for the optional `MonotonicLogStore` interface."""
 
     def test_it_says_whether_gaps_are_an_error(self, store: Any) -> None:
         assert isinstance(store.is_monotonic(), bool)
 
 
 class SuffixReplacingContract(Contract):
-    """What `SuffixReplacingLogStore` promises on top."""
+    """Contract tests for the optional `SuffixReplacingLogStore` interface."""
 
     def test_a_suffix_is_replaced_by_fewer_entries(self, store: Any) -> None:
         store.store_logs(entries(1, 10))
@@ -277,7 +276,7 @@ class SuffixReplacingContract(Contract):
 
 
 class RangeContract(Contract):
-    """What `RangeLogStore` promises on top."""
+    """Contract tests for the optional `RangeLogStore` interface."""
 
     def test_a_range_is_read_with_both_ends(self, store: Any) -> None:
         logs = entries(1, 300)
@@ -318,7 +317,7 @@ class RangeContract(Contract):
 
 
 class CommitTrackingContract(Contract):
-    """What `CommitTrackingLogStore` promises on top."""
+    """Contract tests for the optional `CommitTrackingLogStore` interface."""
 
     def test_a_new_store_has_no_commit_index(self, store: Any) -> None:
         assert store.get_commit_index() == 0
@@ -352,7 +351,7 @@ class CommitTrackingContract(Contract):
 
 
 class StableStoreContract(Contract):
-    """What `StableStore` promises."""
+    """Contract tests for the `StableStore` interface."""
 
     def test_an_absent_key_is_refused(self, store: Any) -> None:
         with raises(KeyNotFoundError):

@@ -1,8 +1,8 @@
-"""Do two interpreters agree on what a state machine answers and holds?
+"""Check that a state machine behaves identically in two Python interpreters.
 
-A state machine must be deterministic: the same commands give the same answers and the same state on
-every server. Those servers are different processes, with another hash seed, another time zone and
-another moment of the day. So the same commands run through two such processes here.
+A state machine must be deterministic: the same commands must produce the same results and state on
+every server. Real servers differ in their hash seed, time zone and clock, so this module applies
+the same commands in two subprocesses with such differences, and compares the outcomes.
 """
 
 from __future__ import annotations
@@ -23,22 +23,26 @@ from raft.types import Log
 Commands = Callable[[random.Random], bytes]
 View = Callable[[Any], object]
 
-# Hash seeds and time zones differ so far that sets have another order and days another date.
+# The hash seeds give sets different iteration orders. The time zones are 26 hours apart, so the two
+# processes never have the same local date.
 _WORLDS = (
     {"PYTHONHASHSEED": "1", "TZ": "WEST+12"},
     {"PYTHONHASHSEED": "2", "TZ": "EAST-14"},
 )
-_BY_IDENTITY: Any = object.__eq__  # how objects compare that define nothing else
+_BY_IDENTITY: Any = object.__eq__  # the default `__eq__`, which compares by identity
 _MISTAKES = ("AttributeError", "NameError", "UnboundLocalError", "ImportError")
-_SECONDS = 60.0  # that one command may take, the start of the interpreter included
+_SECONDS = 60.0  # seconds allowed per command, including interpreter startup
 
 
 class NotDeterministicError(AssertionError):
-    """Two replicas differ after the same commands; the message names the first such command."""
+    """Two replicas diverged after the same commands.
+
+    The message names the first command at which they differed.
+    """
 
 
 class _Bytes:
-    """A snapshot's sink in memory."""
+    """An in-memory snapshot sink."""
 
     def __init__(self) -> None:
         self._buffer = io.BytesIO()
@@ -46,25 +50,25 @@ class _Bytes:
         self.getvalue = self._buffer.getvalue
 
     def id(self) -> str:
-        """Return the id of the only snapshot."""
+        """Return a fixed snapshot id."""
         return "1"
 
     def close(self) -> None:
-        """Do nothing: the bytes stay."""
+        """Do nothing, so that the written bytes remain readable."""
 
     def cancel(self) -> None:
-        """Do nothing: the bytes stay."""
+        """Do nothing, so that the written bytes remain readable."""
 
 
 class Failure(NamedTuple):
-    """An exception as the answer to a command."""
+    """The type name and message of an exception that a command raised or returned."""
 
     kind: str
     text: str
 
 
 def with_newest_rules(fsm: FSM) -> FSM:
-    """Return a state machine that goes by its newest version, as in a new cluster."""
+    """Switch `fsm` to its newest version, as a new cluster would, and return it."""
     for each in layers(fsm):
         if isinstance(each, VersionedFSM):
             each.use_version(each.version)
@@ -72,7 +76,7 @@ def with_newest_rules(fsm: FSM) -> FSM:
 
 
 def snapshot_bytes(fsm: FSM) -> bytes:
-    """Return what a snapshot of the state holds."""
+    """Take a snapshot of the state machine, and return its serialized bytes."""
     view = take_view(fsm)
     try:
         return persisted(view)
@@ -81,18 +85,18 @@ def snapshot_bytes(fsm: FSM) -> bytes:
 
 
 def persisted(view: FSMSnapshot) -> bytes:
-    """Return what a view of the state writes."""
+    """Persist a snapshot to memory, and return the bytes that it wrote."""
     sink = _Bytes()
     view.persist(sink)
     return sink.getvalue()
 
 
 def answer_of(fsm: Any, log: Log) -> object:
-    """Apply a command; return the answer in a form that can be compared, an exception included."""
+    """Apply a command, and return its result or exception in a form that compares by value."""
     try:
         batch = getattr(fsm, "apply_batch", None)
         answer = fsm.apply(log) if batch is None else batch([log])[0]
-    except Exception as error:  # noqa: BLE001 - an answer like any other
+    except Exception as error:  # noqa: BLE001 - exceptions are compared like results
         answer = error
     if isinstance(answer, BaseException):
         return Failure(type(answer).__name__, str(answer))
@@ -104,13 +108,14 @@ def answer_of(fsm: Any, log: Log) -> object:
 def check_interpreters(
     make_fsm: Callable[[], FSM], commands: Commands, *, count: int = 200, view: View | None = None
 ) -> None:
-    """Run commands through two processes; raise `NotDeterministicError` where they differ.
+    """Apply the same commands in two processes, and raise `NotDeterministicError` if they diverge.
 
-    Blocks for about a second. The arguments are those of `simulate`; functions and classes must be
-    at the top level of a module, so that another process can import them.
+    Blocks for about a second. The arguments are the same as for `simulate`. Functions and classes
+    must be defined at the top level of a module, so that a subprocess can import them.
 
-    An exception is an answer like others. But it raises `AssertionError` if that is a mistake in
-    the state machine, such as a misspelt name, or if no command does without one.
+    An exception raised by a command is compared like any other result. However, `AssertionError` is
+    raised if the exception indicates a bug in the state machine, such as a misspelled name, or if
+    every command raises.
     """
     try:
         pickle.dumps((make_fsm, commands, view))
@@ -143,7 +148,7 @@ def check_interpreters(
 
 
 def short(value: object) -> str:
-    """Return a value as a message shows it."""
+    """Return `repr(value)`, truncated to 200 characters for use in an error message."""
     text = repr(value)
     return text if len(text) <= 200 else f"{text[:200]}..."
 
@@ -164,7 +169,7 @@ def _replay(world: dict[str, str], *arguments: Any) -> Iterator[Connection]:
     ours, theirs = context.Pipe(duplex=False)
     process = context.Process(target=_run, args=(theirs, *arguments), daemon=True)
     before = {name: os.environ.get(name) for name in world}
-    os.environ.update(world)  # a process is given what stands here when it starts
+    os.environ.update(world)  # the child process inherits the environment when it starts
     try:
         process.start()
     finally:
@@ -177,7 +182,7 @@ def _replay(world: dict[str, str], *arguments: Any) -> Iterator[Connection]:
     try:
         yield ours
     finally:
-        process.kill()  # it has nothing to put in order, and may be in the user's code
+        process.kill()  # the child needs no cleanup, and may be stuck in user code
         process.join(_SECONDS)
         ours.close()
 
@@ -189,7 +194,7 @@ def _run(
     count: int,
     view: View | None,
 ) -> None:
-    """Apply the commands and send what came of each; in a process of its own."""
+    """Apply the commands in the subprocess, and send each result and state to the parent."""
     fsm, chance = with_newest_rules(make_fsm()), random.Random(0)
     for index in range(1, count + 1):
         data = commands(chance)

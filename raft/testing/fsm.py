@@ -1,7 +1,7 @@
-"""State machines that remember what they were told, for tests of nodes and clusters.
+"""State machines that record the commands they apply, for node and cluster tests.
 
-Their whole state is the list of commands applied, so that two replicas can be compared entry by
-entry, and a snapshot can be told from what should be in it.
+Their only state is the list of applied commands, so a test can compare two replicas entry by entry,
+and can check the contents of a snapshot.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ _READ_BYTES = 64 * 1024
 
 
 def _see_nothing(_: Log) -> None:
-    """Stand in for a watch that nobody asked for."""
+    """Do nothing. This is the default `on_apply` and `on_restore` callback."""
 
 
 class RecordingFSM:
-    """Records every command; answers each with how many there are by then.
+    """A state machine that records every command, and returns the number recorded so far.
 
-    `on_apply` and `on_restore` are called on the FSM thread with every command that enters the
-    state, one by one; what they raise is what the FSM raises. Reading is safe from any thread.
+    `on_apply` and `on_restore` are called on the FSM thread for each command that is applied or
+    restored. Their exceptions propagate. The recorded commands can be read from any thread.
     """
 
     def __init__(
@@ -35,15 +35,16 @@ class RecordingFSM:
     ) -> None:
         self._on_apply = on_apply
         self._on_restore = on_restore
-        self._logs: list[Log] = []  # appended to or replaced as a whole, so readers need no lock
+        # Readers need no lock, because the list is only appended to or replaced.
+        self._logs: list[Log] = []
         self.restores = 0
 
     def watch(self, on_apply: Callable[[Log], None], on_restore: Callable[[Log], None]) -> None:
-        """Call these from now on, in place of those given before."""
+        """Replace the `on_apply` and `on_restore` callbacks."""
         self._on_apply, self._on_restore = on_apply, on_restore
 
     def logs(self) -> list[Log]:
-        """Return a copy of the commands applied, in order; what a snapshot held included."""
+        """Return a copy of the applied entries in order, including those from a snapshot."""
         return list(self._logs)
 
     def commands(self) -> list[bytes]:
@@ -57,11 +58,11 @@ class RecordingFSM:
         return len(self._logs)
 
     def snapshot(self) -> FSMSnapshot:
-        """Return the list as of now."""
+        """Return a snapshot that holds a copy of the recorded commands."""
         return RecordedSnapshot(list(self._logs))
 
     def restore(self, reader: SnapshotReader) -> None:
-        """Replace the list by a snapshot's."""
+        """Replace the recorded commands with those in a snapshot."""
         pieces = []
         while piece := reader.read(_READ_BYTES):
             pieces.append(piece)
@@ -73,7 +74,7 @@ class RecordingFSM:
 
 
 class BatchingRecordingFSM(RecordingFSM):
-    """Takes commands in batches; remembers how they were cut, and the configurations among them."""
+    """A batching `RecordingFSM` that also records batch boundaries and configuration entries."""
 
     def __init__(
         self,
@@ -85,7 +86,7 @@ class BatchingRecordingFSM(RecordingFSM):
         self.configurations: list[Log] = []
 
     def apply_batch(self, logs: Sequence[Log]) -> Sequence[Any]:
-        """Record a batch; a configuration is answered by None."""
+        """Record a batch of entries. The result of a configuration entry is None."""
         self.batches.append(tuple(log.index for log in logs))
         answers: list[Any] = []
         for log in logs:
@@ -98,7 +99,7 @@ class BatchingRecordingFSM(RecordingFSM):
 
 
 class ConfigurationRecordingFSM(RecordingFSM):
-    """Records the committed configurations, too, as a `ConfigurationStore`."""
+    """A `RecordingFSM` that implements `ConfigurationStore` to record committed configurations."""
 
     def __init__(
         self,
@@ -114,16 +115,16 @@ class ConfigurationRecordingFSM(RecordingFSM):
 
 
 class RecordedSnapshot:
-    """The commands as of one moment."""
+    """A point-in-time snapshot of a `RecordingFSM`."""
 
     def __init__(self, logs: list[Log]) -> None:
         self._logs = logs
         self.released = False
 
     def persist(self, sink: SnapshotSink) -> None:
-        """Write index, term and data of every command."""
+        """Write the index, term and data of every command to `sink`."""
         sink.write(dumps([[log.index, log.term, log.data] for log in self._logs]))
 
     def release(self) -> None:
-        """Note that nobody needs the view any more."""
+        """Set `released`, so that tests can check that the node released the snapshot."""
         self.released = True

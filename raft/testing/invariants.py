@@ -1,8 +1,9 @@
-"""The safety properties of Raft (Figure 3.2 of the thesis), checked while a cluster runs.
+"""Check Raft's safety properties (Figure 3.2 of the thesis) while a cluster runs.
 
-Hooks in transport, store and FSM report what they see; each report is checked against all earlier
-ones, by its own size and not by the log's. Nothing here reaches into a node, so the same checks
-serve clusters on threads and simulated ones.
+Hooks in the transport, the store and the state machine report events, and each event is checked
+against the earlier ones. The cost of a check depends on the size of the event, not on the length of
+the log. The checker never inspects a node's internals, so it works for both threaded and simulated
+clusters.
 """
 
 from __future__ import annotations
@@ -16,27 +17,27 @@ from raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Request
 from raft.types import NO_ENTRY, NO_INDEX, NO_TERM, EntryID, Log, LogType, ServerID
 
 
-class InvariantViolation(AssertionError):  # noqa: N818 - it says what it is
-    """A safety property of Raft did not hold."""
+class InvariantViolation(AssertionError):  # noqa: N818 - the name is clear without "Error"
+    """One of Raft's safety properties was violated."""
 
 
 class Vote(NamedTuple):
-    """What a vote record says: the candidate's id, empty for nobody."""
+    """A persisted vote. `candidate` is empty if the server has not voted in `term`."""
 
     term: int
     candidate: ServerID
 
 
 class _Seen(NamedTuple):
-    """What is known of an entry, by its index and term."""
+    """The checksum and preceding term that were observed for a log entry."""
 
     checksum: int
-    prev_term: int | None  # None when the entry before it was not seen
+    prev_term: int | None  # None if the preceding entry was not observed
 
 
 @dataclass(slots=True)
 class _Committed:
-    """What is known of an index that some FSM has applied."""
+    """The entry applied at an index, and the first node that applied it."""
 
     term: int
     data: bytes
@@ -44,43 +45,45 @@ class _Committed:
 
 
 class Invariants:
-    """Remembers what was seen of one cluster and finds contradictions. Safe from any thread.
+    """Records the events of one cluster and detects safety violations. Thread-safe.
 
-    Reports never raise: a hook must not change how the node under it runs. The test that drives
-    the cluster looks at `violations` or calls `check`.
+    The reporting methods never raise, because a hook must not change the behavior of the node it
+    observes. The test must inspect `violations` or call `check`.
     """
 
     def __init__(self, *, sees_commits: bool = False) -> None:
-        self._sees_commits = sees_commits  # by `committed_own`; without, changes are not checked
-        self._lock = threading.Lock()  # guards all below; nothing waits while holding it
+        # Membership changes are checked only if the caller reports commits with `committed_own`.
+        self._sees_commits = sees_commits
+        self._lock = threading.Lock()  # guards the fields below; never held while blocking
         self.violations: list[str] = []
-        self.leaders: dict[int, ServerID] = {}  # by term
-        self.configurations: list[EntryID] = []  # of all entries that hold one
-        # What each server has acknowledged, by the term of the leader to whom.
+        self.leaders: dict[int, ServerID] = {}  # the leader of each term
+        self.configurations: list[EntryID] = []  # the ids of all configuration entries
+        # For each server, the last entry that it acknowledged to the leader of each term.
         self._acknowledged: dict[ServerID, dict[int, EntryID]] = {}
         self._votes: dict[tuple[ServerID, int], ServerID] = {}
-        self._elected: set[tuple[ServerID, int, ServerID]] = set()  # who voted when for whom
-        self._entries: dict[tuple[int, int], _Seen] = {}  # by index and term
-        self._entry_terms: dict[int, int] = {NO_TERM: NO_INDEX}  # first index seen of each term
+        self._elected: set[tuple[ServerID, int, ServerID]] = set()  # (voter, term, candidate)
+        self._entries: dict[tuple[int, int], _Seen] = {}  # keyed by (index, term)
+        self._entry_terms: dict[int, int] = {NO_TERM: NO_INDEX}  # term -> first index observed
         self._committed: dict[int, _Committed] = {}
-        self._committed_upto: dict[int, int] = {}  # highest index seen applied, by the term then
-        self._replicated: set[EntryID] = set()  # stored by a quorum in the terms of their leaders
-        self._commits: set[int] = set()  # terms whose leader was seen to commit something
+        self._committed_upto: dict[int, int] = {}  # node's term -> highest index applied in it
+        # Entries that a quorum stored during the term in which they were created.
+        self._replicated: set[EntryID] = set()
+        self._commits: set[int] = set()  # terms in which the leader committed an entry of its own
         self._progress: dict[tuple[ServerID, int], tuple[int, int]] = {}
 
     def check(self) -> None:
-        """Raise `InvariantViolation` naming everything found so far."""
+        """Raise `InvariantViolation` listing all violations found so far, if there are any."""
         if self.violations:
             raise InvariantViolation("; ".join(self.violations))
 
     def fail(self, text: str) -> None:
-        """Note a violation found elsewhere."""
+        """Record a violation. External checkers may call this too."""
         self.violations.append(text)
 
-    # ---- reports ----
+    # ---- event reports ----
 
     def sent(self, request: Request) -> None:
-        """Report a request on its way from a leader."""
+        """Report an outgoing request. Only AppendEntries and InstallSnapshot are checked."""
         if isinstance(request, AppendEntriesRequest):
             self.led(request.header.id, request.term)
             if request.entries:
@@ -89,14 +92,14 @@ class Invariants:
             self.led(request.header.id, request.term)
 
     def led(self, node: ServerID, term: int) -> None:
-        """Report that a node acts as the leader of a term: one a term (election safety, §5.2)."""
+        """Report that `node` acted as leader in `term`, and check election safety (§5.2)."""
         with self._lock:
             leader = self.leaders.setdefault(term, node)
             if leader != node:
                 self.fail(f"election safety: {leader} and {node} both lead term {term}")
 
     def voted(self, voter: ServerID, term: int, candidate: ServerID) -> None:
-        """Report a vote on its way: one a term, also over restarts (§5.2)."""
+        """Report a granted vote. A server may vote once per term, even across restarts (§5.2)."""
         with self._lock:
             self._elected.add((voter, term, candidate))
             chosen = self._votes.setdefault((voter, term), candidate)
@@ -104,16 +107,16 @@ class Invariants:
                 self.fail(f"vote: {voter} voted for {chosen} and {candidate} in term {term}")
 
     def acknowledged(self, node: ServerID, entry: EntryID, term: int) -> None:
-        """Report that a server acknowledges entries, up to this one, to the leader of a term."""
+        """Report that `node` acknowledged the log up to `entry` to the leader of `term`."""
         with self._lock:
             acknowledged = self._acknowledged.setdefault(node, {})
             acknowledged[term] = max(entry, acknowledged.get(term, NO_ENTRY))
 
     def overruled(self, node: ServerID, term: int, last: EntryID) -> None:
-        """Report that a server in `term` has cut its log back, so that it ends with `last`.
+        """Report that a server in `term` truncated its log, which now ends with `last`.
 
-        A later leader than the one to whom it had acknowledged more may have it do so: then that
-        was not committed (§5.3).
+        A newer leader may make a server discard entries that it acknowledged to an earlier leader.
+        Such entries were never committed (§5.3).
         """
         with self._lock:
             acknowledged = self._acknowledged.get(node, {})
@@ -122,10 +125,10 @@ class Invariants:
                     acknowledged[earlier] = min(acknowledged[earlier], last)
 
     def decided(self, node: ServerID, term: int, last: EntryID) -> None:
-        """Report the end of the log by which a server votes in a term, or asks for votes.
+        """Report the last log entry that a server uses to grant or request votes in `term`.
 
-        It is no earlier than what the server has acknowledged to leaders of earlier terms: else it
-        may help somebody to lead who lacks what was committed by that (§5.4.1).
+        That entry must not be older than any entry that the server acknowledged in an earlier term.
+        Otherwise the server could help elect a leader that is missing committed entries (§5.4.1).
         """
         with self._lock:
             acknowledged = self._acknowledged.get(node, {})
@@ -134,7 +137,7 @@ class Invariants:
                 self.fail(f"vote: {node} decides by {last}, but has acknowledged {most}")
 
     def recorded(self, node: ServerID, before: Vote, after: Vote) -> None:
-        """Report that a vote record replaces another: no term and no vote is taken back."""
+        """Report a new vote record, which must not lower the term or change a vote in a term."""
         with self._lock:
             if after.term < before.term:
                 self.fail(f"vote: the term of {node} fell from {before.term} to {after.term}")
@@ -145,19 +148,20 @@ class Invariants:
                 )
 
     def elected(self, node: ServerID, term: int, voters: Sequence[ServerID]) -> bool:
-        """Tell whether a majority of these voters was seen to vote for a server, itself included.
+        """Return True if a majority of `voters` voted for `node` in `term`, counting its own vote.
 
-        Votes that never left their voter, and votes that never arrived, are not known apart. One
-        that a voter gave before it lost its disk counts.
+        A reported vote counts even if it never reached the candidate, or if the voter later lost
+        its disk.
         """
         with self._lock:
             votes = [v for v in voters if v == node or (v, term, node) in self._elected]
             return len(votes) * 2 > len(voters)
 
     def stored(self, node: ServerID, prev_term: int | None, logs: Sequence[Log]) -> None:
-        """Report consecutive entries in a log or on their way, and the term before the first.
+        """Report consecutive entries that were stored or sent, and check log matching (§5.3).
 
-        Log matching (§5.3): an index and term mean the same entry everywhere, after the same log.
+        Entries with the same index and term must be identical, and must follow the same log prefix.
+        `prev_term` is the term of the entry before `logs`, or None if it is unknown.
         """
         with self._lock:
             for log in logs:
@@ -168,10 +172,10 @@ class Invariants:
                 prev_term = log.term
 
     def applied(self, node: ServerID, term: int | None, log: Log) -> None:
-        """Report that a node in `term` has applied an entry, or knows it to be committed.
+        """Report that a node in `term` applied an entry, or knows that the entry is committed.
 
-        State machine safety: no other node applies another entry at this index. None for a
-        command that was restored.
+        Checks state machine safety: no two nodes may apply different entries at the same index.
+        `term` is None for a command that was restored from a snapshot.
         """
         with self._lock:
             first = self._committed.setdefault(log.index, _Committed(log.term, log.data, node))
@@ -185,15 +189,15 @@ class Invariants:
                 self._committed_upto[term] = max(upto, log.index)
 
     def replicated(self, entry: EntryID) -> None:
-        """Report an entry that a quorum has stored in the term of the leader that wrote it."""
+        """Report that a quorum stored `entry` during the term in which it was created."""
         with self._lock:
             self._replicated.add(entry)
 
     def deleted(self, node: ServerID, logs: Sequence[Log], is_kept: Callable[[Log], bool]) -> None:
-        """Report consecutive entries that a node has deleted; `is_kept` says if any disk has one.
+        """Report consecutive entries that a node deleted.
 
-        A whole entry that may be committed stays on some disk. What lies before a committed entry
-        in the same log is committed, too.
+        An intact, committed entry must remain on at least one disk, which `is_kept` tests. Entries
+        that precede a committed entry in the same log also count as committed.
         """
         with self._lock:
             upto = max((log.index for log in logs if self.is_committed(log)), default=NO_INDEX)
@@ -206,18 +210,18 @@ class Invariants:
                     return
 
     def is_committed(self, log: Log) -> bool:
-        """Tell whether an entry is known to be committed, to a node or to who sees all disks."""
+        """Return True if the entry was reported as applied, or as replicated to a quorum."""
         there = self._committed.get(log.index)
         is_known = there is not None and there.term == log.term
         return is_known or EntryID(log.term, log.index) in self._replicated
 
     def committed_own(self, term: int) -> None:
-        """Report that the leader of a term has found an entry of that term to be committed."""
+        """Report that the leader of `term` committed an entry from its own term."""
         with self._lock:
             self._commits.add(term)
 
     def progressed(self, node: ServerID, incarnation: int, term: int, commit_index: int) -> None:
-        """Report a node's numbers: neither falls while it runs, terms not even over a restart."""
+        """Report a node's term and commit index. Neither may decrease within one incarnation."""
         with self._lock:
             old_term, old_commit = self._progress.get((node, incarnation), (NO_TERM, NO_INDEX))
             if term < old_term:
@@ -227,12 +231,12 @@ class Invariants:
             self._progress[node, incarnation] = (term, commit_index)
 
     def rebuilt(self, node: ServerID) -> None:
-        """Report that a server was emptied after its removal: it is another voter from now on."""
+        """Report that a removed server's data was erased, so it now counts as a new voter."""
         with self._lock:
             self._acknowledged.pop(node, None)
             self._votes = {key: vote for key, vote in self._votes.items() if key[0] != node}
 
-    # ---- checks; the lock is held ----
+    # ---- checks (called with the lock held) ----
 
     def _check_entry(self, node: ServerID, prev_term: int | None, log: Log) -> None:
         key = (log.index, log.term)
@@ -252,10 +256,10 @@ class Invariants:
             )
 
     def _check_change(self, log: Log) -> None:
-        """Check that a leader changes the membership only once it has committed in its term.
+        """Check that a leader commits an entry in its own term before it changes the membership.
 
-        Else a change of a former leader, not committed and not known here, may come back; the two
-        majorities then need not overlap (§4.1, and the correction of it from 2015).
+        Otherwise an uncommitted change by a former leader could resurface, and the majorities of
+        the two configurations might not overlap (thesis 4.1, and its 2015 correction).
         """
         if self._sees_commits and log.term not in self._commits and log.index > 1:
             self.fail(
@@ -264,9 +268,9 @@ class Invariants:
             )
 
     def _check_leader_completeness(self, first: Log) -> None:
-        """Check a leader's first entry: what was committed in earlier terms lies before it (§5.4).
+        """Check that a leader's first entry follows everything committed in earlier terms (§5.4).
 
-        An entry that was applied by a node in an earlier term had been committed by then.
+        An entry counts as committed in an earlier term if a node in that term applied it.
         """
         earlier = [upto for term, upto in self._committed_upto.items() if term < first.term]
         upto = max(earlier, default=NO_INDEX)
@@ -284,7 +288,10 @@ class Invariants:
             )
 
     def _term_before(self, key: tuple[int, int], index: int) -> int | None:
-        """Follow the chain of entries back to an index; None where it was not seen whole."""
+        """Return the term at `index` in the log that ends with the (index, term) pair `key`.
+
+        Return None if an entry in between was never observed.
+        """
         while key[0] > index:
             seen = self._entries.get(key)
             if seen is None or seen.prev_term is None:

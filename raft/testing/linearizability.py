@@ -1,9 +1,9 @@
-"""Checks what clients saw: is there one order of all operations that explains every answer?
+"""Check whether a history of client operations is linearizable.
 
-A history is linearizable when each operation can be given one moment between its call and its
-answer at which it took effect at once. The algorithm is that of Wing and Gong ("Testing and
-Verifying Concurrent Objects", 1993) with Lowe's memory of the configurations that were tried
-("Testing for Linearizability", 2016). Every key is a register of its own, checked apart.
+A history is linearizable if each operation appears to take effect atomically at some point between
+its call and its return. This is the algorithm of Wing and Gong ("Testing and Verifying Concurrent
+Objects", 1993), with Lowe's memoization of visited configurations ("Testing for Linearizability",
+2016). Each key is an independent register, and is checked separately.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-_NEIGHBOURS = 12  # operations told about with a violation
-_MOST_STEPS = 5_000_000  # for one key; a minute or so
+_NEIGHBOURS = 12  # number of preceding operations to show in a violation report
+_MOST_STEPS = 5_000_000  # search steps allowed per key; roughly one minute
 
 
 class Kind(Enum):
-    """What an operation does to the register of its key, which starts as None."""
+    """The type of an operation on a register. Every register starts with the value None."""
 
     READ = "read"
     WRITE = "write"
@@ -28,11 +28,11 @@ class Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One operation of one client.
+    """One client operation in a history.
 
-    `called` and `returned` are times on one clock that all clients share, in any unit; `returned`
-    is None when nobody knows whether, and when, the operation takes effect. What has certainly had
-    no effect is not part of a history, nor is a read without an answer.
+    `called` and `returned` are timestamps, in any unit, from a clock that all clients share.
+    `returned` is None if the outcome is unknown. Leave out of the history any operation that
+    definitely had no effect, and any read that got no response.
     """
 
     client: int
@@ -41,11 +41,11 @@ class Operation:
     called: int
     returned: int | None
     value: Any = None
-    """What a read returned, what a write or compare-and-set writes."""
+    """The value that a read returned, or that a write or compare-and-set writes."""
     expected: Any = None
-    """What a compare-and-set replaces."""
+    """The value that a compare-and-set expects the register to hold."""
     swapped: bool = False
-    """What a compare-and-set answered."""
+    """Whether the compare-and-set reported success."""
 
     def __str__(self) -> str:
         what = repr(self.value)
@@ -56,7 +56,10 @@ class Operation:
         return f"[{self.called}, {end}] client {self.client} {self.kind.value} {self.key} {what}"
 
     def step(self, state: Any) -> tuple[bool, Any]:
-        """Return whether the answer fits a register in this state, and the state afterwards."""
+        """Apply this operation to a register that holds `state`.
+
+        Return whether the observed result is consistent with `state`, and the new state.
+        """
         if self.kind is Kind.READ:
             return state == self.value, state
         if self.kind is Kind.WRITE:
@@ -67,13 +70,13 @@ class Operation:
 
 
 class UndecidedError(Exception):
-    """A history that is too tangled to be decided: fewer operations a key, or fewer at a time."""
+    """The history is too complex to check. Use fewer operations per key, or less concurrency."""
 
 
 def violations(history: Iterable[Operation]) -> list[str]:
-    """Return a text for each key whose operations no order explains; empty when all is well.
+    """Return a report for each key whose history is not linearizable, or an empty list.
 
-    Raises `UndecidedError` when that is too hard to say.
+    Raises `UndecidedError` if the search exceeds its step limit.
     """
     by_key: defaultdict[str, list[Operation]] = defaultdict(list)
     for operation in history:
@@ -95,7 +98,7 @@ def _describe(key: str, operations: Sequence[Operation], blamed: Operation) -> s
 
 
 class _Event:
-    """The call or the return of an operation, in a list from which operations are lifted."""
+    """The call or return of an operation, as a node in a doubly linked list."""
 
     __slots__ = ("after", "before", "is_call", "number", "other")
 
@@ -104,7 +107,8 @@ class _Event:
         self.is_call = is_call
         self.before: _Event | None = None
         self.after: _Event | None = None
-        self.other: _Event | None = None  # a call's return; None while it is open
+        # The matching return event; None if the outcome is unknown.
+        self.other: _Event | None = None
 
     def unlink(self) -> None:
         assert self.before is not None
@@ -120,13 +124,14 @@ class _Event:
 
 
 class _Search:
-    """Looks for an order of one key's operations: depth first, never twice from the same point."""
+    """A memoized depth-first search for a linearization of one key's operations."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._operations = operations
         self._to_explain = sum(o.returned is not None for o in operations)
         self._head = self._linked()
-        # Bits of the operations that could tell that the register had a value, or had it not.
+        # For each value, bitmasks of the operations that could observe that the register holds the
+        # value (`_seeing`), or that it does not (`_missing`).
         self._seeing: defaultdict[Any, int] = defaultdict(int)
         self._missing: defaultdict[Any, int] = defaultdict(int)
         for number, operation in enumerate(operations):
@@ -138,7 +143,7 @@ class _Search:
                 told[operation.expected] |= 1 << number
 
     def _linked(self) -> _Event:
-        """Return the head of the list of events; of two at one time the call comes first."""
+        """Link the events in time order, and return the list head. Calls sort first in a tie."""
         moments: list[tuple[int, bool, int, _Event]] = []
         for number, operation in enumerate(self._operations):
             call = _Event(number, is_call=True)
@@ -153,8 +158,8 @@ class _Search:
         return head
 
     def run(self) -> Operation | None:
-        """Return None when there is an order, else the first answer that none could explain."""
-        placed = 0  # a bit for each operation that has its moment
+        """Return None if the history is linearizable, or else the operation to blame."""
+        placed = 0  # bitmask of the operations linearized so far
         state: Any = None
         tried: set[tuple[int, Any]] = set()
         path: list[tuple[_Event, Any, int]] = []
@@ -178,7 +183,7 @@ class _Search:
                 self._lift(event)
                 event = self._head.after
                 continue
-            # An operation has returned, and without a moment before: one of those placed is wrong.
+            # This operation returned before it could be linearized, so backtrack.
             if left < deepest:
                 deepest, blamed = left, operation
             if not path:
@@ -195,9 +200,11 @@ class _Search:
     def _place(
         self, operation: Operation, number: int, placed: int, state: Any
     ) -> tuple[int, Any] | None:
-        """Return the point after an operation; None if it does not fit, or is not worth a look.
+        """Linearize `operation` next, and return the resulting (bitmask, register state) pair.
 
-        An open operation may as well never happen when nobody is left who could tell.
+        Return None if the operation's result contradicts `state`. Also return None for an operation
+        with an unknown outcome whose effect no remaining operation could observe, because the
+        search can assume that it never happened.
         """
         fits, after = operation.step(state)
         if not fits:

@@ -1,8 +1,8 @@
-"""A runtime whose time only the test moves, and whose tasks run only while the test lets them.
+"""A deterministic runtime in which the test controls both the clock and the scheduling.
 
-What would be threads are greenlets on the test's own thread: one runs at a time, in the order in
-which they became ready. Nothing is left to chance, so every order of events can be written down;
-for clusters under chance there is the simulation.
+Threads are replaced by greenlets on the test's thread. They run one at a time, in the order in
+which they became ready. Nothing is random, so a test can script any order of events. For randomized
+cluster tests, use `raft.testing.simulation`.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from greenlet import GreenletExit, getcurrent, greenlet
 
 from raft.runtime import Condition, Lock, Queue, QueueEmpty, QueueFull, Task
 
-_START = 1000.0  # seconds on the clock when a test begins
+_START = 1000.0  # initial value of the monotonic clock, in seconds
 _WALL_START_NS = 1_700_000_000 * 10**9
-_MOST_TIMERS = 100_000  # that pass in one wait of the test before it counts as stuck
+_MOST_TIMERS = 100_000  # timers that may fire during one wait before the test counts as stuck
 
 
 class StuckError(AssertionError):
-    """The test waits for something that nobody is going to do."""
+    """The test would block forever, because no task or timer can satisfy its wait."""
 
 
 class _Waiter:
-    """Somebody who waits, perhaps not longer than until a moment."""
+    """A blocked task and its optional deadline."""
 
     __slots__ = ("at", "notified", "over", "task")
 
@@ -38,14 +38,17 @@ class _Waiter:
 
 
 def _is_over(error: BaseException | None) -> bool:
-    """Tell whether a task was ended because the test is over: parts of it may be gone already."""
+    """Return True if `error` is, or was raised during, the `GreenletExit` of test teardown.
+
+    Such errors are ignored, because the objects that the task uses may already be gone.
+    """
     while error is not None and not isinstance(error, GreenletExit):
         error = error.__context__
     return error is not None
 
 
 class ManualTask:
-    """What stands in for a thread."""
+    """A greenlet that takes the place of a thread."""
 
     def __init__(self, runtime: ManualRuntime, name: str, target: Callable[[], None]) -> None:
         self.name = name
@@ -65,31 +68,34 @@ class ManualTask:
         self.greenlet = greenlet(run, parent=runtime.test)
 
     def join(self, timeout: float | None = None) -> None:
-        """Wait for the end."""
+        """Wait for the task to finish."""
         self._ended.wait(timeout)
 
     def is_alive(self) -> bool:
-        """Tell whether the task has not ended."""
+        """Return True if the task has not finished."""
         return not self._ended.is_set()
 
 
 class ManualRuntime:
-    """The runtime of scripted tests. `chance` is what `random` returns; 0.0 adds no jitter."""
+    """A `Runtime` for scripted tests, with a virtual clock and cooperative tasks.
+
+    `random()` always returns the `chance` attribute. Its default of 0.0 disables jitter.
+    """
 
     def __init__(self) -> None:
         self.test = getcurrent()
         self.now = _START
         self.chance = 0.0
-        self.no_thread_for = ""  # threads with this in their name cannot be started
+        self.no_thread_for = ""  # `spawn` fails for thread names that contain this string
         self._ready: deque[greenlet] = deque()
         self._timers: list[_Waiter] = []
         self._bytes_given = 0
-        self.suspended = 0.0  # seconds that the machine was suspended: `monotonic` stood still
+        self.suspended = 0.0  # seconds of simulated system suspend, not counted by `monotonic`
 
-    # ---- what the test does ----
+    # ---- test controls ----
 
     def run(self) -> None:
-        """Let every task go on until all of them wait."""
+        """Run the ready tasks until all of them are blocked or finished."""
         if getcurrent() is not self.test:
             while self._ready:
                 self._ready.append(getcurrent())
@@ -99,7 +105,7 @@ class ManualRuntime:
             self._ready.popleft().switch()
 
     def advance(self, seconds: float) -> None:
-        """Let time pass, and everybody do what falls due meanwhile."""
+        """Advance the clock by `seconds`, firing timers and running the tasks that they wake."""
         end = self.now + seconds
         self.run()
         while self._fire_next(end):
@@ -107,7 +113,7 @@ class ManualRuntime:
         self.now = max(self.now, end)
 
     def _fire_next(self, end: float | None = None) -> bool:
-        """Move the clock to the next timer, if it is due by `end`, and wake who set it."""
+        """Advance the clock to the next timer and fire it. Return False if none is due by `end`."""
         due = [w for w in self._timers if end is None or (w.at or 0.0) <= end]
         if not due:
             return False
@@ -119,7 +125,7 @@ class ManualRuntime:
     # ---- waiting ----
 
     def park(self, waiting: list[_Waiter], timeout: float | None) -> bool:
-        """Wait in a list until woken; False when the time is over."""
+        """Add the current task to `waiting`, and block until woken. Return False on timeout."""
         at = None if timeout is None else self.now + timeout
         waiter = _Waiter(getcurrent(), at)
         waiting.append(waiter)
@@ -148,7 +154,7 @@ class ManualRuntime:
         raise StuckError("the test waits for something that nobody is going to do")
 
     def wake(self, waiter: _Waiter, *, notified: bool) -> None:
-        """Have somebody who waits go on."""
+        """Wake a blocked task, unless it has already been woken."""
         if waiter.over:
             return
         waiter.notified = notified
@@ -203,7 +209,10 @@ class ManualRuntime:
 
 
 class ManualLock:
-    """A lock; nobody waits while holding one, so a second taker is a mistake of the engine."""
+    """A lock that raises `StuckError` instead of blocking.
+
+    The engine never blocks while holding a lock, so contention between cooperative tasks is a bug.
+    """
 
     def __init__(self) -> None:
         self._is_held = False
@@ -232,7 +241,7 @@ class ManualLock:
 
 
 class ManualCondition:
-    """A condition variable."""
+    """A condition variable for tasks of a `ManualRuntime`."""
 
     def __init__(self, runtime: ManualRuntime, lock: Lock) -> None:
         self._runtime = runtime
@@ -269,7 +278,7 @@ class ManualCondition:
 
 
 class ManualEvent:
-    """An event; the test may `clear` it, as a door that is shut again."""
+    """An event for tasks of a `ManualRuntime`. Tests can reset it with `clear`."""
 
     def __init__(self, runtime: ManualRuntime) -> None:
         self._runtime = runtime
@@ -282,7 +291,7 @@ class ManualEvent:
             self._runtime.wake(waiter, notified=True)
 
     def clear(self) -> None:
-        """Have others wait again."""
+        """Reset the event, so that later calls to `wait` block again."""
         self._is_set = False
 
     def is_set(self) -> bool:
@@ -293,7 +302,7 @@ class ManualEvent:
 
 
 class ManualGate:
-    """A gate."""
+    """An auto-resetting wake-up signal (`Gate`) for tasks of a `ManualRuntime`."""
 
     def __init__(self, runtime: ManualRuntime) -> None:
         self._runtime = runtime
@@ -314,7 +323,7 @@ class ManualGate:
 
 
 class ManualQueue:
-    """A queue."""
+    """A FIFO queue for tasks of a `ManualRuntime`."""
 
     def __init__(self, runtime: ManualRuntime, maxsize: int = 0) -> None:
         self._items: deque[Any] = deque()

@@ -10,7 +10,9 @@ from raft.types import SnapshotMeta
 
 
 class SnapshotStoreContract(Contract):
-    """What `SnapshotStore` promises; the store must keep at least one snapshot."""
+    """Contract tests for the `SnapshotStore` interface. The store must retain at least one
+    snapshot.
+    """
 
     def test_a_snapshot_is_listed_once_it_is_closed(self, store: Any) -> None:
         assert list(store.list()) == []
@@ -165,12 +167,12 @@ class SnapshotStoreContract(Contract):
 
 
 def begin_snapshot(store: SnapshotStore, index: int, term: int) -> SnapshotSink:
-    """Begin a snapshot with `CONFIGURATION` as of index 2."""
+    """Create a snapshot sink that records `CONFIGURATION` with configuration index 2."""
     return store.create(1, index, term, CONFIGURATION, 2)
 
 
 def take_snapshot(store: SnapshotStore, index: int, term: int, chunks: list[bytes]) -> str:
-    """Write a whole snapshot and return its id."""
+    """Write a complete snapshot from `chunks`, and return its id."""
     sink = begin_snapshot(store, index, term)
     for chunk in chunks:
         sink.write(chunk)
@@ -179,7 +181,7 @@ def take_snapshot(store: SnapshotStore, index: int, term: int, chunks: list[byte
 
 
 def read_all(reader: Any) -> bytes:
-    """Read a snapshot to its end in small pieces, and close it twice."""
+    """Read a snapshot in small chunks, and close it twice to check that `close` is idempotent."""
     pieces = iter(lambda: reader.read(700), b"")
     data = b"".join(pieces)
     reader.close()

@@ -1,8 +1,8 @@
-"""Tests that every transport must pass, for use with pytest.
+"""Pytest suites that every transport must pass.
 
-Give `TransportContract` a fixture called `transports`, which hands out two transports that reach
-each other, known to be servers `a` and `b` (`identify`, where they offer it), with a default
-timeout of a few seconds:
+Subclass `TransportContract`, and define a `transports` fixture that provides two transports that
+can reach each other, with a default timeout of a few seconds. If they support `identify`, identify
+them as servers `a` and `b`:
 
     class TestMyTransport(TransportContract):
         @pytest.fixture
@@ -14,9 +14,10 @@ timeout of a few seconds:
             a.close()
             b.close()
 
-What a transport need not offer (`WithPreVote`, `WithIdentity`, `WithDelivery`) is tested where it
-does. A transport that declines pipelining takes the other classes one by one. The first `consumer`
-is where a transport may begin to serve. Ids such as TRA-02 stand for the original's own tests.
+The optional interfaces (`WithPreVote`, `WithIdentity`, `WithDelivery`) are tested only if the
+transport implements them. For a transport without pipelining, subclass the other suites
+individually. A transport may delay serving until the first call to `consumer`. Ids such as TRA-02
+refer to the corresponding tests in hashicorp/raft.
 """
 
 from __future__ import annotations
@@ -56,9 +57,9 @@ from raft.testing.contract_base import PATIENCE, InBackground
 from raft.types import Configuration, Log, LogType, Server
 
 Pair: TypeAlias = tuple[Any, Any]
-"""Two transports, `a` and `b`."""
+"""The two transports under test, for servers `a` and `b`."""
 
-BRIEF = 0.1  # seconds for what must time out
+BRIEF = 0.1  # timeout in seconds for calls that are expected to time out
 
 A = RPCHeader("a", "cartman")
 B = RPCHeader("b", "kenny")
@@ -75,9 +76,9 @@ REFUSED = InstallSnapshotResponse(B, 11)
 
 
 class Answering:
-    """Answers what comes in at a transport, on a thread of its own, as a node would.
+    """Handles a transport's inbound requests on a background thread, in place of a node.
 
-    `answer` gets each request and answers it, or leaves it unanswered.
+    The `answer` callback receives each request, and may or may not respond to it.
     """
 
     def __init__(self, transport: Transport, answer: Callable[[RPC], None]) -> None:
@@ -112,29 +113,29 @@ class Answering:
 
 
 def answer_with(response: Any) -> Callable[[RPC], None]:
-    """Return an `answer` that gives everybody the same response."""
+    """Return a request handler that always responds with `response`."""
     return lambda rpc: rpc.respond(response)
 
 
 def raised_by(call: Callable[[], object]) -> BaseException:
-    """Return what a call raises; fail when it returns."""
+    """Call a function and return the exception that it raises. Fail if it does not raise."""
     try:
         result = call()
-    except Exception as exc:  # noqa: BLE001 - whatever it is, the test looks at it
+    except Exception as exc:  # noqa: BLE001 - the test inspects the exception
         return exc
     raise AssertionError(f"no error was raised, but this returned: {result!r}")
 
 
 def offers(transport: object, contract: type) -> bool:
-    """Tell whether a transport has an optional contract's methods."""
+    """Return True if `transport` implements the optional interface `contract`."""
     return isinstance(transport, contract)
 
 
 class CallContract:
-    """Calls that wait for their answer, both ways, and how they fail."""
+    """Contract tests for blocking RPCs in both directions, including errors and timeouts."""
 
     def test_entries_arrive_as_sent_and_the_answer_comes_back(self, transports: Pair) -> None:
-        """TRA-02, TRA-13, TRA-14."""
+        """Covers the hashicorp/raft test scenarios TRA-02, TRA-13 and TRA-14."""
         a, b = transports
 
         with Answering(b, answer_with(APPENDED)) as peer:
@@ -152,7 +153,7 @@ class CallContract:
         assert peer.requests == [request]
 
     def test_votes_are_asked_and_given(self, transports: Pair) -> None:
-        """TRA-04, TRA-23, TRA-24."""
+        """Covers the hashicorp/raft test scenarios TRA-04, TRA-23 and TRA-24."""
         a, b = transports
         request, response = RequestVoteRequest(A, 20, 100, 19, True), RequestVoteResponse(B, 20)
 
@@ -224,7 +225,7 @@ class CallContract:
     def test_an_answer_after_the_timeout_harms_nobody(self, transports: Pair) -> None:
         a, b = transports
         kept: queue.Queue[RPC] = queue.Queue()
-        with Answering(b, answer_with(APPENDED)):  # to connect may take longer than BRIEF
+        with Answering(b, answer_with(APPENDED)):  # connect first, which may take longer than BRIEF
             a.append_entries("b", b.local_addr(), APPEND)
         with Answering(b, kept.put):
             raised_by(lambda: a.append_entries("b", b.local_addr(), APPEND, BRIEF))
@@ -247,10 +248,10 @@ class CallContract:
 
 
 class DeliveryContract:
-    """Which way requests go in."""
+    """Contract tests for routing requests to the queue, the heartbeat handler or a callback."""
 
     def test_heartbeats_go_to_their_handler_and_not_to_the_inbox(self, transports: Pair) -> None:
-        """TRA-12."""
+        """Covers the hashicorp/raft test scenario TRA-12."""
         a, b = transports
         heard: list[Any] = []
 
@@ -290,10 +291,10 @@ class DeliveryContract:
 
 
 class PipelineContract:
-    """Several AppendEntries under way at a time."""
+    """Contract tests for pipelines, which keep several AppendEntries requests in flight."""
 
     def test_pipeline_answers_come_in_the_order_of_the_requests(self, transports: Pair) -> None:
-        """TRA-03, TRA-15, TRA-16."""
+        """Covers the hashicorp/raft test scenarios TRA-03, TRA-15 and TRA-16."""
         a, b = transports
 
         with Answering(b, _echo_term):
@@ -364,10 +365,10 @@ class PipelineContract:
 
 
 class SnapshotContract:
-    """Snapshots as streams: whole, in pieces, refused, too short, too long."""
+    """Contract tests for streaming snapshots, including rejected and wrongly sized streams."""
 
     def test_a_snapshot_arrives_to_the_byte(self, transports: Pair) -> None:
-        """TRA-05, TRA-25, TRA-26."""
+        """Covers the hashicorp/raft test scenarios TRA-05, TRA-25 and TRA-26."""
         a, b = transports
         body: list[bytes] = []
 
@@ -456,7 +457,7 @@ class SnapshotContract:
 
 
 class ClosingContract:
-    """Nobody is left waiting for a transport that is gone."""
+    """Contract tests for `close`, which must fail pending calls instead of leaving them blocked."""
 
     def test_closing_ends_the_calls_under_way(self, transports: Pair) -> None:
         a, b = transports
@@ -473,7 +474,7 @@ class ClosingContract:
         assert isinstance(error, TransportShutdownError)
 
     def test_a_closed_transport_refuses_calls_and_closes_again(self, transports: Pair) -> None:
-        """TRA-01, TRA-10."""
+        """Covers the hashicorp/raft test scenarios TRA-01 and TRA-10."""
         a, b = transports
         address = b.local_addr()
         if not offers(a, WithClose):
@@ -504,17 +505,17 @@ class ClosingContract:
 class TransportContract(
     CallContract, DeliveryContract, PipelineContract, SnapshotContract, ClosingContract
 ):
-    """All of it; the parts are there for transports that can do only some."""
+    """All transport contract tests. Use the individual suites for a partial implementation."""
 
 
 class Zeros:
-    """A snapshot of so many zero bytes, made as it is read."""
+    """A snapshot reader that generates `size` zero bytes on demand."""
 
     def __init__(self, size: int) -> None:
         self.left = size
 
     def read(self, size: int = -1, /) -> bytes:
-        """Return up to so many of the zeros left."""
+        """Return up to `size` of the remaining zero bytes, or all of them if `size` is negative."""
         count = self.left if size < 0 else min(size, self.left)
         self.left -= count
         return bytes(count)
