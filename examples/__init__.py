@@ -1,1 +1,1 @@
-"""Programs that show how the library is used; all of them run in the tests."""
+"""Example programs for the library. The test suite runs all of them."""

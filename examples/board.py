@@ -12,11 +12,11 @@ from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 
 PAGE = Path(__file__).with_name("board.html").read_text()
-"""The page of both applications, in what their templates have in common."""
+"""The HTML template of the Flask and Django examples, in syntax that both engines support."""
 
 
 class Board:
-    """What all visitors see."""
+    """A state machine that holds the feature flags and the counter shown to all visitors."""
 
     def __init__(self) -> None:
         self.state: dict[str, Any] = {"count": 0, "flags": {}}
@@ -31,19 +31,19 @@ class Board:
         return self.state["count"]
 
     def query(self, _: bytes) -> Any:
-        """Return all there is."""
+        """Return the entire state, regardless of the query."""
         return self.state
 
     def snapshot(self) -> bytes:
-        """Return a copy of the state."""
+        """Return the state serialized as JSON."""
         return json.dumps(self.state).encode()
 
     def restore(self, reader: SnapshotReader) -> None:
-        """Take over the state of a snapshot."""
+        """Replace the state with the contents of a snapshot."""
         self.state = json.loads(reader.read())
 
 
 def make_node() -> Raft:
-    """Start the node of this host, for `raft serve`."""
+    """Start this host's node. `raft serve` calls this factory."""
     members = json.loads(os.environ["MEMBERS"])
     return open_node(os.environ["FOLDER"], ExactlyOnce(Board()), os.environ["HOST"], members)

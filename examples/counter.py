@@ -1,4 +1,4 @@
-"""A counter on one node: `python -m examples.counter FOLDER`, again and again."""
+"""A single-node counter that each run of `python -m examples.counter FOLDER` increments."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from raftsqlite import SQLiteStore
 
 
 class Counter:
-    """Adds up the numbers it is given. Every replica refuses a command that is not a number."""
+    """A state machine that sums numbers. A non-numeric command fails on every replica."""
 
     def __init__(self) -> None:
         self.total = 0
 
     def apply(self, log: Log) -> int:
-        """Add a number, and answer with the total."""
+        """Add the command's number to the total, and return the new total."""
         self.total += int(log.data)
         return self.total
 
     def snapshot(self) -> bytes:
-        """Return the total as of now."""
+        """Return the current total as bytes."""
         return b"%d" % self.total
 
     def restore(self, reader: SnapshotReader) -> None:
-        """Take over a snapshot's total."""
+        """Load the total from a snapshot."""
         self.total = int(reader.read())
 
 
 def main(folder: Path) -> None:
-    """Add one to the counter that lives in a folder."""
+    """Increment the counter stored in `folder`, and print its value."""
     folder.mkdir(parents=True, exist_ok=True)
     transport = TCPTransport("127.0.0.1:0")
     snapshots = FileSnapshotStore(folder)

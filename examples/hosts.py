@@ -1,4 +1,4 @@
-"""Three hosts on this machine: each has a node, run by `raft serve`, and a web server."""
+"""Simulate three hosts on this machine, each with a `raft serve` node and a web server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _END_SECONDS = 10.0
 
 
 class Host:
-    """The two processes of one host."""
+    """One simulated host: a node process and a web server process."""
 
     def __init__(
         self, name: str, folder: Path, members: dict[str, str], web: tuple[str, ...], node: str
@@ -47,7 +47,7 @@ class Host:
             )
 
     def start_node(self) -> subprocess.Popen[bytes]:
-        """Start the node, or the next one after a crash."""
+        """Start the node process, or restart it after a crash."""
         self.node = self._start("raft", "serve", self._program)
         return self.node
 
@@ -71,9 +71,10 @@ class Host:
 def three_hosts(
     folder: Path, *web: str, node: str = "examples.board:make_node"
 ) -> Iterator[list[Host]]:
-    """Run three hosts over a folder.
+    """Run three hosts that keep their data and logs in `folder`.
 
-    `web` is a Python module and its arguments, `node` what `raft serve` is given.
+    `web` is the web server's Python module followed by its arguments. `node` is the node factory
+    that is passed to `raft serve`.
     """
     members = {name: free_address() for name in HOSTS}
     hosts: list[Host] = []
@@ -85,7 +86,7 @@ def three_hosts(
 
 
 def run(*web: str) -> None:
-    """Run three hosts until Ctrl+C comes."""
+    """Run three hosts until the user presses Ctrl+C."""
     stopping = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stopping.set())

@@ -1,7 +1,7 @@
-"""A store of your own: log, term and vote in LMDB, as raft-mdb keeps them for Go programs.
+"""An example of a custom store: the log, term and vote in LMDB, like Go's raft-mdb.
 
-It needs `pip install lmdb`. `SQLiteStore` notices what a disk has lost or changed. This one does
-not.
+Requires `pip install lmdb`. Unlike `SQLiteStore`, this store does not detect data that the disk has
+lost or corrupted.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import lmdb
 from raft import KeyNotFoundError, Log, LogNotFoundError, LogType
 from raft.types import check_entries, check_type
 
-_INDEX = struct.Struct(">Q")  # big-endian, so that keys are in the order of their numbers
+_INDEX = struct.Struct(">Q")  # big-endian, so that keys sort in numeric order
 _HEAD = struct.Struct(">QBqII")  # term, type, time, checksum, size of the data
-_MOST_BYTES = 1 << 36  # of the file; LMDB reserves addresses for it, and no room
+_MOST_BYTES = 1 << 36  # maximum file size; LMDB reserves address space, not disk space
 
 
 def _key(index: int) -> bytes:
@@ -25,30 +25,30 @@ def _key(index: int) -> bytes:
 
 
 class LMDBStore:
-    """A `LogStore` and `StableStore`: one writer at a time, and any number of readers."""
+    """A `LogStore` and `StableStore` that allows one writer and many concurrent readers."""
 
     def __init__(self, folder: Path) -> None:
         self._lmdb = lmdb.open(str(folder), map_size=_MOST_BYTES, max_dbs=2)
         self._logs, self._keys = self._lmdb.open_db(b"logs"), self._lmdb.open_db(b"conf")
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the database."""
         self._lmdb.close()
 
     # ---- the log ----
 
     def first_index(self) -> int:
-        """Return the first index stored, 0 when empty."""
+        """Return the index of the first entry, or 0 if the log is empty."""
         with self._lmdb.begin(self._logs) as reading, reading.cursor() as cursor:
             return int(_INDEX.unpack(cursor.key())[0]) if cursor.first() else 0
 
     def last_index(self) -> int:
-        """Return the last index stored, 0 when empty."""
+        """Return the index of the last entry, or 0 if the log is empty."""
         with self._lmdb.begin(self._logs) as reading, reading.cursor() as cursor:
             return int(_INDEX.unpack(cursor.key())[0]) if cursor.last() else 0
 
     def get_log(self, index: int) -> Log:
-        """Return one entry."""
+        """Return the entry at `index`, or raise `LogNotFoundError`."""
         with self._lmdb.begin(self._logs) as reading:
             value = reading.get(_key(index))
         if value is None:
@@ -62,7 +62,7 @@ class LMDBStore:
         self.store_logs([log])
 
     def store_logs(self, logs: Sequence[Log]) -> None:
-        """Store entries, all or none."""
+        """Store the entries in one atomic transaction."""
         check_entries(logs)
         with self._lmdb.begin(self._logs, write=True) as writing:
             for log in logs:
@@ -72,7 +72,7 @@ class LMDBStore:
                 writing.put(_INDEX.pack(log.index), head + log.data + log.extensions)
 
     def delete_range(self, first: int, last: int) -> None:
-        """Delete the entries from `first` to `last`, all or none."""
+        """Atomically delete the entries from `first` through `last`."""
         with self._lmdb.begin(self._logs, write=True) as writing, writing.cursor() as cursor:
             cursor.set_range(_key(first))
             while (key := cursor.key()) and key <= _key(last):
@@ -81,22 +81,22 @@ class LMDBStore:
     # ---- term, vote and other keys ----
 
     def set(self, key: bytes, value: bytes) -> None:
-        """Store a value."""
+        """Store a byte string under `key`."""
         self._set(b"bytes", key, value)
 
     def get(self, key: bytes) -> bytes:
-        """Return a value."""
+        """Return the byte string stored under `key`, or raise `KeyNotFoundError`."""
         return self._get(b"bytes", key)
 
     def set_uint64(self, key: bytes, value: int) -> None:
-        """Store a number."""
+        """Store an unsigned 64-bit integer under `key`."""
         check_type("value", value, int)
         if not 0 <= value < 2**64:
             raise ValueError(f"{value} does not fit into 64 bits")
         self._set(b"uint64", key, _INDEX.pack(value))
 
     def get_uint64(self, key: bytes) -> int:
-        """Return a number."""
+        """Return the integer stored under `key`, or raise `KeyNotFoundError`."""
         return int(_INDEX.unpack(self._get(b"uint64", key))[0])
 
     def _set(self, kind: bytes, key: bytes, value: bytes) -> None:

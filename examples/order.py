@@ -1,4 +1,4 @@
-"""An order that survives Ctrl-C and `kill -9`: run `python -m examples.order` again and again."""
+"""A durable order workflow. Interrupt `python -m examples.order` and rerun it to see it resume."""
 
 import sys
 import time
@@ -7,11 +7,11 @@ from raft.folder import open_node
 from raft.shared import Shared, SharedMachine, sleep, step, step_key
 
 node = open_node("data/order", SharedMachine(), "n1", {"n1": [*sys.argv, "127.0.0.1:7001"][1]})
-shared = Shared(node)  # on several hosts `raft serve` runs the nodes, and this is Shared()
+shared = Shared(node)  # in production, `raft serve` runs the nodes and this is just Shared()
 
 
 def work(what: str) -> str:
-    """Take a second. If the process dies meanwhile, this runs again, with the same key."""
+    """Simulate one second of work. After a crash, the step reruns with the same `step_key()`."""
     print(what, step_key(), flush=True)
     time.sleep(1.0)
     return what
@@ -19,7 +19,7 @@ def work(what: str) -> str:
 
 @shared.durable
 def sell(order: int) -> str:
-    """Go through an order. A step that has finished never runs again."""
+    """Process an order. Completed steps are not repeated after a restart."""
     done = [step(work, what) for what in ("reserve", "charge", "pack")]
     sleep(2.0)
     return f"order {order}: {', '.join(done)}, {step(work, 'send')}"

@@ -1,11 +1,12 @@
-"""A report each minute by one of all workers, though each of them has this module.
+"""A scheduled job that runs once a minute on just one of several web workers.
 
-On each host, with the variables of docs/shared.md:
+Set the environment variables described in docs/shared.md, and run this on each host:
 
     raft serve raft.shared:make_node
     gunicorn --workers 4 examples.scheduled:app
 
-The page lists the latest reports. With `--preload`, call `run_on_one` in gunicorn's `post_fork`.
+The web page lists the latest reports. With `--preload`, call `run_on_one` from gunicorn's
+`post_fork` hook.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ reports = shared.dict("reports")
 
 
 def report(turn: Turn) -> None:
-    """Make one report. The time is that for which it is due, on whichever worker it runs."""
+    """Write one report, keyed by its scheduled time, which is the same on every worker."""
     due = datetime.fromtimestamp(turn.due or 0.0, UTC).isoformat()
     reports.set(due, f"worker {os.getpid()}, {turn.missed} missed before", ttl=3600)
 
@@ -31,6 +32,6 @@ shared.run_on_one("report", report, every=float(os.environ.get("REPORT_SECONDS",
 
 
 def app(_: dict[str, Any], start_response: Callable[..., object]) -> Iterable[bytes]:
-    """Answer with a line for each report."""
+    """Serve a plain-text page with one line per report."""
     start_response("200 OK", [("Content-Type", "text/plain; charset=utf-8")])
     return [f"{due}: {text}\n".encode() for due, text in reports.items().items()]

@@ -1,4 +1,4 @@
-"""The commands of Django, and those of the cluster: `manage.py raft status`."""
+"""Django's management script, which also runs cluster commands: `manage.py raft status`."""
 
 import os
 import sys

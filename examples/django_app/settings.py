@@ -1,4 +1,4 @@
-"""The settings: no database is needed for the board."""
+"""Django settings for the example. It needs no database, because Raft stores the state."""
 
 import os
 

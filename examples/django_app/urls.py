@@ -1,4 +1,4 @@
-"""The views, and where they are."""
+"""Views and URL patterns of the Django example."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raft.contrib.django import client
 
 @require_GET
 def show(request: HttpRequest) -> HttpResponse:
-    """Show the board as of now, whoever changed it last."""
+    """Render the current flags and counter, including changes made through other hosts."""
     state = client().query(b"")
     context = {
         "host": os.environ["HOST"],
@@ -37,7 +37,7 @@ def show(request: HttpRequest) -> HttpResponse:
 
 @require_POST
 def count(request: HttpRequest) -> HttpResponse:
-    """Count one up. `call` takes the form's id, so a double click counts once."""
+    """Increment the counter. The form's operation id makes a double submission count only once."""
     client().call(b'{"count": 1}', operation_id=request.POST["operation"])
     return HttpResponseRedirect("/")
 

@@ -1,4 +1,4 @@
-"""The application, for a web server."""
+"""WSGI entry point of the Django example."""
 
 import os
 

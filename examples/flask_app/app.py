@@ -1,4 +1,4 @@
-"""The web application. Any number of processes may run it, beside the node of their host."""
+"""The Flask application. Any number of worker processes can share their host's Raft node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ cluster = RaftClient(os.environ["RAFT_SOCKET"])
 
 @app.get("/")
 def show() -> ResponseReturnValue:
-    """Show the board as of now, whoever changed it last."""
+    """Render the current flags and counter, including changes made through other hosts."""
     state = cluster.query(b"")
     return render_template_string(
         PAGE,
@@ -35,7 +35,7 @@ def show() -> ResponseReturnValue:
 
 @app.post("/count")
 def count() -> ResponseReturnValue:
-    """Count one up. `call` takes the form's id, so a double click counts once."""
+    """Increment the counter. The operation id makes a double submission count only once."""
     operation = request.headers.get("Idempotency-Key") or request.form.get("operation", "")
     total = cluster.call(b'{"count": 1}', operation_id=operation)
     return jsonify(total) if "Idempotency-Key" in request.headers else redirect("/", 303)

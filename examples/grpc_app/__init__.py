@@ -1,1 +1,4 @@
-"""A counter over gRPC, on three servers that talk over gRPC, too: `python -m examples.grpc_app`."""
+"""A gRPC counter service on three servers that also replicate over gRPC.
+
+Run it with `python -m examples.grpc_app`.
+"""

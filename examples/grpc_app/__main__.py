@@ -28,7 +28,7 @@ class Server:
         self.process = self.start()
 
     def start(self) -> subprocess.Popen[bytes]:
-        """Start the process, or the next one after a crash."""
+        """Start the server process, or restart it after a crash."""
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(self._command, stdout=log, stderr=log)
         return self.process
@@ -45,7 +45,7 @@ class Server:
 
 @contextmanager
 def three_servers(folder: Path) -> Iterator[dict[str, Server]]:
-    """Run three servers over a folder."""
+    """Run three servers that keep their data and logs in `folder`."""
     members = {name: free_address() for name in ("n1", "n2", "n3")}
     servers: dict[str, Server] = {}
     with ExitStack() as stack:
@@ -56,7 +56,7 @@ def three_servers(folder: Path) -> Iterator[dict[str, Server]]:
 
 
 def main() -> None:
-    """Run them until Ctrl+C comes."""
+    """Run three servers until the user presses Ctrl+C."""
     stopping = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stopping.set())

@@ -1,9 +1,9 @@
-"""Call the service `Admin` of `app.proto`: a method, and the fields of its request in order.
+"""Call a method of the `Admin` service in `app.proto`, passing its request fields in order.
 
     python -m examples.grpc_app.admin 127.0.0.1:5001 GetStats
     python -m examples.grpc_app.admin 127.0.0.1:5001,127.0.0.1:5002 AddVoter n4 127.0.0.1:7004
 
-Of several servers, the one that leads is asked.
+If several addresses are given, the request goes to the leader.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _SECONDS = 30.0
 
 
 def main(arguments: list[str]) -> str:
-    """Make the call, and return the answer as JSON; exits if it fails."""
+    """Make the RPC and return its response as JSON. Exit the process if the RPC fails."""
     if len(arguments) < 2:
         sys.exit(__doc__)
     addresses, name, *values = arguments

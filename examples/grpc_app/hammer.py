@@ -1,8 +1,9 @@
-"""A client that counts up without a pause, whatever happens to the servers.
+"""A client that increments the counter continuously, and retries when servers fail.
 
     python -m examples.grpc_app.hammer 127.0.0.1:5001 127.0.0.1:5002 127.0.0.1:5003
 
-If nobody else counts, `total` is `counted`: nothing was lost, and nothing counted twice.
+If this is the only client, `total` equals `counted`, which shows that no increment was lost or
+applied twice.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _AGAIN = (
 
 
 def main(addresses: list[str]) -> None:
-    """Count up until SIGINT comes. A second SIGINT ends a wait for an answer."""
+    """Increment the counter until SIGINT. A second SIGINT interrupts a pending call."""
     stopping, pause = threading.Event(), threading.Event()
 
     def stop(*_: object) -> None:
@@ -50,7 +51,8 @@ def main(addresses: list[str]) -> None:
                 except grpc.RpcError as error:
                     if error.code() not in _AGAIN:
                         raise
-                    retries += 1  # it may have counted: the same id keeps it from counting again
+                    # The increment may have been applied. Retrying with the same id is safe.
+                    retries += 1
                     pause.wait(_PAUSE)
             counted += 1
             if time.monotonic() > reported + _REPORT_SECONDS:

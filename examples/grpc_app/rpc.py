@@ -1,4 +1,4 @@
-"""Serving and calling what `app.proto` describes, without generated code but for the messages."""
+"""Helpers to serve and call the services in `app.proto`, using only its generated messages."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from examples.grpc_app.app_pb2 import DESCRIPTOR
 from raft import NotAppliedError, OutcomeUnknownError, RaftError
 
 COUNTER = "example.Counter"
-"""Its health is SERVING on the server that leads, and on no other."""
+"""The counter's service name. Its health status is SERVING only on the leader."""
 
 _TO_THE_LEADER = {
     "loadBalancingConfig": [{"round_robin": {}}],
     "healthCheckConfig": {"serviceName": COUNTER},
 }
 _CODES = (
-    (ValueError, grpc.StatusCode.INVALID_ARGUMENT),  # it will never be possible
-    (NotAppliedError, grpc.StatusCode.UNAVAILABLE),  # nothing was changed: try again
-    (OutcomeUnknownError, grpc.StatusCode.UNKNOWN),  # look before you try again
+    (ValueError, grpc.StatusCode.INVALID_ARGUMENT),  # a retry cannot succeed
+    (NotAppliedError, grpc.StatusCode.UNAVAILABLE),  # nothing changed, so a retry is safe
+    (OutcomeUnknownError, grpc.StatusCode.UNKNOWN),  # check the state before retrying
     (RaftError, grpc.StatusCode.FAILED_PRECONDITION),
 )
 
 
 def make_handler(service: object) -> grpc.GenericRpcHandler:
-    """Return what makes a gRPC server serve an object: `CountUp` is its method `count_up`.
+    """Return a gRPC handler that dispatches RPCs to `service`, e.g. `CountUp` to `count_up`.
 
-    A `RaftError` that it raises is a status, with the error's text.
+    A `RaftError` raised by a method is converted to a gRPC status with the same message.
     """
     described = DESCRIPTOR.services_by_name[type(service).__name__]
 
@@ -57,7 +57,7 @@ def make_handler(service: object) -> grpc.GenericRpcHandler:
 
 
 def find_method(channel: grpc.Channel, service: str, name: str) -> tuple[type[Any], Any]:
-    """Return the type of a method's request, and what calls it; `KeyError` if there is none."""
+    """Return an RPC's request class and a callable stub. Raises `KeyError` for an unknown RPC."""
     described = DESCRIPTOR.services_by_name[service]
     method = described.methods_by_name[name]
     request = GetMessageClass(method.input_type)
@@ -70,14 +70,14 @@ def find_method(channel: grpc.Channel, service: str, name: str) -> tuple[type[An
 
 
 def connect(addresses: Sequence[str]) -> grpc.Channel:
-    """Return a channel to a server; of several, to whichever leads, as long as it does.
+    """Return a channel to one server or, given several addresses, to the current leader.
 
-    For that gRPC watches the health of `COUNTER` on all of them. Calls with `wait_for_ready` wait
-    while nobody leads. Give addresses of IPv4.
+    gRPC tracks the leader by watching the health of `COUNTER` on every server. Calls made with
+    `wait_for_ready` block while there is no leader. The addresses must be IPv4.
     """
     options: list[tuple[str, object]] = [
-        ("grpc.enable_http_proxy", 0),  # the environment's is for the web
-        ("grpc.max_reconnect_backoff_ms", 1000),  # a server that was restarted is found soon
+        ("grpc.enable_http_proxy", 0),  # ignore HTTP proxies set in the environment
+        ("grpc.max_reconnect_backoff_ms", 1000),  # reconnect quickly to a restarted server
     ]
     if len(addresses) > 1:
         options.append(("grpc.service_config", json.dumps(_TO_THE_LEADER)))

@@ -1,7 +1,7 @@
-"""One server: a node, the counter, its health, and calls for operators.
+"""One server of the gRPC example: a Raft node with the counter, health and admin services.
 
-The calls for operators can take the cluster apart. Where strangers reach the counter, serve `Admin`
-at an address of its own.
+The admin calls can break the cluster. If untrusted clients can reach the counter, serve `Admin` on
+a separate address.
 """
 
 from __future__ import annotations
@@ -28,42 +28,42 @@ from raft.runtime import QueueEmpty
 from raft.sessions import ExactlyOnce
 
 _THREADS = 16
-_WATCHERS = 100  # clients that look for the leader; each has a thread
+_WATCHERS = 100  # maximum clients watching the health service; each uses a thread
 _CHANGE_SECONDS = 10.0
 
 
 class Counter:
-    """The service of this name in `app.proto`."""
+    """Implements the `Counter` service in `app.proto`."""
 
     def __init__(self, node: Raft) -> None:
         self._node = node
 
     def count(self, operation: messages.Operation) -> messages.Total:
-        """Count one up, once for each operation."""
+        """Increment the counter, at most once per operation id."""
         total = self._node.call(b'{"count": 1}', operation_id=operation.id)
         return messages.Total(count=total)
 
 
 class Admin:
-    """The service of this name in `app.proto`."""
+    """Implements the `Admin` service in `app.proto`."""
 
     def __init__(self, node: Raft) -> None:
         self._node = node
 
     def add_voter(self, new: messages.Member) -> messages.Nothing:
-        """Add a server, and give it a vote once it has the log."""
+        """Add a server, and make it a voter once it has caught up with the log."""
         self._node.add_voter(new.id, new.address, timeout=_CHANGE_SECONDS, catch_up=True).result(
             _CHANGE_SECONDS
         )
         return messages.Nothing()
 
     def add_nonvoter(self, new: messages.Member) -> messages.Nothing:
-        """Add a server without a vote."""
+        """Add a server as a non-voter."""
         self._node.add_nonvoter(new.id, new.address).result(_CHANGE_SECONDS)
         return messages.Nothing()
 
     def demote_voter(self, member: messages.Member) -> messages.Nothing:
-        """Take a server's vote."""
+        """Demote a voter to a non-voter."""
         self._node.demote_voter(member.id).result(_CHANGE_SECONDS)
         return messages.Nothing()
 
@@ -73,7 +73,7 @@ class Admin:
         return messages.Nothing()
 
     def transfer_leadership(self, member: messages.Member) -> messages.Nothing:
-        """Hand leadership to a server, or to any voter."""
+        """Transfer leadership to the given server, or to any voter if the id is empty."""
         if not member.id:
             self._node.leadership_transfer().result(_CHANGE_SECONDS)
             return messages.Nothing()
@@ -85,7 +85,7 @@ class Admin:
         return messages.Nothing()
 
     def get_configuration(self, _: messages.Nothing) -> messages.Configuration:
-        """Return the members, as this server knows them."""
+        """Return this server's view of the cluster membership."""
         servers = self._node.get_configuration().result().servers
         return messages.Configuration(
             servers=[
@@ -101,13 +101,14 @@ class Admin:
         return messages.Snapshot(id=self._node.snapshot().result())
 
     def get_stats(self, _: messages.Nothing) -> messages.Stats:
-        """Return the numbers of this server."""
+        """Return this server's Raft statistics."""
         return messages.Stats(values=self._node.stats())
 
 
 def run(node: Raft, address: str) -> None:
-    """Serve clients until the node ends. The counter's health is SERVING while the node leads."""
-    # Not as it is by default: its `set` would wait for ever if a client left at that moment.
+    """Serve clients until the node shuts down. The counter reports SERVING only on the leader."""
+    # Use the blocking mode. In the default mode, `set` hangs forever if a client disconnects during
+    # the call.
     health = HealthServicer(
         experimental_non_blocking=False, experimental_thread_pool=ThreadPoolExecutor(_WATCHERS)
     )
@@ -141,7 +142,7 @@ def main() -> None:
 
     def stop(*_: object) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, signal.SIG_IGN)  # another would interrupt the shutdown
+            signal.signal(number, signal.SIG_IGN)  # a second signal would interrupt the shutdown
         raise SystemExit(0)
 
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -156,5 +157,6 @@ def main() -> None:
 if __name__ == "__main__":
     try:
         main()
-    except (RaftError, OSError, RuntimeError) as error:  # the last is gRPC's for a busy port
+    # GRPC raises RuntimeError if the port is already in use.
+    except (RaftError, OSError, RuntimeError) as error:
         sys.exit(f"the server cannot run: {error}")

@@ -1,14 +1,15 @@
-"""GRPCTransport: servers talk to each other over gRPC, as raft-grpc-transport has it for Go.
+"""A Raft transport over gRPC, the counterpart of Go's raft-grpc-transport.
 
     transport = GRPCTransport("10.0.0.1:7000", credentials=(server, channel))
     node = open_node("data", Shop(), "n1", MEMBERS, transport=transport)
 
-It is for networks on which nothing but gRPC passes. `TLSTransport` does more: its peers prove which
-server they are, strangers cannot use up its connections, and heartbeats pass large messages on slow
-links. A call carries one message of `raft.codec`, after a byte that says which.
+Use it on networks that allow only gRPC. Otherwise prefer `TLSTransport`, which authenticates each
+peer's server id, keeps unauthenticated clients from exhausting its connections, and lets heartbeats
+overtake large messages on slow links. Each gRPC message here is a type byte followed by one message
+encoded with `raft.codec`.
 
-The transport has a port and threads of its own. On the application's, clients who wait for a commit
-would take the threads that receive the entries.
+The transport has its own port and threads. If it shared the application's, clients waiting for a
+commit could occupy all the threads that are needed to receive entries.
 """
 
 from __future__ import annotations
@@ -65,27 +66,30 @@ from raft.types import ServerAddress, ServerID, check_address
 Credentials = tuple[grpc.ServerCredentials, grpc.ChannelCredentials]
 
 _SERVICE = "raft.Transport"
-_MOST_CALLS = 64  # at a time; a peer needs six at most
-_CHUNK = 256 * 1024  # bytes of a snapshot in a message
-_MOST_TEXT = 2000  # letters of an error
-_INSTALL_SECONDS = 600.0  # to make a snapshot durable; pings tell meanwhile whether the peer lives
+_MOST_CALLS = 64  # concurrent inbound calls; each peer needs at most six
+_CHUNK = 256 * 1024  # bytes of snapshot data per message
+_MOST_TEXT = 2000  # characters of an error message sent to a peer
+# Seconds for the peer to make a snapshot durable. Keepalive pings detect a dead peer during this
+# wait.
+_INSTALL_SECONDS = 600.0
 _CLOSE_SECONDS = 5.0
 _OPTIONS = (
     ("grpc.max_receive_message_length", MAX_FRAME + 1),
     ("grpc.max_send_message_length", MAX_FRAME + 1),
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.http2.max_pings_without_data", 0),  # no limit: a snapshot is installed in silence
+    # Allow unlimited pings, because no data flows while a peer installs a snapshot.
+    ("grpc.http2.max_pings_without_data", 0),
 )
 _SERVER_OPTIONS = (
     *_OPTIONS,
-    ("grpc.so_reuseport", 0),  # else two processes could listen at one address
+    ("grpc.so_reuseport", 0),  # otherwise two processes could listen on the same address
     ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
 )
 _CHANNEL_OPTIONS = (
     *_OPTIONS,
-    ("grpc.enable_http_proxy", 0),  # the environment's is for the web
-    # A server that was started again is to be found soon: by default it may take two minutes.
+    ("grpc.enable_http_proxy", 0),  # ignore HTTP proxies set in the environment
+    # Reconnect quickly to a restarted server. The default backoff grows to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 3_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
@@ -98,7 +102,7 @@ def _pack(message: Request | Response) -> bytes:
 
 
 def _unpack(data: bytes, kind: type[R]) -> R:
-    """Return a message of this kind, or raise the error that stands in its place."""
+    """Decode a message of type `kind`. If the peer sent an error instead, raise that error."""
     if data[:1] == bytes([ERROR_FRAME]):
         raise_error(data[1:])
     message = decode_message(int.from_bytes(data[:1]), data[1:])
@@ -108,21 +112,22 @@ def _unpack(data: bytes, kind: type[R]) -> R:
 
 
 class GRPCTransport(Calls):
-    """A `raft.Transport` over gRPC; it serves from the first `deliver_to` or `consumer` on.
+    """A `raft.Transport` over gRPC. It starts serving at the first `deliver_to` or `consumer` call.
 
     Args:
-        bind: `host:port` to listen on; port 0 takes a free one, see `local_addr()`.
-        advertise: `host:port` that others dial, when it is not the one bound.
-        timeout: seconds for a call, and for each piece of a snapshot.
-        credentials: what gRPC proves to others and asks of them: `grpc.ssl_server_credentials(...,
-            require_client_auth=True)` and `grpc.ssl_channel_credentials(...)`. Anybody with a
-            certificate of their authority can pass for any server.
-        unprotected: True to do without on an address that other machines can reach.
+        bind: The `host:port` to listen on. Port 0 picks a free port; see `local_addr()`.
+        advertise: The `host:port` that peers connect to, if it differs from `bind`.
+        timeout: Timeout in seconds for each call, and for each chunk of a snapshot.
+        credentials: The results of `grpc.ssl_server_credentials(..., require_client_auth=True)` and
+            `grpc.ssl_channel_credentials(...)`. Any holder of a certificate from the same authority
+            can impersonate any server.
+        unprotected: Set to True to listen on a non-loopback address without credentials.
 
     Raises:
-        InvalidConfigError: other machines can reach the address, and there are neither
-            `credentials` nor `unprotected`; or no other server could dial it: give `advertise`.
-        TransportError: the address cannot be bound.
+        InvalidConfigError: `bind` is not a loopback address and neither `credentials` nor
+            `unprotected` is set, or peers could not connect to the address and `advertise` is
+            needed.
+        TransportError: The address cannot be bound.
     """
 
     def __init__(
@@ -171,37 +176,37 @@ class GRPCTransport(Calls):
             raise InvalidConfigError(
                 f"give advertise='host:port' that others dial: {error}"
             ) from error
-        self._lock = threading.Lock()  # guards all below
+        self._lock = threading.Lock()  # guards the fields below
         self._channels: dict[ServerAddress, grpc.Channel] = {}
         self._is_serving = False
         self._is_closed = False
 
-    # ---- the contract's plain parts ----
+    # ---- setup and shutdown ----
 
     def local_addr(self) -> ServerAddress:
-        """Return the address that others reach this transport at."""
+        """Return the address that peers use to connect to this transport."""
         return self._address
 
     def check_address(self, address: ServerAddress) -> None:
-        """Raise `ValueError` for an address that nobody could ever dial; asks nobody."""
+        """Raise `ValueError` if `address` is not a valid peer address. Does no network I/O."""
         check_address(address)
         split_address(address)
 
     def identify(self, local_id: ServerID, cluster_id: Callable[[], str | None]) -> None:
-        """Learn who the local node is; requests for another id or cluster are refused."""
+        """Set the local identity, so that requests for another server or cluster are rejected."""
         self._identity.learn(local_id, cluster_id)
 
     def set_heartbeat_handler(self, handler: Callable[[RPC], None] | None) -> None:
-        """Have heartbeats given to `handler` on the thread of their call."""
+        """Set the heartbeat handler, which runs on the thread that receives the RPC."""
         self._delivery.heartbeat_handler = handler
 
     def deliver_to(self, put: Callable[[RPC], None]) -> None:
-        """Give every request to `put`, which never blocks, and begin to serve."""
+        """Start serving, and pass every inbound request to `put`, which must not block."""
         self._delivery.put = put
         self._serve()
 
     def consumer(self) -> Queue[RPC]:
-        """Return the queue of requests that came in, and begin to serve."""
+        """Start serving, and return the queue of inbound requests."""
         self._serve()
         return self._delivery.queue
 
@@ -212,8 +217,8 @@ class GRPCTransport(Calls):
                 self._is_serving = True
 
     def close(self) -> None:
-        """End all calls, in and out; waits for at most five seconds. May be called twice."""
-        self._serve()  # gRPC lets go of a port only when it stops a server that was started
+        """Cancel all inbound and outbound calls. Idempotent, and blocks for up to five seconds."""
+        self._serve()  # gRPC releases the port on stop only if the server was started
         with self._lock:
             self._is_closed = True
             channels = list(self._channels.values())
@@ -221,7 +226,7 @@ class GRPCTransport(Calls):
             channel.close()
         self._server.stop(0).wait(_CLOSE_SECONDS)
 
-    # ---- the outbound side ----
+    # ---- outbound calls ----
 
     def _call(
         self,
@@ -245,7 +250,7 @@ class GRPCTransport(Calls):
     def append_entries_pipeline(
         self, server_id: ServerID, address: ServerAddress
     ) -> AppendPipeline:
-        """Open a pipeline, which is a stream of its own; an error shows when it is used."""
+        """Open a pipeline on a dedicated gRPC stream. Connection errors are raised on first use."""
         outbox = _Outbox()
         try:
             call = self._channel(address).stream_stream(f"/{_SERVICE}/Pipeline")
@@ -262,10 +267,10 @@ class GRPCTransport(Calls):
         reader: SnapshotReader,
         timeout: float | None = None,
     ) -> InstallSnapshotResponse:
-        """Send a snapshot; `timeout` bounds a stall, not the whole.
+        """Stream a snapshot to a peer. `timeout` applies to each chunk, not to the whole transfer.
 
-        What `reader` raises passes through; a stream that is not `request.size` bytes long is a
-        `SnapshotError`.
+        Exceptions from `reader` propagate. Raises `SnapshotError` if `reader` does not yield
+        exactly `request.size` bytes.
         """
         timeout = self._timeout if timeout is None else timeout
         outbox = _Outbox()
@@ -281,7 +286,8 @@ class GRPCTransport(Calls):
             outbox.end()
             return _unpack(call.result(_INSTALL_SECONDS), InstallSnapshotResponse)
         except SnapshotError:
-            outbox.end()  # and not `cancel`: a stream that is too short fails over there, too
+            # End the stream instead of canceling it, so that the peer also detects the wrong size.
+            outbox.end()
             with suppress(grpc.FutureTimeoutError, grpc.FutureCancelledError):
                 call.exception(timeout)
             raise
@@ -300,12 +306,12 @@ class GRPCTransport(Calls):
                 raise SnapshotError(f"the snapshot is longer than its size of {size} bytes")
             outbox.put(chunk, timeout)
             if call.done():
-                return  # refused, or broken off
+                return  # the peer rejected the snapshot, or the call failed
         if left:
             raise SnapshotError(f"the snapshot ended {left} bytes before its size of {size}")
 
     def _channel(self, address: ServerAddress) -> grpc.Channel:
-        """Return the channel to an address; there is one for all calls."""
+        """Return the channel that all calls to `address` share, creating it on first use."""
         with self._lock:
             if self._is_closed:
                 raise TransportShutdownError("transport is closed")
@@ -318,9 +324,10 @@ class GRPCTransport(Calls):
             return self._channels[address]
 
     def _connect(self, channel: grpc.Channel, address: ServerAddress, timeout: float) -> None:
-        """Raise `PeerUnreachableError` unless there is a connection.
+        """Wait for the channel to connect, and raise `PeerUnreachableError` on timeout.
 
-        gRPC's own error does not tell whether a request was sent, and commands must not come twice.
+        gRPC errors do not say whether a request was sent. The caller needs to know, because a
+        forwarded command must not be submitted twice.
         """
         ready = grpc.channel_ready_future(channel)
         try:
@@ -332,12 +339,12 @@ class GRPCTransport(Calls):
             ) from error
 
     def _metadata(self, server_id: ServerID) -> tuple[tuple[str, bytes], ...]:
-        """Return who is called, and of which cluster the caller is."""
+        """Return gRPC metadata with the target server's id and the caller's cluster id."""
         cluster_id = self._identity.cluster_id() or ""
         return ("raft-server-bin", server_id.encode()), ("raft-cluster-bin", cluster_id.encode())
 
     def _explain(self, error: Exception, address: ServerAddress) -> TransportError:
-        """Return this library's error for one of gRPC's."""
+        """Convert a gRPC error to the corresponding `TransportError`."""
         if self._is_closed:
             return TransportShutdownError("transport is closed")
         code = error.code() if isinstance(error, grpc.Call) else None
@@ -346,7 +353,7 @@ class GRPCTransport(Calls):
         reason = error.details() if isinstance(error, grpc.Call) else describe(error)
         return ConnectionLostError(f"{address} gave no answer: {reason}")
 
-    # ---- the inbound side ----
+    # ---- inbound calls ----
 
     def _on_call(self, data: bytes, context: grpc.ServicerContext) -> bytes:
         return self._answer(data, context, _outcomes_of(context))
@@ -368,7 +375,7 @@ class GRPCTransport(Calls):
         outcomes: queue.SimpleQueue[Any],
         pieces: Iterator[bytes] | None = None,
     ) -> bytes:
-        """Have the node answer a request; an error is an answer, too."""
+        """Deliver a request to the node, and return the encoded response or error."""
         try:
             cluster_id = self._admit(context)
             request = _unpack(data, cast(type[Any], Request))
@@ -390,12 +397,12 @@ class GRPCTransport(Calls):
             if response is None:
                 raise error
             return _pack(response)
-        except Exception as error:  # noqa: BLE001 - the other side hears of it, whatever it is
+        except Exception as error:  # noqa: BLE001 - every error is sent to the caller
             text = describe(error)[:_MOST_TEXT]
             return bytes([ERROR_FRAME]) + dumps([error_kind(error), text])
 
     def _admit(self, context: grpc.ServicerContext) -> str | None:
-        """Raise unless the caller means this server and cluster; return the caller's cluster."""
+        """Reject a call meant for another server or cluster. Return the caller's cluster id."""
         named = dict(context.invocation_metadata())
         wanted, theirs = (
             named.get(f"raft-{name}-bin", b"").decode(errors="replace")
@@ -406,7 +413,7 @@ class GRPCTransport(Calls):
         return theirs or None
 
     def _wait(self, outcomes: queue.SimpleQueue[Any], incoming: _Incoming | None) -> Any:
-        """Wait as long as the other side does; for a snapshot, while its bytes come."""
+        """Wait for the node's response, until the call ends or an inbound snapshot stalls."""
         before = -1
         while True:
             try:
@@ -426,7 +433,10 @@ def _is_loopback(host: str) -> bool:
 
 
 def _outcomes_of(context: grpc.ServicerContext) -> queue.SimpleQueue[Any]:
-    """Return where a handler waits for (response, error); the end of its call is an error."""
+    """Return a queue for the handler's (response, error) pair.
+
+    When the gRPC call ends, an error is put on the queue to unblock the handler.
+    """
     outcomes: queue.SimpleQueue[Any] = queue.SimpleQueue()
     over = None, ConnectionLostError("the caller has gone")
     if not context.add_callback(lambda: outcomes.put(over)):
@@ -435,7 +445,7 @@ def _outcomes_of(context: grpc.ServicerContext) -> queue.SimpleQueue[Any]:
 
 
 class _DaemonThreads(Executor):
-    """A thread for each call. None of them keeps a program from ending, as those of a pool do."""
+    """An executor that runs each call on a new daemon thread, so calls never block process exit."""
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
@@ -443,18 +453,18 @@ class _DaemonThreads(Executor):
         def run() -> None:
             try:
                 future.set_result(fn(*args, **kwargs))
-            except BaseException as error:  # noqa: BLE001 - gRPC looks at it
+            except BaseException as error:  # noqa: BLE001 - reported through the future
                 future.set_exception(error)
 
         try:
             threading.Thread(target=run, name="raft-grpc-call", daemon=True).start()
-        except RuntimeError as error:  # there are too many: the thread that serves must go on
+        except RuntimeError as error:  # too many threads; gRPC's serving thread must survive
             future.set_exception(error)
         return future
 
 
 class _Outbox:
-    """What a stream is to send: one thread puts it in, and gRPC's takes it out."""
+    """A bounded queue of outgoing stream messages, which a gRPC thread consumes."""
 
     def __init__(self) -> None:
         self._messages: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
@@ -466,19 +476,21 @@ class _Outbox:
             self._room.release()
 
     def put(self, message: bytes, timeout: float) -> None:
-        """Wait for room, and put a message in; `RPCTimeoutError` when none was sent meanwhile."""
+        """Enqueue a message. Raises `RPCTimeoutError` if the queue stays full for `timeout`
+        seconds.
+        """
         if not self._room.acquire(timeout=timeout):
             raise RPCTimeoutError(f"nothing could be sent for {timeout:g} s")
         self._messages.put(message)
 
     def end(self) -> None:
-        """Send no more, and let go of who waits for room."""
+        """End the stream, and wake a sender that is blocked in `put`."""
         self._messages.put(None)
         self._room.release()
 
 
 class _Pipeline:
-    """AppendEntries on one stream; see `raft.AppendPipeline`."""
+    """A `raft.AppendPipeline` that sends AppendEntries requests on one gRPC stream."""
 
     def __init__(
         self,
@@ -496,25 +508,25 @@ class _Pipeline:
         threading.Thread(target=self._listen, name="raft-grpc-answers", daemon=True).start()
 
     def append_entries(self, request: AppendEntriesRequest) -> None:
-        """Send a request; waits only while gRPC takes none, at most the transport's timeout."""
+        """Send a request. Blocks for up to the transport's timeout if the send queue is full."""
         if not self._call.is_active():
             raise self._reason(ConnectionError("the stream has ended"))
         self._outbox.put(_pack(request), self._timeout)
 
     def receive(self, timeout: float | None = None) -> AppendEntriesResponse:
-        """Return the oldest answer. After `RPCTimeoutError` it is still due."""
+        """Return the next response. After `RPCTimeoutError`, a later call can still receive it."""
         limit = self._timeout if timeout is None else timeout
         try:
             answer = self._answers.get(timeout=limit)
         except queue.Empty:
             raise RPCTimeoutError(f"no answer within {limit:g} s") from None
         if isinstance(answer, Exception):
-            self._answers.put(answer)  # for the next call
+            self._answers.put(answer)  # requeue the error, so that later calls fail too
             raise self._reason(answer)
         return _unpack(answer, AppendEntriesResponse)
 
     def close(self) -> None:
-        """End the stream; answers that were not received are dropped."""
+        """Cancel the stream, discarding any responses that have not arrived."""
         self._is_closed = True
         self._call.cancel()
 
@@ -535,23 +547,23 @@ class _Pipeline:
 
 
 class _Incoming(io.RawIOBase):
-    """The bytes of a snapshot that a peer sends, for the thread that installs it.
+    """A readable stream of the snapshot data that a peer is sending.
 
-    The last of them come out only when the stream is known to end there.
+    The final chunk is returned only after checking that no extra data follows it.
     """
 
     def __init__(self, pieces: Iterator[bytes], size: int) -> None:
-        self.left = size  # bytes that have not come
+        self.left = size  # bytes not yet received
         self.is_waiting = False
         self._pieces = pieces
         self._rest = memoryview(b"")
 
     def readable(self) -> bool:
-        """Return True: that is all it can."""
+        """Return True, because the stream supports reading."""
         return True
 
     def readinto(self, buffer: Any) -> int:
-        """Read some bytes, none at the end; raises `TransportError` if the stream is broken."""
+        """Read into `buffer`, returning 0 at EOF. Raises `TransportError` on a broken stream."""
         if not self._rest and self.left:
             self._rest = memoryview(self._next())
             self.left -= len(self._rest)

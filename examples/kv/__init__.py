@@ -1,5 +1,5 @@
-"""A key-value service: one process is one Raft node with a Flask application beside it.
+"""A replicated key-value service. Each process runs one Raft node and a Flask application.
 
-A demonstration, for loopback: the peers talk without TLS, and everybody who reaches the HTTP port
-may read and write all keys. Only who joins and leaves is protected, by a token.
+This is a demo for loopback use only: peers communicate without TLS, and any client that can reach
+the HTTP port can read and write all keys. Only membership changes require a token.
 """

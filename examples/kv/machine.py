@@ -20,12 +20,12 @@ def encode_delete(key: str) -> bytes:
 
 
 def encode_member(node_id: str, http: str | None) -> bytes:
-    """Return the command that notes where a node serves HTTP, or forgets it (None)."""
+    """Return the command that records a node's HTTP address, or removes it if `http` is None."""
     return json.dumps({"op": "member", "id": node_id, "http": http}).encode()
 
 
 class KVMachine:
-    """The state machine. Raft's FSM thread writes, Flask's threads read; one lock guards all."""
+    """The key-value state machine. A lock guards it, since Flask threads read while Raft writes."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -33,10 +33,10 @@ class KVMachine:
         self._members: dict[str, str] = {}
         self._applied = 0
 
-    # ---- for the views ----
+    # ---- reads, called by the views ----
 
     def read(self, key: str) -> tuple[bool, Any, int]:
-        """Return (is there, value, index of the last entry applied)."""
+        """Return whether the key exists, its value, and the index of the last applied entry."""
         with self._lock:
             return key in self._values, self._values.get(key), self._applied
 
@@ -46,14 +46,14 @@ class KVMachine:
             return dict(self._members)
 
     def items(self) -> tuple[dict[str, Any], int]:
-        """Return all keys with their values, and the index they are as of."""
+        """Return a copy of all keys and values, and the index of the last applied entry."""
         with self._lock:
             return dict(self._values), self._applied
 
-    # ---- for Raft ----
+    # ---- FSM interface, called by Raft ----
 
     def apply(self, log: Log) -> Any:
-        """Apply one command; the answer tells whether the key was there before."""
+        """Apply one command. For a put or delete, return whether the key already existed."""
         command = json.loads(log.data)
         with self._lock:
             self._applied = log.index
@@ -74,12 +74,12 @@ class KVMachine:
         return known
 
     def snapshot(self) -> KVSnapshot:
-        """Return a copy of the state as of now."""
+        """Return a point-in-time copy of the state."""
         with self._lock:
             return KVSnapshot(dict(self._values), dict(self._members), self._applied)
 
     def restore(self, reader: SnapshotReader) -> None:
-        """Replace the state by a snapshot's; all or nothing."""
+        """Atomically replace the state with the contents of a snapshot."""
         state = json.loads(reader.read())
         with self._lock:
             self._values = state["values"]
@@ -88,14 +88,14 @@ class KVMachine:
 
 
 class KVSnapshot:
-    """A copy of the state that is written while the state goes on changing."""
+    """A copy of the state that can be persisted while the state machine keeps applying commands."""
 
     def __init__(self, values: dict[str, Any], members: dict[str, str], applied: int) -> None:
         self._state = {"values": values, "members": members, "applied": applied}
 
     def persist(self, sink: SnapshotSink) -> None:
-        """Write the copy as JSON."""
+        """Write the snapshot to `sink` as JSON."""
         sink.write(json.dumps(self._state).encode())
 
     def release(self) -> None:
-        """Nothing to let go of: the copy is garbage when persisted."""
+        """Do nothing, because the snapshot holds no resources other than memory."""

@@ -27,14 +27,14 @@ from raft.snapshots import FileSnapshotStore
 from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
 
-ANNOUNCE_SECONDS = 60.0  # how long a node tries to make itself known
+ANNOUNCE_SECONDS = 60.0  # how long a node keeps trying to register its addresses
 RETRY_SECONDS = 0.2
 
 _log = logging.getLogger("kv")
 
 
 def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
-    """Return the command line's settings."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(
         prog="python -m examples.kv.node",
         description="Run one node of a replicated key-value service.",
@@ -57,7 +57,10 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
 
 
 def announce(node: Raft, machine: KVMachine, options: argparse.Namespace) -> None:
-    """Make this node's addresses known to the cluster: by itself if it leads, else by `/join`."""
+    """Register this node's addresses with the cluster, retrying for up to `ANNOUNCE_SECONDS`.
+
+    The leader applies the command directly. Any other node sends a `/join` request.
+    """
     give_up = time.monotonic() + ANNOUNCE_SECONDS
     body = {"id": options.id, "raft": options.raft, "http": options.http}
     pause = threading.Event()
@@ -75,7 +78,7 @@ def announce(node: Raft, machine: KVMachine, options: argparse.Namespace) -> Non
 
 
 def read_token(options: argparse.Namespace) -> str:
-    """Return the token of the cluster; the first node of a machine draws one."""
+    """Return the cluster's membership token, generating the token file if it does not exist."""
     path: Path = options.token_file or options.data.resolve().parent / "kv-token"
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -87,7 +90,7 @@ def read_token(options: argparse.Namespace) -> str:
 
 
 def post_join(address: str | None, body: dict[str, Any], token: str) -> None:
-    """Ask a member to take this node in; follow it to the leader."""
+    """Ask a member to add this node to the cluster, following redirects to the leader."""
     for _ in range(3):
         if not address:
             raise ValueError("no member is known to ask: start with --bootstrap or --join")
@@ -132,7 +135,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def serve(node: Raft, machine: KVMachine, address: str, token: str) -> None:
-    """Serve HTTP until a signal comes."""
+    """Serve HTTP until SIGTERM or SIGINT."""
     host, _, port = address.rpartition(":")
     server = create_server(create_app(node, machine, token), host=host, port=int(port), threads=8)
 

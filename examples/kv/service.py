@@ -1,8 +1,12 @@
-"""The HTTP side: what a caller may conclude is in the status code.
+"""The HTTP API of the key-value service. The status code gives the outcome of a request.
 
-200 done, 400 and 413 bad input and nothing changed, 404 no such key, 421 only the leader can do
-this (it is named in the answer), 401 and 415 a change of members without the token, or not as JSON,
-503 certainly not applied, try again, 504 the outcome is unknown: read before retrying.
+200       Success.
+400, 413  Invalid input. Nothing was changed.
+401, 415  The membership change has no valid token, or is not JSON.
+404       The key does not exist.
+421       Only the leader can handle this request. The response names the leader.
+503       The command was not applied, and is safe to retry.
+504       The outcome is unknown. Read the key before retrying.
 """
 
 from __future__ import annotations
@@ -31,18 +35,18 @@ from raft import (
 MAX_BODY = 1024 * 1024
 MAX_KEY = 512  # characters
 ANSWER_SECONDS = 5.0  # how long a request waits for its command to be applied
-CHANGE_SECONDS = 30.0  # how long for a membership change
-QUEUE_SECONDS = 2.0  # how long for a place in the leader's queue
-_DEEPEST = 100  # lists and objects in each other
+CHANGE_SECONDS = 30.0  # how long a request waits for a membership change
+QUEUE_SECONDS = 2.0  # how long a request waits for space in the leader's queue
+_DEEPEST = 100  # maximum nesting depth of JSON arrays and objects
 APPLIED_HEADER = "X-Raft-Applied-Index"
 
 
 class BadInputError(Exception):
-    """The request makes no sense; the message says what to send instead."""
+    """The request is invalid. The message tells the client what to send instead."""
 
 
 class NotAllowedError(Exception):
-    """The caller may not change the members; `status` is that of the answer."""
+    """A membership change was rejected. `status` is the HTTP status code to respond with."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -50,7 +54,7 @@ class NotAllowedError(Exception):
 
 
 def create_app(node: Raft, machine: KVMachine, token: str) -> Flask:
-    """Return the application of one node; who knows the token may change the members."""
+    """Create the Flask application for one node. `token` authorizes membership changes."""
     app = Flask("kv")
     app.config["MAX_CONTENT_LENGTH"] = MAX_BODY
     views = Views(node, machine, token)
@@ -71,14 +75,14 @@ def create_app(node: Raft, machine: KVMachine, token: str) -> Flask:
 
 
 def problem(status: int, message: str, **more: Any) -> Response:
-    """Return an error as JSON."""
+    """Return a JSON error response with the given status code."""
     response = jsonify(error=message, **more)
     response.status_code = status
     return response
 
 
 class Views:
-    """The views of one node's application; called by several threads at once."""
+    """The Flask views of one node. They are called concurrently from several threads."""
 
     def __init__(self, node: Raft, machine: KVMachine, token: str) -> None:
         self._node = node
@@ -91,7 +95,7 @@ class Views:
         raise BadInputError("the key is empty: use /kv/<key>")
 
     def read(self, key: str) -> Response:
-        """Answer from this node's state; with ?consistent=1 as of now."""
+        """Read a key from local state, which may be stale unless `?consistent=1` is given."""
         check_key(key)
         wanted = request.args.get("consistent", "0")
         if wanted not in ("0", "1"):
@@ -109,7 +113,7 @@ class Views:
         return self._write(encode_put(key, read_json()))
 
     def delete(self, key: str) -> Response:
-        """Delete a key; one that is not there does not matter."""
+        """Delete a key. Deleting a missing key is not an error."""
         check_key(key)
         return self._write(encode_delete(key))
 
@@ -119,7 +123,7 @@ class Views:
     # ---- the cluster ----
 
     def status(self) -> Response:
-        """Tell what this node knows."""
+        """Return this node's statistics, and its view of the leader and the membership."""
         node, members = self._node, self._machine.members()
         address, leader_id = node.leader_with_id()
         future = node.get_configuration()
@@ -141,14 +145,15 @@ class Views:
         )
 
     def dump(self) -> Response:
-        """Return this node's whole state, to compare it with another's."""
+        """Return this node's entire state, so that replicas can be compared."""
         values, applied = self._machine.items()
         return jsonify(values=values, applied=applied)
 
     def join(self) -> Response:
-        """Add a node as a voter and note its HTTP address; the same again changes nothing.
+        """Add a node as a voter, and record its HTTP address. Idempotent.
 
-        Its vote counts once it has the log: one that cannot be reached must cost no majority.
+        The node becomes a voter only after it has caught up, so that adding an unreachable node
+        cannot cost the cluster its quorum.
         """
         self._check_caller()
         node_id, raft_address, http = fields("id", "raft", "http")
@@ -160,7 +165,8 @@ class Views:
                 ),
                 CHANGE_SECONDS,
             )
-        # Not before: clients are sent to this address once the node leads.
+        # Record the address only after the node has joined, because clients are redirected to it if
+        # the node becomes the leader.
         wait(lambda: self._node.apply(encode_member(node_id, http), QUEUE_SECONDS), ANSWER_SECONDS)
         return jsonify(joined=node_id)
 
@@ -175,7 +181,7 @@ class Views:
         return jsonify(left=node_id)
 
     def _check_caller(self) -> None:
-        """Refuse who does not know the token, and forms that a web page of others' may send."""
+        """Require the token, and a JSON content type, which cross-site HTML forms cannot send."""
         given = request.headers.get("Authorization", "").encode()
         if not hmac.compare_digest(given, f"Bearer {self._token}".encode()):
             raise NotAllowedError(401, "send the header Authorization: Bearer <token of the file>")
@@ -185,7 +191,7 @@ class Views:
     # ---- errors ----
 
     def raft_error(self, error: RaftError) -> Response:
-        """Say what the caller may conclude."""
+        """Map a Raft error to a response that tells the client whether a retry is safe."""
         if isinstance(error, NotLeaderError):
             http = self._machine.members().get(error.leader_id)
             if http:
@@ -203,21 +209,21 @@ class Views:
         return problem(500, str(error))
 
     def too_large(self, _: HTTPException) -> Response:
-        """Refuse a large body."""
+        """Respond with 413 to a request whose body exceeds `MAX_BODY`."""
         return problem(413, f"the body is larger than {MAX_BODY} bytes")
 
     def http_error(self, error: HTTPException) -> Response:
-        """Answer in JSON what Flask refuses by itself."""
+        """Render Flask's own HTTP errors as JSON."""
         return problem(error.code or 500, error.description or error.name)
 
 
 def wait(send: Callable[[], Future[Any]], seconds: float) -> None:
-    """Send a request to the node and wait for its end."""
+    """Submit a request to the node, and wait up to `seconds` for it to complete."""
     send().result(seconds)
 
 
 def check_key(key: str) -> None:
-    """Refuse keys that nobody can mean."""
+    """Raise `BadInputError` if the key is blank or too long."""
     if not key.strip():
         raise BadInputError("the key is empty: use /kv/<key>")
     if len(key) > MAX_KEY:
@@ -225,7 +231,7 @@ def check_key(key: str) -> None:
 
 
 def read_json() -> Any:
-    """Return the body's JSON value."""
+    """Parse the request body as JSON. Raises `BadInputError` if it is invalid."""
     body = request.get_data()
     if not body:
         raise BadInputError('the body is empty: send a JSON value, such as 1 or "text"')
@@ -251,7 +257,7 @@ def _finite(text: str) -> float:
 
 
 def _check_depth(value: object, left: int) -> None:
-    """Refuse here what would be too deep to be written again, in every later answer."""
+    """Reject a value that is nested so deeply that later responses might fail to serialize it."""
     if not left:
         raise ValueError(f"lists and objects lie more than {_DEEPEST} deep in each other")
     if isinstance(value, dict):
@@ -262,7 +268,7 @@ def _check_depth(value: object, left: int) -> None:
 
 
 def fields(*names: str) -> list[str]:
-    """Return the non-empty texts of a JSON object in the body."""
+    """Return the named fields of the JSON request body. Each must be a non-empty string."""
     body = read_json()
     values = [body.get(name) for name in names] if isinstance(body, dict) else []
     if len(values) != len(names) or not all(isinstance(v, str) and v for v in values):

@@ -1,4 +1,4 @@
-"""The tour of `make demo`: three processes, a failover, a return, a fourth node. Ends by itself."""
+"""The `make demo` script: start three nodes, kill and restart the leader, then add a fourth."""
 
 from __future__ import annotations
 
@@ -30,22 +30,23 @@ T = TypeVar("T")
 WAIT_SECONDS = 30.0
 POLL_SECONDS = 0.05
 WRITE_TIMEOUT = 3.0
-REFUSED, NO_ANSWER = -1, 0  # in place of an HTTP status
+REFUSED, NO_ANSWER = -1, 0  # pseudo status codes for requests that got no HTTP response
 
 
 def say(text: str) -> None:
-    """Tell the reader what happens."""
+    """Print a progress message immediately."""
     print(text, flush=True)
 
 
-_given: deque[int] = deque(maxlen=100)  # ports, the latest
+_given: deque[int] = deque(maxlen=100)  # the most recently allocated ports
 
 
 def free_address() -> str:
-    """Return a loopback address that nobody uses now.
+    """Return an unused loopback address.
 
-    Below the ports that the system gives to outgoing connections, so that none takes it meanwhile.
-    Nobody listens there yet, so it is not given again soon, nor by processes started beside this.
+    The port is below the ephemeral range, so an outgoing connection cannot take it before the
+    caller binds it. Recently returned ports are skipped, and the candidates depend on the process
+    id, so that concurrent callers are unlikely to get the same port.
     """
     for port in random.sample(range(20_000 + os.getpid() % 8, 32_000, 8), 200):
         if port in _given:
@@ -61,9 +62,10 @@ def free_address() -> str:
 
 
 def call(method: str, url: str, body: Any = None, timeout: float = 5.0) -> tuple[int, Any]:
-    """Make an HTTP call; return (status, JSON answer).
+    """Make an HTTP request, and return the status code and the decoded JSON body.
 
-    The status is REFUSED when there was nobody to send to, and NO_ANSWER when the call broke off.
+    The status is `REFUSED` if the connection was refused, and `NO_ANSWER` if the request failed in
+    any other way without a response.
     """
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(f"http://{url}", data=data, method=method)
@@ -75,7 +77,7 @@ def call(method: str, url: str, body: Any = None, timeout: float = 5.0) -> tuple
 
 
 def exchange(request: urllib.request.Request, timeout: float) -> tuple[int, Any]:
-    """Send a request; return (status, JSON answer), also of an answer that is an error."""
+    """Send a request, and return the status code and JSON body, even for an error status."""
     try:
         with urllib.request.urlopen(request, timeout=timeout) as answer:
             return answer.status, json.loads(answer.read())
@@ -85,7 +87,7 @@ def exchange(request: urllib.request.Request, timeout: float) -> tuple[int, Any]
 
 
 def wait_for(what: str, condition: Callable[[], T | None], seconds: float = WAIT_SECONDS) -> T:
-    """Poll until something is true and return it; a tour that waits too long has failed."""
+    """Poll `condition` until it returns a truthy value, and return that value. Exit on timeout."""
     give_up = time.monotonic() + seconds
     pause = threading.Event()
     while time.monotonic() < give_up:
@@ -98,9 +100,9 @@ def wait_for(what: str, condition: Callable[[], T | None], seconds: float = WAIT
 
 @contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Hold Ctrl-C back for a moment: a process that is being started would be left behind."""
+    """Defer Ctrl-C until the block ends, so that a child process being started is not orphaned."""
     if threading.current_thread() is not threading.main_thread():
-        yield  # it is never interrupted
+        yield  # only the main thread receives KeyboardInterrupt
         return
     pressed: list[int] = []
     before = signal.signal(signal.SIGINT, lambda number, _: pressed.append(number))
@@ -114,7 +116,7 @@ def uninterrupted() -> Iterator[None]:
 
 @dataclass
 class Process:
-    """One node of the cluster in a process of its own."""
+    """One cluster node that runs as a subprocess."""
 
     id: str
     folder: Path
@@ -125,7 +127,7 @@ class Process:
     child: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start the process, over whatever its folder holds."""
+        """Start the node process, reusing any existing data in its data directory."""
         command = [sys.executable, "-m", "examples.kv.node", "--id", self.id]
         command += ["--raft", self.raft, "--http", self.http, "--data", str(self.folder / self.id)]
         command += ["--bootstrap"] if self.first else ["--join", str(self.join)]
@@ -135,27 +137,27 @@ class Process:
             )
 
     def child_pid(self) -> int:
-        """Return the process id, 0 before the start."""
+        """Return the process id, or 0 if the process has not been started."""
         return self.child.pid if self.child else 0
 
     def kill(self) -> None:
-        """End the process with SIGKILL, as a crash would."""
+        """Kill the process with SIGKILL to simulate a crash."""
         if self.child is not None:
             self.child.kill()
             self.child.wait()
 
     def ask_to_stop(self) -> None:
-        """Have the process end in good order."""
+        """Send SIGTERM to request a graceful shutdown, without waiting for it."""
         if self.child is not None and self.child.poll() is None:
             self.child.send_signal(signal.SIGTERM)
 
     def stop(self) -> None:
-        """End the process in good order."""
+        """Shut the process down gracefully, and wait for it to exit."""
         self.ask_to_stop()
         self.wait_for_end()
 
     def wait_for_end(self) -> None:
-        """Wait for a process that was asked to stop; one that does not is killed."""
+        """Wait for the process to exit, and kill it if it is still running after 15 seconds."""
         if self.child is not None:
             try:
                 self.child.wait(15)
@@ -163,18 +165,20 @@ class Process:
                 self.kill()
 
     def status(self) -> Any:
-        """Return the node's own view, None when it does not answer."""
+        """Return the node's `/status` response, or None if the request fails."""
         code, answer = call("GET", f"{self.http}/status", timeout=2.0)
         return answer if code == 200 else None
 
     def has_applied(self, index: int) -> bool:
-        """Tell whether the node has applied everything up to an index."""
+        """Return True if the node has applied all entries up to `index`."""
         status = self.status()
         return status is not None and status["applied"] >= index
 
 
 class Writer:
-    """Writes all along, to the leader; remembers what was acknowledged, and the longest gap."""
+    """A client thread that writes continuously, and records which writes were acknowledged and
+    when.
+    """
 
     def __init__(self, nodes: list[Process]) -> None:
         self._nodes = nodes
@@ -186,17 +190,17 @@ class Writer:
         self.failure: str | None = None
 
     def start(self) -> None:
-        """Begin to write."""
+        """Start the writer thread."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Write no more; a tour that was interrupted early has not begun to."""
+        """Stop the writer thread. Safe to call even if it was never started."""
         self._stop.set()
         if self._thread.ident is not None:
             self._thread.join(WRITE_TIMEOUT * 2)
 
     def longest_gap(self, since: float) -> float:
-        """Return the longest time between two acknowledged writes since a moment."""
+        """Return the longest interval without an acknowledged write after `since`, in seconds."""
         moments = [since] + [t for t in self.times if t >= since]
         return max((b - a for a, b in itertools.pairwise(moments)), default=0.0)
 
@@ -212,7 +216,7 @@ class Writer:
                 self.times.append(time.monotonic())
                 continue
             if status in (NO_ANSWER, 504):
-                self.unknown[key] = number  # it may be there or not; the next one gets a new key
+                self.unknown[key] = number  # the write may or may not have been applied
             elif status not in (REFUSED, 421, 503):
                 self.failure = f"PUT {key} was answered {status}: {answer}"
                 return
@@ -226,7 +230,7 @@ class Writer:
 
 
 class Tour:
-    """The steps, in order."""
+    """The steps of the demo, and the cluster that they run on."""
 
     def __init__(self, folder: Path) -> None:
         first = Process("node1", folder, first=True, join=None)
@@ -236,7 +240,7 @@ class Tour:
         self.writer = Writer(self.nodes)
 
     def run(self) -> None:
-        """Take all steps."""
+        """Run all steps of the demo in order."""
         self.start_three()
         self.write_some()
         killed = self.kill_the_leader()
@@ -245,7 +249,7 @@ class Tour:
         self.check_everything()
 
     def leader(self, other_than: Process | None = None) -> Process | None:
-        """Return the node that a majority of the running ones believes to lead."""
+        """Return the node that a majority of the nodes report as the leader, or None."""
         named = [
             status["leader"]["id"] for node in self.nodes if (status := node.status()) is not None
         ]
@@ -264,7 +268,7 @@ class Tour:
         say(f"   {leader.id} leads.")
 
     def count_members(self) -> int:
-        """Return how many voters every running node knows, with their addresses; 0 if unequal."""
+        """Return the number of voters with a known HTTP address, or 0 if the nodes disagree."""
         counts = set()
         for node in self.nodes:
             status = node.status()
@@ -297,7 +301,7 @@ class Tour:
         say(f"   {node.id} has caught up.")
 
     def has_caught_up(self, node: Process) -> bool:
-        """Tell whether a node has applied what its leader had committed a moment ago."""
+        """Return True if the node's applied index is within 50 entries of the leader's."""
         leader = self.leader()
         goal = leader.status() if leader else None
         status = node.status()
@@ -333,15 +337,15 @@ class Tour:
         say(f"   {len(self.writer.unknown)} writes had an unknown outcome: there, or not.")
 
     def stop(self) -> None:
-        """End all processes."""
+        """Stop the writer and all node processes."""
         self.writer.stop()
         for node in self.nodes:
-            node.ask_to_stop()  # all at once: each takes its time
+            node.ask_to_stop()  # signal all nodes first, so that they shut down in parallel
         for node in self.nodes:
             node.wait_for_end()
 
     def keep(self) -> None:
-        """Tell how to go on by hand."""
+        """Print commands that the user can try against the running cluster."""
         node = self.leader() or self.nodes[0]
         other = next(other for other in self.nodes if other is not node)
         say("\nThe cluster is still up. Try:")
@@ -357,7 +361,7 @@ class Tour:
 
 
 def main() -> int:
-    """Run the tour; with KEEP=1 in the environment leave the cluster up."""
+    """Run the demo. If KEEP=1 is set in the environment, leave the cluster running afterwards."""
     keep = os.environ.get("KEEP", "") not in ("", "0")
     folder = Path(tempfile.mkdtemp(prefix="raft-demo-"))
     tour = Tour(folder)
