@@ -1,1 +1,1 @@
-"""Measurements; none of them is a test."""
+"""Performance benchmarks. They are not part of the test suite."""

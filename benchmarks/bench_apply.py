@@ -1,8 +1,8 @@
-"""Commands a second through three durable processes, side by side with others: `make bench`.
+"""Compare the write throughput of a durable three-node cluster with other systems: `make bench`.
 
-The systems take turns, and each round starts new clusters on loopback. All ratios are of one
-round: on shared machines only those mean much. Medians and the spread over the rounds are printed,
-with the disk's own fsync beside them.
+Each round starts a new loopback cluster for each system in turn. Ratios are computed within a
+round, because absolute numbers are unreliable on a shared machine. The output shows the median and
+range over all rounds, and the disk's fsync latency.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ _STOP_SECONDS = 20.0
 
 
 class Load(NamedTuple):
-    """What is asked of a leader: `8`, `o1024` (outstanding), `verify_leader:64`, `lease:64`.
+    """A workload, such as `8` (callers), `o1024` (outstanding), `verify_leader:64` or `lease:64`.
 
-    `follower/call:64` asks another node. `client/call:64` asks the leader from another process.
-    `busy/8` has another thread of the leader's process compute all the time.
+    `follower/call:64` submits through a follower. `client/call:64` submits to the leader from a
+    separate process. `busy/8` adds a CPU-bound thread to the leader's process.
     """
 
     do: str
@@ -50,7 +50,7 @@ class Load(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Load:
-        """Read a load from the command line."""
+        """Parse a workload specification from the command line."""
         place, _, rest = text.rpartition("/")
         operation, _, count = rest.rpartition(":")
         if count.startswith("o"):
@@ -64,22 +64,25 @@ class Load(NamedTuple):
 
 
 class Result(NamedTuple):
-    """What one load has shown in one round: percentiles in ms, the rest for each operation."""
+    """The measurements of one workload in one round.
+
+    Latency percentiles are in milliseconds. CPU time and context switches are per operation.
+    """
 
     rate: float
     p50: float
     p99: float
     p999: float
     leader_cpu: float  # microseconds
-    cpu: float  # microseconds, of all three processes
-    switches: float  # of the leader, voluntary
+    cpu: float  # microseconds, summed over all nodes
+    switches: float  # voluntary context switches in the leader's process
 
 
 class Node:
-    """The parent's end of one process that takes orders."""
+    """A handle to a benchmark subprocess that is controlled with JSON requests on its stdin."""
 
     def __init__(self, *command: str) -> None:
-        # As on a server, Python may keep the byte code: compiling it would double each start.
+        # Allow bytecode caching, as in production. Recompiling would double the startup time.
         environment = {k: v for k, v in os.environ.items() if k != "PYTHONDONTWRITEBYTECODE"}
         self.child = subprocess.Popen(
             command,
@@ -90,7 +93,7 @@ class Node:
         )
 
     def ask(self, **order: Any) -> Any:
-        """Send an order and return the answer."""
+        """Send a JSON request to the subprocess, and block until it responds."""
         assert self.child.stdin is not None
         assert self.child.stdout is not None
         self.child.stdin.write(json.dumps(order) + "\n")
@@ -101,7 +104,7 @@ class Node:
         return json.loads(line)
 
     def stop(self) -> None:
-        """End the process."""
+        """Ask the subprocess to exit, and kill it if it does not exit in time."""
         try:
             self.child.communicate(timeout=_STOP_SECONDS)  # closes its standard input
         except subprocess.TimeoutExpired:
@@ -112,7 +115,7 @@ class Node:
 def measure(
     system: System, loads: Sequence[Load], seconds: float, size: int, folder: Path, count: int = 3
 ) -> dict[Load, Result]:
-    """Start some nodes, put each load that they can do on the leader, and end them."""
+    """Start a cluster of `count` nodes, run each workload that it supports, and stop it."""
     loads = [load for load in loads if system.can(load.operation, load.place)]
     addresses = {f"n{i}": free_address() for i in range(count)}
     told = (*system.command, "--addresses", json.dumps(addresses))
@@ -166,7 +169,7 @@ def measure(
 
 
 def measure_fsync(folder: Path, count: int = 200) -> float:
-    """Return the median of write and fdatasync of 4 KiB over a file that is there, in ms."""
+    """Return the median time, in ms, to overwrite 4 KiB of an existing file and fdatasync it."""
     waits = []
     with (folder / "fsync").open("wb") as file:
         file.write(bytes(4096))
@@ -179,11 +182,11 @@ def measure_fsync(folder: Path, count: int = 200) -> float:
     return statistics.median(waits) * 1e3
 
 
-Rounds = dict[str, list[dict[Load, Result]]]  # by system
+Rounds = dict[str, list[dict[Load, Result]]]  # system name -> results of each round
 
 
 def show(rounds: Rounds, loads: Sequence[Load]) -> None:
-    """Print a table for each load, of the systems that can do it."""
+    """Print one table per workload, with a row for each system that supports it."""
     for load in loads:
         able = {name: results for name, results in rounds.items() if load in results[0]}
         if not able:
@@ -268,7 +271,7 @@ def main() -> None:
 
 
 def write_json(path: Path, rounds: Rounds) -> None:
-    """Write what each round has shown."""
+    """Write the results of every round to a JSON file."""
     plain = {
         name: [{str(load): result._asdict() for load, result in r.items()} for r in results]
         for name, results in rounds.items()

@@ -1,10 +1,10 @@
-"""How many requests a second the processes of a web server get through the node of their host.
+"""Measure the request throughput of web server processes that share their host's node.
 
     python -m benchmarks.bench_clients --beside redis,postgres,etcd
 
-Three nodes on this machine serve `raft.shared`, with default settings. Four processes use the
-leader's with 16 threads each, and so do they with other systems. Then there are more connections,
-and more open requests. The reads ask for keys that do not exist.
+Three local nodes serve `raft.shared` with default settings. Four processes with 16 threads each
+send requests to the leader, and then to each of the other systems. Further runs increase the number
+of connections and of concurrent requests. Reads use keys that do not exist.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raft.shared import Shared
 from tests.e2e.processes.hosts import ROOT, leader_of, start_hosts
 
 WORKERS = "4 x 16 threads"
-LOADS = {  # processes, clients, threads
+LOADS = {  # name -> (processes, clients per process, threads per client)
     WORKERS: (4, 1, 16),
     "200 connections": (4, 50, 1),
     "300 connections": (4, 75, 1),
@@ -41,7 +41,7 @@ OPERATIONS = ("count", "set", "read", "local read")
 
 
 def use_shared(client: RaftClient) -> Operations:
-    """Return what the threads of a client can do."""
+    """Return the `raft.shared` operations to benchmark, by name."""
     shared = Shared(client, timeout=PATIENCE)
     values, copies = shared.dict("d"), shared.dict("d", is_consistent=False)
     counter = shared.counter("c")
@@ -54,7 +54,11 @@ def use_shared(client: RaftClient) -> Operations:
 
 
 def be_process(address: str, clients: int, threads: int, operation: str, seconds: float) -> None:
-    """Tell when all have had an answer; then work as told, and print what each request took."""
+    """Run one load-generating subprocess, and print its request count, latencies and errors.
+
+    The process prints "ready" once every thread has completed a warm-up request, and starts
+    measuring when it reads a line from stdin.
+    """
     found: list[float] = []
     errors: list[str] = []
     ready = threading.Barrier(clients * threads + 1)
@@ -70,7 +74,7 @@ def be_process(address: str, clients: int, threads: int, operation: str, seconds
             while (began := time.monotonic()) < end:
                 ask(key)
                 mine.append(time.monotonic() - began)
-        except Exception as error:  # noqa: BLE001 - it is counted
+        except Exception as error:  # noqa: BLE001 - errors are counted and reported
             errors.append(repr(error))
             ready.abort()
         found.extend(mine)
@@ -96,7 +100,7 @@ def be_process(address: str, clients: int, threads: int, operation: str, seconds
 
 
 def measure(address: str, load: str, operation: str, seconds: float) -> str:
-    """Return a line with the requests a second, the milliseconds of one, and the errors."""
+    """Run one workload, and return a line with its throughput, latency and error count."""
     processes, clients, threads = LOADS[load]
     program = [sys.executable, "-m", "benchmarks.bench_clients", "--seconds", str(seconds)]
     program += ["--be", address, str(clients), str(threads), operation]
@@ -113,7 +117,7 @@ def measure(address: str, load: str, operation: str, seconds: float) -> str:
         output.readline()
     for order, _ in pipes:
         assert order is not None
-        with suppress(BrokenPipeError):  # it has failed, and says why
+        with suppress(BrokenPipeError):  # the worker failed, and its output has the error
             order.write("go\n")
             order.close()
     for worker, (_, output) in zip(workers, pipes, strict=True):
@@ -128,7 +132,7 @@ def measure(address: str, load: str, operation: str, seconds: float) -> str:
 
 
 def main() -> None:
-    """Measure, or be one of the processes."""
+    """Run the benchmark, or act as a load-generating subprocess if `--be` is given."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--rounds", type=int, default=3)

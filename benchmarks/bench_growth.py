@@ -1,10 +1,10 @@
-"""Whether a cluster stays as fast, and as small, while its log grows, and when the log is cut.
+"""Measure throughput and memory use as the log grows, and latency while it is compacted.
 
     python -m benchmarks.bench_growth --entries 5000000
 
-Three durable processes take no snapshot until the log has so many entries. On the way there, loads
-show the speed. Then the leader takes a snapshot and deletes the log, while 8 callers in another
-process write.
+A durable three-node cluster runs without snapshots until its log reaches the given number of
+entries, and its throughput is measured along the way. The leader then takes a snapshot and compacts
+its log, while 8 callers in another process keep writing.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ LOADS: tuple[dict[str, Any], ...] = (
     {"do": "callers", "count": 64, "bytes": 100},
     {"do": "outstanding", "count": 1024, "bytes": 100},
 )
-_SECONDS = 1.5  # of each load
-_TIMES = 5  # that each is put on the cluster
-_PIECE = 10.0  # seconds of load in which the log is cut
-_PATIENCE = 600.0  # seconds
+_SECONDS = 1.5  # duration of each workload
+_TIMES = 5  # repetitions of each workload
+_PIECE = 10.0  # seconds per latency sample around log compaction
+_PATIENCE = 600.0  # maximum seconds to wait for compaction
 
 
 def show_speed(cluster: Cluster) -> None:
-    """Print the median of each load, and the size of the leader's process and file."""
+    """Print each workload's median throughput, and the leader's memory use and database size."""
     name = cluster.leader()
     node = cluster.nodes[name]
     entries = node.ask(do="applied")
@@ -56,7 +56,7 @@ def show_speed(cluster: Cluster) -> None:
 
 
 def cut(cluster: Cluster) -> None:
-    """Print how long writes took before the log is cut, and while it is."""
+    """Compact the leader's log, and print the write latency before, during and after."""
     leader = cluster.leader()
     client = Node(
         sys.executable, "-m", "benchmarks.client", f"unix://{cluster.folder / leader / SOCKET}"

@@ -1,8 +1,9 @@
-"""Whether this library is still as fast beside hashicorp/raft as it was: `make bench-quick`.
+"""Check for throughput regressions relative to hashicorp/raft: `make bench-quick`.
 
-The systems take turns, as in `make bench`, for two minutes. The ratios are compared with those in
-`ratios.json`, which `--record` writes. A ratio that is lower by a quarter is called slower, and the
-exit status is 1 then. Machines that others use at the same time give other ratios: look twice.
+The systems run alternately for about two minutes, as in `make bench`. The throughput ratios are
+compared with those in `ratios.json`, which `--record` writes. The exit status is 1 if a ratio has
+dropped by more than a quarter. Results are noisy on a shared machine, so rerun to confirm a
+regression.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from benchmarks.bench_apply import Load, measure
 from benchmarks.systems import REFERENCE, prepare
 
 RATIOS = Path(__file__).with_name("ratios.json")
-# What each load is compared with: Go's default of 64 entries a message is slow with many commands.
+# The baseline system for each workload. With many outstanding commands, hashicorp/raft is slow at
+# its default of 64 entries per message, so that baseline uses 512.
 LOADS = {
     "1": REFERENCE,
     "8": REFERENCE,
@@ -33,7 +35,7 @@ _SLOWER = 0.75
 
 
 def ratios() -> dict[str, float]:
-    """Return the median ratio for each load."""
+    """Return the median ratio of this library's throughput to the baseline's, for each workload."""
     folder = Path(tempfile.mkdtemp(prefix="raft-bench-"))
     found: dict[str, list[float]] = {load: [] for load in LOADS}
     try:
@@ -54,7 +56,7 @@ def ratios() -> dict[str, float]:
 
 
 def main() -> int:
-    """Measure, and compare or record."""
+    """Measure the ratios, and compare them with `ratios.json` or record them there."""
     parser = argparse.ArgumentParser(prog="make bench-quick", description=__doc__)
     parser.add_argument("--record", action="store_true", help="write the ratios to ratios.json")
     options = parser.parse_args()

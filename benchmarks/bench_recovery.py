@@ -1,8 +1,9 @@
-"""How long three durable processes take to recover, side by side with hashicorp/raft.
+"""Compare the recovery times of a durable three-node cluster with those of hashicorp/raft.
 
     python -m benchmarks.bench_recovery
 
-The systems take turns. Each round kills the leader, then restarts a follower in several states.
+The systems run alternately. Each round kills the leader, and then restarts a follower from several
+different states.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ from examples.kv.tour import free_address
 from raft.testing.cluster import wait_for
 
 SYSTEMS = ("ours", "hashicorp/raft, boltdb")
-KILLS = 4  # of the leader, in each round
-PATIENCE = 120.0  # seconds
-_ABSENCE = 15.0  # seconds
-_BATCH = 1.0  # seconds of load between two looks at how many entries there are
+KILLS = 4  # how many times the leader is killed per round
+PATIENCE = 120.0  # seconds to wait for the cluster to recover
+_ABSENCE = 15.0  # seconds for which a follower stays down while writes continue
+_BATCH = 1.0  # seconds of writing between checks of the log length
 
 
 class Cluster:
-    """Three processes that can be killed and started again, each by a command of its own."""
+    """A cluster of subprocesses that can be killed and restarted, each with its own command."""
 
-    write_seconds = 1.0  # that a write may take before another process is asked
+    write_seconds = 1.0  # timeout for a probe write, after which the next node is tried
 
     def __init__(
         self, folder: Path, *commands: tuple[str, ...], addresses: Sequence[str] = ()
@@ -42,12 +43,12 @@ class Cluster:
         self.addresses = dict(zip(self.commands, places, strict=True))
         self.folder = folder
         self.nodes: dict[str, Node] = {}
-        self.writes = Counter[str]()  # of `leader`, by what has become of them
+        self.writes = Counter[str]()  # the probe writes made by `leader`, counted by outcome
         for name in self.addresses:
             self.start(name)
 
     def start(self, name: str, *options: str) -> None:
-        """Start a process over its folder."""
+        """Start a node's process, reusing any existing data in its data directory."""
         told = ("--addresses", json.dumps(self.addresses), "--node", name)
         where = ("--folder", str(self.folder / name))
         self.nodes[name] = Node(*self.commands[name], *told, *where, *options)
@@ -58,17 +59,17 @@ class Cluster:
         self.start(name, *options)
 
     def kill(self, name: str) -> None:
-        """End a process as `kill -9` does."""
+        """Kill a node's process with SIGKILL."""
         child = self.nodes.pop(name).child
         child.kill()
         child.communicate()
 
     def leader(self) -> str:
-        """Return who leads, as soon as somebody takes a write."""
+        """Wait until a node accepts a write, and return that node's name."""
         return str(wait_for(self._write, PATIENCE, "a leader that takes a write"))
 
     def _write(self) -> str:
-        """Try to write by each process; return by which one it worked, or nothing."""
+        """Try a write on each node. Return the name of the first to accept it, or "" if none."""
         for name, node in self.nodes.items():
             outcome = node.ask(do="write", seconds=self.write_seconds)
             self.writes[outcome] += 1
@@ -77,43 +78,43 @@ class Cluster:
         return ""
 
     def change(self, **order: str) -> str:
-        """Give the leader an order to change the members; return why it failed, or nothing."""
+        """Retry a membership change on the leader. Return the last error, or "" on success."""
         until, refusal = time.monotonic() + PATIENCE, "no time"
         while time.monotonic() < until and refusal:
             refusal = str(self.nodes[self.leader()].ask(**order))
         return refusal
 
     def follower(self) -> str:
-        """Return one that does not lead."""
+        """Return the name of a node that is not the leader."""
         return min(self.nodes.keys() - {self.leader()})
 
     def catch_up(self, name: str) -> None:
-        """Wait until a process has applied what the leader has."""
+        """Wait until the named node reaches the leader's current applied index."""
         upto = self.nodes[self.leader()].ask(do="applied")
         node = self.nodes[name]
         wait_for(lambda: node.ask(do="applied") >= upto, PATIENCE, f"{name} to catch up")
 
     def fill(self, entries: int) -> None:
-        """Write until the log has so many entries."""
+        """Write commands until the leader's applied index reaches `entries`."""
         leader = self.nodes[self.leader()]
         while leader.ask(do="applied") < entries:
             leader.ask(do="outstanding", count=1024, seconds=_BATCH, bytes=100)
 
     def stop(self) -> None:
-        """End all processes."""
+        """Stop all node processes."""
         for node in self.nodes.values():
             node.stop()
 
 
 def timed(action: Callable[[], object]) -> float:
-    """Return how many seconds something takes."""
+    """Call `action`, and return its duration in seconds."""
     began = time.monotonic()
     action()
     return time.monotonic() - began
 
 
 def measure(cluster: Cluster, entries: int) -> dict[str, list[float]]:
-    """Have a cluster recover from one thing after the other."""
+    """Run each failure scenario, and return the recovery times in seconds, by scenario."""
     waits = []
     for _ in range(KILLS):
         leader = cluster.leader()

@@ -41,7 +41,7 @@ shared = Shared()
 
 
 def task(steps: int) -> None:
-    """Do so many steps."""
+    """Run `steps` trivial steps."""
     for _ in range(steps):
         step(int)
 
@@ -50,7 +50,7 @@ shared.durable(task)
 
 
 def _seconds(crew: Crew) -> float:
-    """Return the processor time of all nodes and workers, and of this process."""
+    """Return the total CPU time of all nodes, all workers and this process, in seconds."""
     ticks = 0
     for process in [each.process for each in crew.hosts] + [
         each.process for each in crew.processes
@@ -69,7 +69,7 @@ class Cost(NamedTuple):
 
 
 def on_hosts(crew: Crew, rounds: int) -> list[str]:
-    """Print the median rate and cost of each case. The cases take turns in each round."""
+    """Print the median rate and cost of each case. The cases alternate within each round."""
     leader = until(partial(leader_of, crew.hosts))
     parts = crew.shared(next(host for host in crew.hosts if host is not leader))
     client = RaftClient(leader.address)
@@ -123,7 +123,7 @@ def on_hosts(crew: Crew, rounds: int) -> list[str]:
 
 
 class Machine:
-    """A state machine with sleeping runs of three steps each."""
+    """A standalone state machine, preloaded with `sleepers` sleeping runs of three steps each."""
 
     def __init__(self, sleepers: int) -> None:
         self.table, self.index = Table(), 0
@@ -133,17 +133,17 @@ class Machine:
             self.run(3, "waiting", "sleep")
 
     def apply(self, data: bytes) -> Any:
-        """Apply a command, a microsecond after the one before."""
+        """Apply a command, with a timestamp one microsecond after that of the previous command."""
         self.index += 1
         stamp = 1_700_000_000 * SECOND + 1000 * self.index
         return self.table.apply(Log(self.index, 1, LogType.COMMAND, data, b"", stamp))
 
     def do(self, *command: Any) -> Any:
-        """Apply a command about runs."""
+        """Encode and apply a durable-function command."""
         return self.apply(RUNS_MARK + dump_value(command))
 
     def run(self, steps: int = 0, state: str = "done", alarm: str = "") -> None:
-        """Take a run from its start to its end, or its sleep."""
+        """Apply the commands of one run: start it, record its steps, and report `state`."""
         number = self.do("start", "task", "", b"", dump_value([[17, 900], {}]), 0, 0, 0, 0)
         self.do("next", -1, None)
         token = self.table.items.version
@@ -157,7 +157,7 @@ class Machine:
 
 
 def beside_sleepers(sleepers: int) -> None:
-    """Print what the state machine takes for a task and for a write, as a ratio, too."""
+    """Print how much `sleepers` sleeping runs increase the CPU time of a run and of a write."""
     empty, full = Machine(0), Machine(sleepers)
     gc.collect()
     for name, work in (("a task", Machine.run), ("a write", Machine.write)):
@@ -176,7 +176,7 @@ def beside_sleepers(sleepers: int) -> None:
 
 
 def main(rounds: int = 5) -> int:
-    """Print all figures."""
+    """Run the cluster and state machine benchmarks, and return the exit status."""
     print(describe_python())
     status = check("bench-runs", partial(on_hosts, rounds=rounds))
     tracemalloc.start()

@@ -1,9 +1,10 @@
-"""What `set` of a shared dict costs: beside a bare `call`, and beside a thousand watchers.
+"""Measure the latency of a shared dict's `set`, against a plain `call` and with 1,000 watchers.
 
     python -m benchmarks.bench_shared
 
-Three hosts on this machine, with default settings. `set` and `call` take turns, with equal bytes.
-Then 16 processes have 1,000 watchers together: each of another key, or all of the key that is set.
+Three local nodes run with default settings. First, `set` and `call` alternate with commands of
+equal size. Then 16 processes run 1,000 watchers in total, which watch either one key each or all
+the key that is being set.
 """
 
 from __future__ import annotations
@@ -30,37 +31,37 @@ from raft.shared.fsm.machine import MARK
 from tests.e2e.processes.hosts import ROOT, leader_of, start_hosts
 
 PROCESSES, WATCHERS = 16, 1000
-SETTLE = 20.0  # seconds until all processes have begun, on two cores
-TURN = 10  # writes while the watchers run, then as many while they do not
-PAUSE = 0.5  # seconds between two writes: the watchers have heard of the one before then
+SETTLE = 20.0  # seconds for all watcher processes to start on a two-core machine
+TURN = 10  # writes per phase; phases alternate between running and paused watchers
+PAUSE = 0.5  # seconds between writes, so that watchers finish handling the previous one
 VALUE = "x" * 100
 QUANTILES = ("  median       ", "  fastest tenth")
 
 
 class Nothing:
-    """Applies the bare calls."""
+    """A no-op state machine that handles the baseline `call` commands."""
 
     def apply(self, log: Log) -> int:
-        """Return what `set` would."""
+        """Return the entry's index, which matches the result of `set`."""
         return log.index
 
     def snapshot(self) -> bytes:
-        """Return nothing."""
+        """Return an empty snapshot."""
         return b""
 
     def restore(self, _: object) -> None:
-        """Restore nothing."""
+        """Do nothing, because there is no state to restore."""
 
 
 def make_node() -> Raft:
-    """Start the node of a host, for `raft serve`."""
+    """Start this host's node. `raft serve` calls this factory."""
     members = dict(each.split("=") for each in os.environ["MEMBERS"].split(","))
     machine = SharedMachine(Nothing())
     return open_node(os.environ["FOLDER"], machine, os.environ["HOST"], members)
 
 
 def watch(address: str, first: int, count: int, prefix: str) -> None:
-    """Be a process with so many watchers, until it is killed."""
+    """Run `count` watcher threads until this process is killed."""
     watched = Shared(address, timeout=60.0).dict("watched")
 
     def follow(number: int) -> None:
@@ -73,19 +74,19 @@ def watch(address: str, first: int, count: int, prefix: str) -> None:
 
 
 def milliseconds(write: Callable[[], object]) -> float:
-    """Return how long a write takes."""
+    """Call `write`, and return its duration in milliseconds."""
     began = time.perf_counter()
     write()
     return 1000 * (time.perf_counter() - began)
 
 
 def quantiles(times: list[float]) -> tuple[float, float]:
-    """Return the median, and what the machine's other work has hardly touched."""
+    """Return the median and the 10th percentile, which is less affected by background load."""
     return statistics.median(times), statistics.quantiles(times, n=10)[0]
 
 
 def start_watchers(address: str, prefix: str) -> list[subprocess.Popen[bytes]]:
-    """Start all processes with watchers."""
+    """Start the subprocesses that run the watchers."""
     each = WATCHERS // PROCESSES + 1
     program = [sys.executable, "-m", "benchmarks.bench_shared", "--watch", address]
     return [
@@ -95,7 +96,7 @@ def start_watchers(address: str, prefix: str) -> list[subprocess.Popen[bytes]]:
 
 
 def beside_a_call(address: str, count: int) -> None:
-    """Print how much longer `set` takes; the two take turns."""
+    """Print the latency of `set` relative to a plain `call`, alternating between the two."""
     prices, client = Shared(address, timeout=60.0).dict("prices"), RaftClient(address)
     command = dump_value(["set", "dict/prices", {"tea": dump_value(VALUE)}, None, None])
     command = b"-" * len(MARK) + command
@@ -110,7 +111,7 @@ def beside_a_call(address: str, count: int) -> None:
 
 
 def beside_watchers(address: str, count: int, prefix: str) -> None:
-    """Print how much longer `set` takes while watchers run than while their processes stand."""
+    """Print the latency of `set` with the watcher processes running and with them paused."""
     watched = Shared(address, timeout=60.0).dict("watched")
     processes = start_watchers(address, prefix)
     found: dict[signal.Signals, list[float]] = {signal.SIGSTOP: [], signal.SIGCONT: []}
@@ -120,7 +121,8 @@ def beside_watchers(address: str, count: int, prefix: str) -> None:
             for state, times in found.items():
                 for process in processes:
                     process.send_signal(state)
-                # After these a process has one question for all its watchers, or none.
+                # After these updates, a running process has one pending query for all its watchers,
+                # and a paused process has none.
                 for _ in range(3):
                     watched.update({f"k{number:04}": VALUE for number in range(WATCHERS)})
                     time.sleep(1.0)
@@ -141,7 +143,7 @@ def beside_watchers(address: str, count: int, prefix: str) -> None:
 
 
 def main() -> None:
-    """Measure, or be a process with watchers."""
+    """Run the benchmark, or act as a watcher subprocess if `--watch` is given."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--count", type=int, default=1000, help="of writes of each kind")
     parser.add_argument("--watch", nargs=4, help=argparse.SUPPRESS)
@@ -152,7 +154,8 @@ def main() -> None:
     folder = Path(tempfile.mkdtemp(prefix="raft-bench-"))
     hosts = start_hosts(folder, "benchmarks.bench_shared:make_node")
     try:
-        Shared(hosts[0].address, timeout=60.0).counter("begin").add()  # there is a leader
+        # Wait until a leader is elected.
+        Shared(hosts[0].address, timeout=60.0).counter("begin").add()
         address = (leader_of(hosts) or hosts[0]).address
         beside_a_call(address, options.count)
         for prefix in ("", "k0000"):

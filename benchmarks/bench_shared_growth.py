@@ -1,10 +1,9 @@
-"""What commands cost the state machine of the shared parts beside little and beside much.
+"""Measure how the cost of `raft.shared` commands scales with the amount of stored data.
 
     python -m benchmarks.bench_shared_growth
 
-Processor time in milliseconds, the least of three, and the same beside ten times as much. No figure
-may grow with what else is stored, except where a command concerns all of it. An earlier checkout
-takes part by PYTHONPATH.
+Each row shows the CPU time in milliseconds (best of three) at size N and at ten times that size.
+The cost must not grow with the size, unless the command touches all of the data.
 """
 
 from __future__ import annotations
@@ -19,38 +18,38 @@ from raft.interfaces import take_view
 from raft.shared.fsm.machine import MARK, Table
 from raft.types import Log, LogType
 
-TIMES = 20  # that a quick command is done, to have a mean
+TIMES = 20  # repetitions over which a fast command's cost is averaged
 
 
 class Machine:
-    """A table, and the log that it applies."""
+    """Drives the shared state machine directly with synthetic log entries."""
 
     def __init__(self) -> None:
         self.table, self.index, self.now = Table(), 0, 1_700_000_000 * 10**9
 
     def do(self, *command: Any, client: int = 0, after: float = 0.0) -> Any:
-        """Apply a command of a client, after so many seconds."""
+        """Advance the log clock by `after` seconds, and apply a command from `client`."""
         self.index, self.now = self.index + 1, self.now + round(after * 1e9) + 1000
         session, data = b"once/n1/%d-aa/1/1" % client, MARK + dump_value(list(command))
         return self.table.apply(Log(self.index, 1, LogType.COMMAND, data, session, self.now))
 
     def ask(self, *question: Any) -> Any:
-        """Answer a question."""
+        """Run a read-only query against the state machine."""
         return self.table.query(MARK + dump_value(list(question)))
 
     def fill(self, count: int, ttl: float | None = None) -> None:
-        """Set so many keys of a dict."""
+        """Store `count` keys in a shared dict."""
         for first in range(0, count, 1000):
             some = {f"k{n:07}": b"x" for n in range(first, min(count, first + 1000))}
             self.do("set", "dict/d", some, ttl, None)
 
     def cost(self, *command: Any, **more: Any) -> float:
-        """Return what a command costs that can be repeated."""
+        """Return the mean CPU time of a repeatable command, in milliseconds."""
         return spent(lambda _: self.do(*command, **more), TIMES)
 
 
 def spent(work: Callable[[int], object], times: int = 1) -> float:
-    """Return milliseconds for each time."""
+    """Call `work` repeatedly, and return the mean CPU time per call in milliseconds."""
     began = time.process_time()
     for number in range(times):
         work(number)
@@ -58,20 +57,20 @@ def spent(work: Callable[[int], object], times: int = 1) -> float:
 
 
 def set_key(machine: Machine, count: int) -> float:
-    """Set a key of a dict with so many."""
+    """Set one key in a dict of N keys."""
     machine.fill(count)
     return machine.cost("set", "dict/d", {"k0000001": b"1"}, 60.0, None)
 
 
 def list_prefix(machine: Machine, count: int) -> float:
-    """Ask for ten keys of a dict with so many."""
+    """List ten keys by prefix in a dict of N keys."""
     machine.fill(count)
     machine.ask("list", "dict/d", "k000003", "", 10)
     return spent(lambda _: machine.ask("list", "dict/d", "k000003", "", 10), TIMES)
 
 
 def fill_queue(machine: Machine, count: int) -> None:
-    """Have items in a queue, a tenth of them taken."""
+    """Put `count` items in a queue, and lease a tenth of them."""
     for _ in range(count):
         machine.do("put", "queue/q", b"\x01")
     for number in range(count // 10):
@@ -79,27 +78,27 @@ def fill_queue(machine: Machine, count: int) -> None:
 
 
 def take_item(machine: Machine, count: int) -> float:
-    """Take from a queue with so many items."""
+    """Take an item from a queue of N items."""
     fill_queue(machine, count)
     machine.do("take", "queue/q", b"x", 600.0, 0)
     return machine.cost("take", "queue/q", b"y", 600.0, 0)
 
 
 def put_back(machine: Machine, count: int) -> float:
-    """Put an item back there."""
+    """Return a leased item to a queue of N items."""
     fill_queue(machine, count)
     return spent(lambda n: machine.do("leave", b"o%d" % n, "queue/q"), TIMES)
 
 
 def end_client(machine: Machine, count: int) -> float:
-    """End a client beside so many locks of others."""
+    """Close a client's session while N clients hold locks."""
     for number in range(count):
         machine.do("take", f"lock/{number}", b"o%d" % number, 600.0, 1, client=number)
     return spent(lambda n: machine.do("leave", b"n1/%d-aa" % n), TIMES)
 
 
 def change_beside_watchers(machine: Machine, count: int) -> float:
-    """Change a key while so many wait for others."""
+    """Set a key while N watchers wait on other keys."""
     machine.fill(10)
     version = machine.table.items.version
     asked = [machine.ask("watch", "dict/d", f"w{n}", version) for n in range(count)]
@@ -110,31 +109,31 @@ def change_beside_watchers(machine: Machine, count: int) -> float:
 
 
 def exceed(machine: Machine, count: int) -> float:
-    """Exceed the limit of a cache with so many keys, which drops 1,000 then."""
+    """Overflow a cache of N keys, which evicts 1,000 of them."""
     machine.fill(count)
     return spent(lambda _: machine.do("set", "dict/d", {"n": b"1"}, None, None, count, 1000))
 
 
 def clear(machine: Machine, count: int) -> float:
-    """Delete all keys of a dict: this grows with them."""
+    """Delete all N keys of a dict: the cost is expected to grow with N."""
     machine.fill(count)
     return spent(lambda _: machine.do("delete", "dict/d", None, None))
 
 
 def expire(machine: Machine, count: int) -> float:
-    """Have so many keys expire at one moment: this grows with them."""
+    """Expire N keys at the same time: the cost is expected to grow with N."""
     machine.fill(count, 5.0)
     return spent(lambda _: machine.do("delete", "", [], None, after=10.0))
 
 
 def begin_snapshot(machine: Machine, count: int) -> float:
-    """Begin a snapshot, which no command overtakes: this grows with the keys."""
+    """Begin a snapshot of N keys: this blocks commands, and is expected to grow with N."""
     machine.fill(count)
     return spent(lambda _: machine.table.snapshot())
 
 
 def hold_interpreter(machine: Machine, count: int) -> float:
-    """Write a snapshot of so many values of a megabyte: the longest time without a pause."""
+    """Write a snapshot of N 1 MB values: returns the longest gap between sink writes."""
     for number in range(count):
         machine.do("set", "dict/d", {str(number): bytes(1_000_000)}, None, None)
     sink = _Sink()
@@ -153,7 +152,7 @@ class _Sink(io.BytesIO):
 
 
 def renew(machine: Machine, count: int) -> float:
-    """Renew a key so often: the number of ends that are remembered, not milliseconds."""
+    """Renew a key N times: returns the number of stored expiry records, not milliseconds."""
     machine.do("set", "dict/d", {"first": b"1"}, 60.0, None)
     for _ in range(count):
         machine.do("set", "dict/d", {"k": b"1"}, 3600.0, None)
@@ -177,7 +176,7 @@ MEASURES: tuple[tuple[Callable[[Machine, int], float], int], ...] = (
 
 
 def main() -> None:
-    """Print a line for each command."""
+    """Print one row for each measurement."""
     for measure, few in MEASURES:
         one, ten = (min(measure(Machine(), count) for _ in range(3)) for count in (few, 10 * few))
         text = (measure.__doc__ or "").partition(":")[0].rstrip(".")

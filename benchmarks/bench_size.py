@@ -1,8 +1,8 @@
-"""How much memory and disk a node needs for the data of the shared parts; on Linux.
+"""Measure how much memory and disk space a node needs to store `raft.shared` data. Linux only.
 
     python -m benchmarks.bench_size
 
-For each row a new node is filled, and takes two snapshots.
+Each row of the output fills a new node with data, and takes two snapshots.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from raft.client import RaftClient
 from raft.shared import Shared
 from tests.e2e.processes.hosts import PATIENCE, Host
 
-LOADS = ((1, 100), (100_000, 100), (10_000, 10_000))  # keys, and bytes of a value
-_BATCH = 500_000  # bytes of a command
+LOADS = ((1, 100), (100_000, 100), (10_000, 10_000))  # (number of keys, bytes per value)
+_BATCH = 500_000  # approximate bytes per update command
 
 
 def measure(folder: Path, keys: int, size: int) -> str:
-    """Return a row of the table."""
+    """Fill a new node with `keys` values of `size` bytes, and return a Markdown table row."""
     host = Host(folder)
     try:
         with (
@@ -47,7 +47,7 @@ def measure(folder: Path, keys: int, size: int) -> str:
 
 
 def main() -> None:
-    """Print the table."""
+    """Print the results as a Markdown table."""
     print("| values | `raft status` shows | peak memory | disk |\n|---|---|---|---|")
     for keys, size in LOADS:
         with tempfile.TemporaryDirectory() as folder:

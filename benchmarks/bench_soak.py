@@ -1,10 +1,10 @@
-"""Whether processes that are never restarted keep their size, under every kind of load.
+"""Soak test: check that long-running nodes do not leak memory, threads or file descriptors.
 
     python -m benchmarks.bench_soak --minutes 120
 
-Three durable processes take some 40 writes a second all the time. Each minute brings a burst of
-commands, reads and forwarded calls, and one event: leadership moves, or a fourth process joins,
-starts again, or leaves. Snapshots are taken as by default.
+A durable three-node cluster handles about 40 writes per second throughout. Each minute adds a burst
+of commands, reads and forwarded calls, and one event: a leadership transfer, or a fourth node
+joining, restarting or leaving. Snapshots use the default settings.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from benchmarks.systems import prepare
 
 MINUTE = 60.0  # seconds
 PAUSE = 0.02  # seconds between two writes, outside the bursts
-BURSTS = (  # what a leader does each minute, and one follower after it
+BURSTS = (  # the workloads that the leader runs each minute
     {"do": "callers", "count": 64, "seconds": 3.0, "bytes": 100},
     {"do": "callers", "count": 8, "seconds": 1.0, "bytes": 16_384},
     {"do": "outstanding", "count": 1024, "seconds": 1.0, "bytes": 100},
@@ -37,16 +37,16 @@ FORWARDED = {"do": "callers", "count": 16, "seconds": 1.0, "bytes": 100, "operat
 
 
 class Sample(NamedTuple):
-    """How large one process is."""
+    """The resource usage of one process at one point in time."""
 
     resident: float  # MB
-    mapped: float  # MB of it that belong to files
+    mapped: float  # MB of resident memory that is file-backed
     threads: int
     descriptors: int
 
     @classmethod
     def of(cls, process: int) -> Sample:
-        """Ask the kernel."""
+        """Read a process's resource usage from /proc."""
         place = Path(f"/proc/{process}")
         lines = dict(line.split(":", 1) for line in (place / "status").read_text().splitlines())
         descriptors = sum(1 for _ in (place / "fd").iterdir())
@@ -55,7 +55,7 @@ class Sample(NamedTuple):
 
 
 def events(cluster: Cluster, command: tuple[str, ...]) -> list[Callable[[], object]]:
-    """Return what happens, one a minute, over and over."""
+    """Return the cluster events that the soak test cycles through, one per minute."""
     guest, members = "guest", set(cluster.nodes)
 
     def transfer() -> None:
@@ -79,7 +79,7 @@ def events(cluster: Cluster, command: tuple[str, ...]) -> list[Callable[[], obje
 
 
 def soak(cluster: Cluster, command: tuple[str, ...], minutes: int) -> dict[str, list[Sample]]:
-    """Load a cluster; return the samples of those that are never restarted."""
+    """Run the soak test, and return per-minute resource samples of the permanent nodes."""
     samples: dict[str, list[Sample]] = {name: [] for name in cluster.nodes}
     for node in cluster.nodes.values():
         node.ask(do="begin", pause=PAUSE)

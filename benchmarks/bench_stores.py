@@ -1,8 +1,8 @@
-"""Single operations of the stores: `make bench-stores`.
+"""Measure the latency of individual store operations: `make bench-stores`.
 
-The operations are those of the original's store benchmarks (BLT-14…23). Indexes begin at 1,
-because 0 is not an index here. Each operation runs for a while on one thread. A durable write costs
-at least one fsync of the disk, which is printed beside it.
+The operations match hashicorp/raft's store benchmarks, except that indexes start at 1, because 0 is
+not a valid index here. Each operation runs repeatedly on one thread. A durable write costs at least
+one fsync, so the disk's fsync latency is also printed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftsqlite import SQLiteStore
 Store: TypeAlias = InmemStore | SQLiteStore
 Operation = Callable[[], object]
 
-_BATCH = 16  # operations between two looks at the clock
+_BATCH = 16  # operations between clock readings
 
 
 def _entry(index: int) -> Log:
@@ -35,31 +35,31 @@ def _nine_entries(store: Store) -> None:
 
 
 def first_index(store: Store) -> Operation:
-    """The first index of nine entries."""
+    """Benchmark `first_index` on a log of nine entries."""
     _nine_entries(store)
     return store.first_index
 
 
 def last_index(store: Store) -> Operation:
-    """The last index of nine entries."""
+    """Benchmark `last_index` on a log of nine entries."""
     _nine_entries(store)
     return store.last_index
 
 
 def get_log(store: Store) -> Operation:
-    """The entry in the middle."""
+    """Benchmark reading the middle entry of a log of nine entries."""
     _nine_entries(store)
     return lambda: store.get_log(5)
 
 
 def store_log(store: Store) -> Operation:
-    """One entry a call, at growing indexes."""
+    """Benchmark appending one entry per call."""
     indexes = itertools.count(1)
     return lambda: store.store_log(_entry(next(indexes)))
 
 
 def store_logs(store: Store) -> Operation:
-    """Three entries a call."""
+    """Benchmark appending three entries per call."""
     firsts = itertools.count(1, 3)
 
     def operate() -> None:
@@ -70,9 +70,9 @@ def store_logs(store: Store) -> Operation:
 
 
 def delete_range(store: Store) -> Operation:
-    """Three entries in every ten indexes; ranges wider than what is there.
+    """Benchmark deleting ranges of ten indexes, each of which contains three entries.
 
-    When all are gone they are stored anew, which counts as one operation of a thousand.
+    After every 1,000 deletions the log is refilled, which counts as one operation.
     """
     blocks: Iterator[int] = iter(())
 
@@ -90,25 +90,25 @@ def delete_range(store: Store) -> Operation:
 
 
 def set_value(store: Store) -> Operation:
-    """A value under a key of one byte; another one each time, or nothing is written."""
+    """Benchmark `set` with a new value each call, because an unchanged value is not written."""
     numbers = itertools.count()
     return lambda: store.set(b"a", b"%d" % next(numbers))
 
 
 def get_value(store: Store) -> Operation:
-    """The same, read."""
+    """Benchmark `get` with a one-byte key and value."""
     store.set(b"a", b"b")
     return lambda: store.get(b"a")
 
 
 def set_uint64(store: Store) -> Operation:
-    """A number; another one each time."""
+    """Benchmark `set_uint64`, with a different value on every call."""
     numbers = itertools.count()
     return lambda: store.set_uint64(b"a", next(numbers))
 
 
 def get_uint64(store: Store) -> Operation:
-    """The same, read."""
+    """Benchmark `get_uint64` on an existing key."""
     store.set_uint64(b"a", 7)
     return lambda: store.get_uint64(b"a")
 
@@ -128,7 +128,7 @@ OPERATIONS: tuple[Callable[[Store], Operation], ...] = (
 
 
 def measure(operate: Operation, seconds: float) -> float:
-    """Return how many microseconds one operation takes."""
+    """Repeat an operation for `seconds`, and return its mean duration in microseconds."""
     operate()
     count = 0
     began = time.perf_counter()
@@ -140,7 +140,7 @@ def measure(operate: Operation, seconds: float) -> float:
 
 
 def run(folder: Path, seconds: float) -> None:
-    """Print the table."""
+    """Measure every operation on both stores, and print the results as a table."""
     print(f"fsync of 4 KiB: p50 {measure_fsync(folder) * 1e3:.0f} us")
     print(f"{'us an operation':<16}{'InmemStore':>12}{'SQLiteStore':>14}")
     for prepare in OPERATIONS:

@@ -1,4 +1,7 @@
-"""A process that uses the node of its host, as a web worker does; takes the orders of a member."""
+"""A load generator that connects to a node through `RaftClient`, as a web worker would.
+
+It accepts the same JSON requests as `benchmarks.member`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from raft.client import RaftClient
 
 
 def main() -> None:
-    """Use the node at a socket file until standard input ends."""
+    """Connect to the socket given on the command line, and handle requests until stdin closes."""
     with RaftClient(sys.argv[1]) as client:
         take_orders(
             lambda: client.leader_with_id()[1],

@@ -1,9 +1,10 @@
-"""What locks, writes and reads do under failures, here and in other systems: docs/compare.md.
+"""Compare how locks, writes and reads behave under failures in this library and other systems.
 
     python -m benchmarks.compare
     python -m benchmarks.compare --systems ours,redis --rounds 1
 
-It needs Linux. A system that is not installed is left out, and the output says so.
+The results are in docs/compare.md. Requires Linux. Systems that are not installed are reported and
+skipped.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ SETTLE = 1.0  # seconds for a client to connect and to queue for a lock
 
 
 class Client:
-    """A process that waits for a lock, and then keeps it."""
+    """A subprocess that acquires a lock and keeps holding it."""
 
     def __init__(self, service: Service, address: str, name: str) -> None:
         program = [sys.executable, "-m", "benchmarks.compare_locks"]
@@ -43,7 +44,10 @@ class Client:
         self.expect("start")
 
     def reports(self, seconds: float) -> bool:
-        """Wait for its next line: first that it has the lock, then that it has lost the lock."""
+        """Return True if the client prints a status line within `seconds`.
+
+        The client prints a line when it starts, when it acquires the lock, and when it loses it.
+        """
         assert self.process.stdout is not None
         while select.select([self.process.stdout], [], [], seconds)[0]:
             line = self.process.stdout.readline()
@@ -54,13 +58,13 @@ class Client:
         return False
 
     def expect(self, what: str) -> None:
-        """Wait for a line that must come."""
+        """Wait for the client's next status line, and raise `TimeoutError` if none arrives."""
         if not self.reports(PATIENCE):
             raise TimeoutError(f"a client did not {what}")
 
 
 def count_syncs(service: Service) -> int:
-    """Return the sync calls of all servers while one client writes, one write after the other."""
+    """Count the disk sync calls of all servers while one client makes sequential writes."""
     if shutil.which("strace") is None:
         raise MissingError("strace is not installed")
     service.write()
@@ -73,7 +77,7 @@ def count_syncs(service: Service) -> int:
             assert strace.stderr is not None
             for _ in pids:
                 line = strace.stderr.readline()
-                if not re.search("attached|No such process", line):  # children come and go
+                if not re.search("attached|No such process", line):  # a child may have exited
                     raise MissingError(f"strace may not attach: {line.strip()}")
             for _ in range(WRITES):
                 service.write()
@@ -92,7 +96,7 @@ def _family(pid: int) -> list[int]:
 
 
 def count_stale_reads(service: Service, reads: int = WRITES) -> int:
-    """Read on a follower after each acknowledged write; the follower is paused for a moment."""
+    """Count the stale reads on a briefly paused follower, reading after each acknowledged write."""
     follower, stale = service.servers[1], 0
     for _ in range(reads):
         follower.send_signal(signal.SIGSTOP)
@@ -105,7 +109,7 @@ def count_stale_reads(service: Service, reads: int = WRITES) -> int:
 
 
 def time_takeover(service: Service, fate: signal.Signals) -> float:
-    """Send a lock's owner a signal; return the seconds until a waiting client has the lock."""
+    """Signal a lock's owner, and return the seconds until a waiting client acquires the lock."""
     name, (first, second) = uuid.uuid4().hex, service.clients()
     owner = Client(service, first, name)
     owner.expect("get a free lock")
@@ -122,7 +126,7 @@ def time_takeover(service: Service, fate: signal.Signals) -> float:
 
 
 def lose_server(service: Service, watch: float) -> str:
-    """Lose the server that granted a lock; tell whether a second client gets the same lock."""
+    """Fail the server that granted a lock, and report whether a second client acquires the lock."""
     name, (first, second) = uuid.uuid4().hex, service.prepare_loss()
     owner = Client(service, first, name)
     if not owner.reports(service.ttl):
@@ -139,13 +143,13 @@ def lose_server(service: Service, watch: float) -> str:
         return f"yes: two owners for {time.monotonic() - began:.1f} s"
     has_given_up = owner.reports(0)
     owner.process.kill()
-    waiter.expect("get the lock at last")  # so it was the owner that kept the waiter out
+    waiter.expect("get the lock at last")  # proves that the owner was blocking it
     return "no, but the owner gave the lock up" if has_given_up else "no"
 
 
 @contextmanager
 def running(name: str, ttl: float) -> Iterator[tuple[Service, str]]:
-    """Yield a system and its versions. Its processes and files are gone afterwards."""
+    """Start a system, and yield it with its version. Remove its processes and files on exit."""
     with tempfile.TemporaryDirectory(prefix="compare") as top, ExitStack() as cleanup:
         folder = Path(top, "s")
         folder.mkdir()
@@ -154,7 +158,7 @@ def running(name: str, ttl: float) -> Iterator[tuple[Service, str]]:
 
 
 def run_trials(service: Service) -> Iterator[str]:
-    """Yield a line for each trial. The last trial costs a server."""
+    """Run the trials, and yield a result line for each. The last trial kills a server."""
     try:
         yield f"syncs for {WRITES} writes: {count_syncs(service)}"
     except MissingError as error:
@@ -177,8 +181,8 @@ def main() -> None:
     names = options.systems.split(",")
     if unknown := set(names) - set(SERVICES):
         parser.error(f"no such system: {', '.join(sorted(unknown))}")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
-    logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # it reports each try to reconnect
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # run the cleanup on SIGTERM too
+    logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # kazoo logs every reconnect attempt
     print(f"{describe_python()}; TTL {options.ttl} s")
     for name in names:
         try:

@@ -1,8 +1,8 @@
-"""A process that takes a lock and keeps it, with the usual client of each system: for `compare`.
+"""The lock-holding subprocess of `benchmarks.compare`. It uses each system's standard client.
 
     python -m benchmarks.compare_locks KIND ADDRESS NAME TTL
 
-It prints a line when it starts to wait, one when it has the lock, and one when it has lost it.
+It prints a line when it starts waiting, when it acquires the lock, and when it loses the lock.
 """
 
 from __future__ import annotations
@@ -17,9 +17,12 @@ from pathlib import Path
 
 from raft.shared import Shared
 
-POLL = 0.1  # seconds between two tries; also the default of redis-py's lock
+POLL = 0.1  # seconds between attempts, matching the default of redis-py's lock
 Renew = Callable[[], object]
-"""Renews the lock, unless a thread of the client does. Raises or returns False if it is lost."""
+"""A function that renews a lock, or only checks it if the client renews in the background.
+
+It raises or returns False if the lock was lost.
+"""
 
 
 def _ours(address: str, name: str, ttl: float) -> Renew:
@@ -50,14 +53,14 @@ def _postgres(address: str, name: str, ttl: float) -> Renew:
             connection = psycopg.connect(address, autocommit=True)
             connection.execute(f"SET idle_session_timeout = {ttl * 1000:.0f}")
             connection.execute("SELECT pg_advisory_lock(hashtext(%s))", [name])
-        except psycopg.OperationalError:  # the server restarts
+        except psycopg.OperationalError:  # the server is restarting
             time.sleep(POLL)
         else:
             return partial(connection.execute, "SELECT 1")
 
 
 def _etcd(address: str, name: str, ttl: float) -> Renew:
-    """Become etcd's own client, which prints a line when it has the lock."""
+    """Replace this process with `etcdctl lock`, which prints a line when it acquires the lock."""
     os.execvp("etcdctl", ["etcdctl", f"--endpoints={address}", "lock", f"--ttl={ttl:.0f}", name])
 
 
@@ -106,7 +109,7 @@ _PACKAGES = {
 def main() -> None:
     """Take the lock, and renew it every third of its TTL."""
     kind, address, name, ttl = sys.argv[1:]
-    if kind in _PACKAGES:  # first, or the import would be timed as part of the takeover
+    if kind in _PACKAGES:  # import now, so that the import is not timed as part of the takeover
         importlib.import_module(_PACKAGES[kind])
     print("waiting", flush=True)
     renew = TAKE[kind](address, name, float(ttl))
@@ -114,7 +117,7 @@ def main() -> None:
     try:
         while renew() is not False:
             time.sleep(float(ttl) / 3)
-    except Exception as error:  # noqa: BLE001 - each has errors of its own
+    except Exception as error:  # noqa: BLE001 - each client has its own errors
         print(repr(error), file=sys.stderr)
     print("lost", flush=True)
 

@@ -1,4 +1,4 @@
-"""What `compare` needs of a system, and how this library provides it."""
+"""The `Service` interface that `benchmarks.compare` tests, and its adapter for this library."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def retry(ask: Callable[[], T | None]) -> T:
             if (answer := ask()) is None:
                 raise TimeoutError("the system did not start")
             return answer
-        except Exception:  # each has errors of its own
+        except Exception:  # each client library has its own exception types
             if time.monotonic() > until:
                 raise
             time.sleep(0.2)
 
 
 def need(package: str) -> Any:
-    """Return a Python package that may not be installed."""
+    """Import an optional package, or raise `MissingError` if it is not installed."""
     try:
         return importlib.import_module(package)
     except ImportError as error:
@@ -46,16 +46,16 @@ def need(package: str) -> Any:
 
 
 def version_of(program: str, option: str = "--version") -> str:
-    """Return the version of a program that may not be installed."""
+    """Return a program's version, or raise `MissingError` if it is not installed."""
     if shutil.which(program) is None:
         raise MissingError(f"{program} is not installed")
     return str(re.findall(r"\d+\.[\d.]+", subprocess.check_output([program, option], text=True))[0])
 
 
 class Service(ABC):
-    """Running servers. After `start`, the leader is the first of `servers` and of `addresses`."""
+    """A system under test. After `start`, the leader is first in `servers` and `addresses`."""
 
-    lock = ""  # the kind of its lock in `compare_locks`, if it has one
+    lock = ""  # the KIND argument of `compare_locks`; empty to skip the lock trials
 
     def __init__(self, folder: Path, ttl: float, cleanup: ExitStack) -> None:
         self.folder, self.ttl, self.cleanup = folder, ttl, cleanup
@@ -69,10 +69,10 @@ class Service(ABC):
 
     @abstractmethod
     def store(self, number: int) -> object:
-        """Write a number at the leader."""
+        """Write `number` to the test key on the leader."""
 
     def read(self) -> int:
-        """Read the number at the second server, in the default way."""
+        """Read the test key from the second server, with the system's default consistency."""
         raise NotImplementedError
 
     def write(self) -> None:
@@ -81,19 +81,19 @@ class Service(ABC):
         self.written += 1
 
     def clients(self) -> Sequence[str]:
-        """Return the addresses for a lock's owner and for the next client: the two followers."""
+        """Return the addresses that the lock's owner and waiter use. Defaults to the followers."""
         return self.addresses[1:]
 
     def prepare_loss(self) -> Sequence[str]:
-        """Prepare `lose_server`; return the addresses of the clients in that trial."""
+        """Prepare for `lose_server`, and return the addresses that the two lock clients use."""
         return self.clients()
 
     def lose_server(self) -> None:
-        """Lose the server that grants locks."""
+        """Simulate a failure of the server that grants locks."""
         self.servers[0].kill()
 
     def spawn(self, *command: str) -> subprocess.Popen[bytes]:
-        """Start a process, which is killed at the end."""
+        """Start a subprocess, and register it to be killed during cleanup."""
         with (self.folder / "output").open("ab") as log:
             pipe = subprocess.PIPE
             process = subprocess.Popen(
@@ -109,7 +109,7 @@ class Service(ABC):
 
 
 class Ours(Service):
-    """Three times `raft serve`, with the clients at their socket files."""
+    """This library: three `raft serve` processes, with clients on their Unix sockets."""
 
     lock = "ours"
     is_consistent = True
@@ -137,7 +137,7 @@ class Ours(Service):
 
 
 class LocalOurs(Ours):
-    """The same with local reads. They do not change the lock, so its trials are not repeated."""
+    """This library with local reads. The lock trials are skipped, because locking is unaffected."""
 
     lock = ""
     is_consistent = False

@@ -1,4 +1,4 @@
-"""The other systems of `compare`: how each is started, written to, read from and lost."""
+"""`Service` adapters for the other systems that `benchmarks.compare` tests."""
 
 from __future__ import annotations
 
@@ -53,7 +53,10 @@ class Redis(Service):
         return [self.addresses[0]] * 2
 
     def prepare_loss(self) -> Sequence[str]:
-        """Make the replica lag. A pause is not enough, because its socket would keep the writes."""
+        """Pause and disconnect the replica, so that it misses the next writes.
+
+        Pausing alone is not enough, because the replica's socket would buffer the writes.
+        """
         self.servers[1].send_signal(signal.SIGSTOP)
         self._primary.client_kill_filter(_type="replica")
         return self.addresses
@@ -66,7 +69,7 @@ class Redis(Service):
 
 
 class CarefulRedis(Redis):
-    """The same with `appendfsync always`, and with `WAIT` after each write."""
+    """Redis with `appendfsync always`, and with `WAIT` after each write."""
 
     lock = "redis-wait"
     options = ("--appendonly", "yes", "--appendfsync", "always")
@@ -76,7 +79,7 @@ class CarefulRedis(Redis):
 
 
 class Postgres(Service):
-    """One server with default settings."""
+    """One Postgres server with default settings."""
 
     lock = "postgres"
 
@@ -109,7 +112,10 @@ class Postgres(Service):
         self.cleanup.callback(self._stop)
 
     def _stop(self) -> None:
-        """Shut down as `pg_ctl restart` does. Our own child may be `runuser`."""
+        """Shut Postgres down as `pg_ctl restart` does.
+
+        The pid is read from the pid file, because the direct child process may be `runuser`.
+        """
         if self.servers[0].poll() is None:
             pid = retry(lambda: int((self.folder / "data/postmaster.pid").read_text().split()[0]))
             os.kill(pid, signal.SIGINT)
@@ -117,7 +123,7 @@ class Postgres(Service):
 
 
 class Etcd(Service):
-    """Three servers with default settings."""
+    """Three etcd servers with default settings."""
 
     lock = "etcd"
 
@@ -197,7 +203,7 @@ class ZooKeeper(Service):
 
 
 class SyncedZooKeeper(ZooKeeper):
-    """The same with `sync` before each read. The trials of the lock are not repeated."""
+    """ZooKeeper with `sync` before each read. The lock trials are skipped."""
 
     lock = ""
 
@@ -207,7 +213,7 @@ class SyncedZooKeeper(ZooKeeper):
 
 
 class Library(Service):
-    """Three members of `make bench`, whose state machines count commands."""
+    """A Raft library, run as three `make bench` nodes whose state machines count commands."""
 
     def _start(self, name: str, *options: str) -> None:
         command = systems.prepare(name, self.folder).command
@@ -235,7 +241,7 @@ class Library(Service):
 
 
 class PySyncObj(Library):
-    """With a journal file. The clients of its lock are nodes without a vote."""
+    """PySyncObj with a journal file. Its lock clients are non-voting nodes."""
 
     lock = "pysyncobj"
 
@@ -248,7 +254,7 @@ class PySyncObj(Library):
 
 
 class Hashicorp(Library):
-    """With raft-boltdb. It has no lock."""
+    """hashicorp/raft with raft-boltdb. It provides no lock, so the lock trials are skipped."""
 
     def start(self) -> str:
         self._start(systems.REFERENCE)

@@ -1,7 +1,7 @@
-"""One node of the benchmark over this library, which takes orders and measures itself.
+"""A benchmark node that uses this library, and generates and measures its own load.
 
-Orders come on standard input and answers leave on standard output, one JSON object a line. The
-members of other systems beside this file take the same orders.
+It reads requests from stdin and writes responses to stdout, as one JSON value per line. The
+benchmark nodes for other systems use the same protocol.
 """
 
 from __future__ import annotations
@@ -33,21 +33,24 @@ from raft.transport import TCPTransport
 from raft.transport.hashicorp import HashicorpTransport
 from raftsqlite import SQLiteStore
 
-PATIENCE = 30.0  # seconds
-SOCKET = "raft.sock"  # in a node's folder, for `benchmarks.client`
-_PIECE = 1 << 20  # bytes of a snapshot
-_PAUSE = 0.002  # seconds between two writes of `Writer`, if its order names no other pause
+PATIENCE = 30.0  # seconds to wait for any one operation
+SOCKET = "raft.sock"  # the socket in a node's data directory that `benchmarks.client` uses
+_PIECE = 1 << 20  # bytes per snapshot read or write
+_PAUSE = 0.002  # default seconds between the writes of `Writer`
 
 Operation = Callable[[bytes], Any]
-"""Does one operation, and waits for it."""
+"""A function that performs one operation, and blocks until it completes."""
 Begin = Callable[[bytes], Callable[[], Any]]
-"""Begins one operation; what it returns waits for the answer."""
+"""A function that submits one operation, and returns a callable that waits for its result."""
 Orders = dict[str, Callable[[dict[str, Any]], Any]]
-"""What is done for each order, with what it says."""
+"""Request handlers by name. Each handler receives the decoded JSON request."""
 
 
 class CountingFSM:
-    """Does next to nothing, so that the library is measured. Its snapshots may be large."""
+    """A minimal state machine that counts commands, so that benchmarks measure only the library.
+
+    `snapshot_bytes` pads its snapshots to simulate a large state.
+    """
 
     def __init__(self, snapshot_bytes: int = 0) -> None:
         self.count = 0
@@ -63,27 +66,27 @@ class CountingFSM:
         return self.count
 
     def snapshot(self) -> CountingFSM:
-        """Return a view: the count as it is."""
+        """Return the state machine itself, which also acts as its own snapshot."""
         return self
 
     def persist(self, sink: SnapshotSink) -> None:
-        """Write the count."""
+        """Write the count to `sink`, followed by the padding."""
         sink.write(b"%-20d" % self.count)
         for _ in range(0, self._padding, _PIECE):
             sink.write(bytes(_PIECE))
 
     def release(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing, because the snapshot holds no resources."""
 
     def restore(self, reader: SnapshotReader) -> None:
-        """Read the count."""
+        """Load the count from a snapshot, and discard the padding."""
         self.count = int(reader.read(20))
         while reader.read(_PIECE):
             pass
 
 
 def arguments() -> argparse.ArgumentParser:
-    """Return the parser of what every member is told."""
+    """Return a parser for the command-line options that all benchmark nodes share."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--node", required=True)
     parser.add_argument("--addresses", type=json.loads, required=True)
@@ -96,7 +99,7 @@ def arguments() -> argparse.ArgumentParser:
 def main(
     kind_of_store: type[SQLiteStore] = SQLiteStore, more: Callable[[Raft], Orders] = lambda _: {}
 ) -> None:
-    """Be one node until standard input ends; it may take `more` orders."""
+    """Run one node until stdin closes. `more` returns additional request handlers."""
     parser = arguments()
     parser.add_argument("--one-core", action="store_true")
     parser.add_argument("--segment-log", action="store_true", help="instead of SQLite for the log")
@@ -110,7 +113,9 @@ def main(
     sys.setswitchinterval(options.switch_interval)
     addresses: dict[str, str] = options.addresses
     first = min(addresses)
-    if options.one_core:  # as docs/performance.md says; the first, which will lead, is alone there
+    # Pin the process as docs/performance.md recommends. The first node becomes the leader, so it
+    # gets a core to itself.
+    if options.one_core:
         cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, {cores[0] if options.node == first else cores[-1]})
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
@@ -155,18 +160,18 @@ def main(
 
 
 class Computation:
-    """A thread of the application that computes and does not wait: it wants the interpreter."""
+    """A CPU-bound application thread that competes with the node for the GIL."""
 
     def __init__(self) -> None:
         self._is_over = threading.Event()
 
     def begin(self) -> None:
-        """Compute until `end`."""
+        """Start the thread, which spins until `end` is called."""
         self._is_over.clear()
         threading.Thread(target=self._run, daemon=True).start()
 
     def end(self) -> None:
-        """Stop."""
+        """Signal the thread to stop."""
         self._is_over.set()
 
     def _run(self) -> None:
@@ -175,7 +180,7 @@ class Computation:
 
 
 class Writer:
-    """Writes all the time, while this node leads."""
+    """A background thread that writes continuously. Its writes succeed only on the leader."""
 
     def __init__(self, node: Raft) -> None:
         self._node = node
@@ -185,14 +190,14 @@ class Writer:
         self.acknowledged = self.unknown = 0
 
     def begin(self, pause: float = _PAUSE) -> None:
-        """Start to write, with a pause of so many seconds after each answer."""
+        """Start writing, and wait `pause` seconds after each write completes."""
         self._pause = pause
         self._thread.start()
 
     def end(self) -> list[int]:
-        """Stop, once the last write has its answer.
+        """Stop writing, and wait for the last write to complete.
 
-        Return how many writes were acknowledged, and how many others may have taken effect.
+        Return the number of acknowledged writes, and the number with an unknown outcome.
         """
         self._is_over.set()
         self._thread.join()
@@ -206,7 +211,7 @@ class Writer:
 
 
 def _others(node: Raft, fsm: CountingFSM) -> Orders:
-    """Return what a node does for `bench_recovery`, `tests.e2e.interop` and `tests.faults.wan`."""
+    """Return the request handlers that the recovery benchmark and the interop and WAN tests use."""
 
     def write(order: dict[str, Any]) -> str:
         try:
@@ -251,7 +256,7 @@ def take_orders(
     begin: Begin,
     others: Mapping[str, Callable[[dict[str, Any]], Any]] = MappingProxyType({}),
 ) -> None:
-    """Carry out what standard input says."""
+    """Handle JSON requests from stdin until it closes, and print each response."""
     for line in sys.stdin:
         order = json.loads(line)
         if order["do"] == "leader":
@@ -272,7 +277,7 @@ def take_orders(
 def measure_callers(
     operation: Operation, count: int, seconds: float, size: int
 ) -> dict[str, float]:
-    """Have threads do one operation after the other, each waiting for its answer."""
+    """Measure throughput and latency with `count` threads that make blocking calls in a loop."""
     command = b"x" * size
     waits: list[list[float]] = [[] for _ in range(count)]
     began = time.monotonic()
@@ -294,7 +299,7 @@ def measure_callers(
 
 
 def measure_outstanding(begin: Begin, count: int, seconds: float, size: int) -> dict[str, float]:
-    """Have one thread keep so many commands unanswered."""
+    """Measure throughput and latency with one thread that keeps `count` commands in flight."""
     command = b"x" * size
     waits: list[float] = []
     pending: deque[tuple[float, Callable[[], Any]]] = deque()
@@ -315,7 +320,7 @@ def measure_outstanding(begin: Begin, count: int, seconds: float, size: int) -> 
 
 
 def summary(waits: list[float], took: float) -> dict[str, float]:
-    """Return operations a second, and percentiles in milliseconds."""
+    """Return the operations per second, and the latency percentiles in milliseconds."""
     waits.sort()
     found = {"rate": len(waits) / took}
     for name, part in (("p50", 0.5), ("p99", 0.99), ("p999", 0.999), ("longest", 1.0)):

@@ -1,7 +1,7 @@
-"""Redis, Postgres and etcd on this machine, as web servers use them: `bench_clients --beside`.
+"""Local Redis, Postgres and etcd servers and their clients, for `bench_clients --beside`.
 
-Each write is on the disk before it is answered, as with this library. Their Python packages are
-`redis`, `psycopg` and `grpcio`.
+Like this library, each server syncs a write to disk before acknowledging it. The clients require
+the `redis`, `psycopg` and `grpcio` packages.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from examples.kv.tour import free_address
 PATIENCE = 60.0  # seconds
 VALUE = "x" * 100
 Operations = dict[str, Callable[[str], object]]
-"""What is done with a key of the caller's own."""
+"""Benchmark operations by name. Each one takes a key that belongs to the calling thread."""
 
 
 def _redis(folder: Path) -> tuple[list[list[str]], str]:
@@ -32,7 +32,7 @@ def _redis(folder: Path) -> tuple[list[list[str]], str]:
 def _postgres(folder: Path) -> tuple[list[list[str]], str]:
     programs = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/bin"))
     user = []
-    if os.geteuid() == 0:  # which Postgres refuses
+    if os.geteuid() == 0:  # Postgres refuses to run as root
         user = ["runuser", "-u", "postgres", "--"]
         shutil.chown(folder, "postgres")
         folder.parent.chmod(0o755)
@@ -64,8 +64,9 @@ _PACKAGES = {"redis": "redis", "postgres": "psycopg", "etcd, 3 nodes": "grpc"}
 
 @contextmanager
 def serving(name: str, folder: Path) -> Iterator[str]:
-    """Run a system; yield its address once it answers."""
-    importlib.import_module(_PACKAGES[name])  # else it would seem that the server never answers
+    """Start the named system, and yield its address once it accepts writes."""
+    # Import the client now, because the retry loop below would hide an ImportError.
+    importlib.import_module(_PACKAGES[name])
     folder.mkdir()
     commands, address = SERVERS[name](folder)
     servers: list[subprocess.Popen[bytes]] = []
@@ -76,7 +77,7 @@ def serving(name: str, folder: Path) -> Iterator[str]:
             try:
                 connect(address)["set"]("first")
                 break
-            except Exception:  # noqa: BLE001 - each has errors of its own
+            except Exception:  # noqa: BLE001 - each client has its own errors
                 threading.Event().wait(0.1)
         yield address
     finally:
@@ -86,7 +87,7 @@ def serving(name: str, folder: Path) -> Iterator[str]:
 
 
 def connect(address: str) -> Operations:
-    """Return what a thread can do; each has a connection of its own."""
+    """Open a new connection to `address`, and return its benchmark operations."""
     return {"redis": _use_redis, "postgres": _use_postgres, "http": _use_etcd}[
         address.partition(":")[0]
     ](address)
@@ -123,7 +124,7 @@ def _use_etcd(address: str) -> Operations:
     put, get = (channel.unary_unary(f"/etcdserverpb.KV/{name}") for name in ("Put", "Range"))
 
     def pack(*texts: str) -> bytes:
-        """Encode a message of texts of less than 128 bytes, whose numbers begin at 1."""
+        """Encode strings of under 128 bytes as a protobuf message, with fields numbered from 1."""
         return b"".join(
             bytes([8 * number + 2, len(text)]) + text.encode()
             for number, text in enumerate(texts, 1)

@@ -1,4 +1,4 @@
-"""Draw what `make bench ARGS="--json results.json"` has measured; needs matplotlib.
+"""Plot the results of `make bench ARGS="--json results.json"`. Requires matplotlib.
 
 python -m benchmarks.plot results.json docs/performance.png
 """
@@ -19,7 +19,7 @@ NAMES = {
 
 
 def main() -> None:
-    """Write a picture with a group of bars for each load."""
+    """Save a bar chart with one group of bars per workload."""
     import matplotlib.pyplot as plt  # type: ignore[import-not-found]  # not a dependency
 
     results = json.loads(Path(sys.argv[1]).read_text())

@@ -1,4 +1,4 @@
-"""One node of the benchmark over PySyncObj: the orders of `member.py`."""
+"""A benchmark node that uses PySyncObj, and accepts the same requests as `benchmarks.member`."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from benchmarks.member import PATIENCE, Orders, arguments, take_orders
 
 
 class Counter(SyncObj):  # type: ignore[misc]
-    """Counts commands."""
+    """A replicated object that counts commands."""
 
     def __init__(
         self, own: str | None, others: list[str], folder: Path, *, quick: bool, ttl: float = 0.0
     ) -> None:
-        """Join `others`, as a client if `own` is None. With a `ttl`, there are locks too."""
+        """Connect to `others`, as a non-voter if `own` is None. A non-zero `ttl` enables locks."""
         config = SyncObjConf(journalFile=str(folder / "journal"), commandsQueueSize=1_000_000)
-        if quick:  # it looks for new commands this often
+        if quick:  # poll for new commands every 0.5 ms
             config.autoTickPeriod = config.appendEntriesPeriod = 0.0005
         self.locks = [batteries.ReplLockManager(ttl)] if ttl else []
         super().__init__(own, others, config, consumers=self.locks)
@@ -35,7 +35,7 @@ class Counter(SyncObj):  # type: ignore[misc]
 
 
 def main() -> None:
-    """Be one node until standard input ends."""
+    """Run one node until stdin closes."""
     parser = arguments()
     parser.add_argument("--quick", action="store_true")
     parser.add_argument(

@@ -1,4 +1,4 @@
-"""The systems that `make bench` measures side by side, and how one node of each is started."""
+"""The systems that `make bench` compares, and the commands that start their nodes."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _BUILD_SECONDS = 600.0
 
 @dataclass(frozen=True)
 class System:
-    """One row of the table: a name, and the command that runs one node."""
+    """A system to benchmark: its name, and the command that runs one node."""
 
     name: str
     command: tuple[str, ...]
 
     def can(self, operation: str, place: str) -> bool:
-        """Tell whether its nodes do an operation, asked for at a place (`bench_apply.Load`)."""
+        """Return True if the system supports this operation and place (see `bench_apply.Load`)."""
         if self.name.startswith("ours"):
             return True
         known = ("apply", "verify_leader", "barrier") if self.name in _GO else ("apply",)
@@ -32,7 +32,7 @@ class System:
 
 
 class MissingError(Exception):
-    """What a system needs is not on this machine; the text says what."""
+    """A dependency of a benchmarked system is unavailable. The message says which one."""
 
 
 _PYTHON = {
@@ -64,18 +64,18 @@ def select(wanted: str) -> list[str]:
 
 
 def describe_python() -> str:
-    """Return which Python runs this, and whether it was built to be fast."""
+    """Describe the running interpreter, and whether it was compiled with optimizations."""
     arguments = str(sysconfig.get_config_var("CONFIG_ARGS"))
     name = f"{platform.python_implementation()} {platform.python_version()}"
     if "--enable-optimizations" in arguments:
         return f"{name}, compiled with optimizations"
-    if sys.base_prefix == "/usr":  # Debian has another way to do the same
+    if sys.base_prefix == "/usr":  # Debian optimizes its build without that configure flag
         return f"{name} of this Linux distribution"
     return f"{name}, compiled without optimizations: one of a Linux distribution is faster"
 
 
 def slow_disk(delay: float, folder: Path) -> tuple[str, ...]:
-    """Return what runs a command so that each sync of its disk takes so many ms longer."""
+    """Return a command prefix that delays every disk sync by `delay` milliseconds."""
     if not delay:
         return ()
     program, compiler = folder / "slow_disk", shutil.which("cc")
@@ -87,7 +87,7 @@ def slow_disk(delay: float, folder: Path) -> tuple[str, ...]:
 
 
 def prepare(name: str, folder: Path) -> System:
-    """Return a system that can be started; its program is built in `folder` if need be."""
+    """Return the named system, first building its executable in `folder` if necessary."""
     if name in _PYTHON:
         if "PySyncObj" in name and importlib.util.find_spec("pysyncobj") is None:
             raise MissingError("it is not installed: pip install pysyncobj")
@@ -99,7 +99,9 @@ def prepare(name: str, folder: Path) -> System:
 
 
 def build_go(sources: Path, program: Path) -> None:
-    """Build a program in Go."""
+    """Compile the Go package in `sources`. Raises `MissingError` if Go is missing or the build
+    fails.
+    """
     go = shutil.which("go")
     if go is None:
         raise MissingError("there is no Go on this machine")

@@ -1,9 +1,10 @@
-"""The steps that every command takes, one by one: `make bench-parts`.
+"""Microbenchmarks for each stage of the write path: `make bench-parts`.
 
     make bench-parts ARGS=--benchmark-save=before
     make bench-parts ARGS=--benchmark-compare
 
-Each works on 64 commands, so divide by 64. A step that takes longer than before costs all commands.
+Each benchmark processes 64 commands, so divide by 64 to get the cost per command. Every command
+passes through these stages, so a regression in any of them slows all writes.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def test_futures(benchmark: BenchmarkFixture) -> None:
 
 
 def test_waking(benchmark: BenchmarkFixture) -> None:
-    """Callers that are answered and come back: with many of them, most of what a command takes."""
+    """Measure waking blocked callers, which dominates the cost of a command at high concurrency."""
     waiting = SimpleQueue[ApplyFuture]()
 
     def call() -> None:
@@ -112,7 +113,7 @@ def test_commitment(benchmark: BenchmarkFixture) -> None:
 
 
 def test_store(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
-    """One transaction: most of it is the disk's fsync."""
+    """Measure one SQLite transaction, whose cost is mostly the fsync."""
     first = iter(range(1, 10**9, COUNT))
 
     def store() -> None:
