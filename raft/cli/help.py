@@ -18,8 +18,8 @@ _LINK = re.compile(r"\[([^]]*)\]\([^)]*\)")
 CONTENTS = {
     "The library": "tutorial porting state-machines servers testing interop faq compare",
     "Built on top": "shared functions asyncio",
-    "Running a cluster": "install containers operating web backup upgrading security transports"
-    " metrics performance",
+    "Running a cluster": "install containers operating web backup upgrading old-releases"
+    " security transports metrics performance",
     "Contributing": "architecture stores verification references",
 }
 """The parts of the manual and their pages, in the order of `raft help`, the site and the README."""
