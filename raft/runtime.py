@@ -300,7 +300,8 @@ def frozen_time_ns() -> int | None:
         now = clock.utcnow()
     except IndexError:  # the freeze has just ended
         return None
-    return calendar.timegm(now.timetuple()) * 10**9 + now.microsecond * 1000
+    nanoseconds = calendar.timegm(now.timetuple()) * 10**9 + now.microsecond * 1000
+    return max(-(2**62), min(nanoseconds, 2**63 - 1))  # an entry has 64 bits for its time
 
 
 def calendar_time() -> float:

@@ -209,7 +209,7 @@ class Leader(Role):
         rest = self.core.inbox.take_applies(limit, max_bytes)
         refusal = self._refusal() or self.full_disk.refusal()
         if refusal is None:
-            self.frozen_clock.sync()
+            self.frozen_clock.sync(is_write=True)
             self._dispatch([message, *rest])
             self.core.inbox.note_left(len(rest) + 1)
             return
@@ -224,7 +224,7 @@ class Leader(Role):
         elif refusal := forwarded_refusal(core, request, self.upgrades):
             answer = ForwardResponse(core.header, self.term, 0, *refusal)
         else:
-            self.frozen_clock.sync()
+            self.frozen_clock.sync(is_write=True)
             first = self._dispatch(forwarded_applies(core, request)) - len(request.commands) + 1
             answer = ForwardResponse(core.header, self.term, first)
         rpc.respond(answer)

@@ -101,6 +101,41 @@ def test_setting_the_clock_back_neither_expires_nor_prolongs_a_ttl(alone):
         assert offers.get("tea") is None
 
 
+def test_the_end_of_a_freeze_in_the_past_expires_nothing(alone):
+    offers = alone.dict("offers")
+    offers.set("before", 1, ttl=3600)
+    with freeze_time("2001-01-01"):
+        offers.set("during", 2, ttl=3600)
+
+    assert offers.items() == {"before": 1, "during": 2}
+
+
+@pytest.mark.parametrize("year", [2001, 2040])
+def test_time_that_the_clock_passes_twice_counts_once(alone, year):
+    offers = alone.dict("offers")
+    with freeze_time(f"{year}-01-02 00:00"):
+        offers.set("tea", 3, ttl=3600)
+    for moment in ("01-02 00:40", "01-01 00:00", "01-02 00:50"):
+        assert offers.get("tea") == 3
+        with freeze_time(f"{year}-{moment}"):
+            assert offers.get("tea") == 3
+    with freeze_time(f"{year}-01-02 01:00"):
+        assert offers.get("tea") is None
+
+
+def test_two_tests_can_pass_the_same_time_on_one_node(alone):
+    offers = alone.dict("offers")
+    for _ in range(2):
+        offers.set("tea", 3, ttl=3600)
+        with freeze_time(timedelta(hours=2)):
+            assert offers.get("tea") is None
+
+
+def test_a_time_beyond_the_range_of_an_entry_does_not_stop_the_node(alone):
+    with freeze_time("2300-01-01"):
+        assert alone.counter("visits").add() == 1
+
+
 def test_a_short_sleep_passes_in_real_time_and_a_long_one_by_the_clock(alone):
     @alone.durable
     def trial():

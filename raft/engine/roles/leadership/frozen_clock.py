@@ -32,23 +32,22 @@ class FrozenClock:
         # Simulated servers have clocks of their own.
         self._read = frozen_time_ns if isinstance(core.runtime, ThreadRuntime) else lambda: None
         self._synced_at = core.runtime.elapsed()
+        # The latest frozen time since the last write. The time up to there has been counted.
+        self._high_water: int | None = None
         due.frozen_at = self._read()
 
-    def sync(self) -> int:
+    def sync(self, *, is_write: bool = False) -> int:
         """Adopt the test's time before a write or a read.
 
-        Return the index of the entry that advances the shared parts, or 0 if none was needed.
+        Return the index of the entry that advances the shared primitives, or 0 if none was needed.
         """
-        frozen = self._read()
-        if frozen is None and self._due.frozen_at is None:
-            return NO_INDEX
-        index, now = NO_INDEX, self._due.real_now() if frozen is None else frozen
-        parts = self._core.program.parts
-        if parts is not None and parts.is_used():
-            command = parts.advance_clock(self._passed_until(now), now)
-            if command and not self._upgrades.refusal(self._core.header, b"", command):
-                index = self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
-        self._due.frozen_at, self._synced_at = frozen, self._core.runtime.elapsed()
+        frozen, index = self._read(), NO_INDEX
+        if frozen is not None or self._due.frozen_at is not None:
+            index = self._advance(frozen)
+        if is_write or self._high_water is None:
+            self._high_water = frozen
+        elif frozen is not None:
+            self._high_water = max(self._high_water, frozen)
         return index
 
     def on_tick(self) -> None:
@@ -60,8 +59,27 @@ class FrozenClock:
                 return
         self.sync()
 
-    def _passed_until(self, now: int) -> int:
-        """Return the nanoseconds since the last sync, by whichever clock has moved further."""
-        is_frozen = self._due.frozen_at is not None  # otherwise the entries have told the time
-        real = self._core.runtime.elapsed() - self._synced_at if is_frozen else 0.0
-        return max(now - self._due.now(), round(real * 1e9))
+    def _advance(self, frozen: int | None) -> int:
+        index, parts = NO_INDEX, self._core.program.parts
+        if parts is not None and parts.is_used():
+            now = self._due.real_now() if frozen is None else frozen
+            command = parts.advance_clock(self._passed_until(frozen), now)
+            if command and not self._upgrades.refusal(self._core.header, b"", command):
+                index = self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
+        self._due.frozen_at, self._synced_at = frozen, self._core.runtime.elapsed()
+        return index
+
+    def _passed_until(self, frozen: int | None) -> int:
+        """Return the nanoseconds since the last sync, by whichever clock has moved further.
+
+        The frozen clock counts from the nearest earlier time that it has shown. So the end of a
+        freeze adds nothing, and neither does a return to a time that was already counted.
+        """
+        was_frozen = self._due.frozen_at is not None  # otherwise the entries have carried the time
+        real = round((self._core.runtime.elapsed() - self._synced_at) * 1e9) if was_frozen else 0
+        if frozen is None:
+            return real
+        previous = self._due.now()
+        starts = (previous if previous <= frozen else None, self._high_water)
+        start = max((at for at in starts if at is not None), default=frozen)
+        return max(frozen - start, real)
