@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.fsm.rejections import Refusals, disputed
+from raft.engine.fsm.divergence import Refusals, disputed
 
 
 @pytest.mark.parametrize(

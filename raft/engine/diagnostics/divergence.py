@@ -10,8 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from raft.engine.core import Core
-from raft.engine.fsm.digests import ASKED
-from raft.engine.fsm.rejections import is_digest
+from raft.engine.fsm.divergence import ASKED, is_digest
 from raft.errors import FSMError, RaftError
 from raft.futures import ApplyFuture
 from raft.metrics import count_later

@@ -11,8 +11,8 @@ from raft.engine.diagnostics.divergence import find_odd
 from raft.engine.diagnostics.network_hints import advise, is_silence
 from raft.engine.diagnostics.stats import certificate_seconds, describe_peers, revocations_seconds
 from raft.engine.election_history import HAS_FORGOTTEN
+from raft.engine.fsm.divergence import Refusals
 from raft.engine.fsm.faults import shown
-from raft.engine.fsm.rejections import Refusals
 from raft.engine.state import Published
 from raft.errors import TooOldError
 from raft.interfaces import WithDoubts

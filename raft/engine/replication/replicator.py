@@ -30,8 +30,7 @@ from typing import NamedTuple
 
 from raft.engine.inbox_messages import LogCorrupted, NewerTermSeen
 from raft.engine.replication.heartbeat import Heartbeats, Links
-from raft.engine.replication.pipeline import Sent, Window, open_pipeline
-from raft.engine.replication.progress import Progress
+from raft.engine.replication.pipeline import Progress, Sent, Window, open_pipeline
 from raft.engine.replication.send_snapshot import SnapshotSender, SupersededError
 from raft.engine.validation import check_term
 from raft.errors import (

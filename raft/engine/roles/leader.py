@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from functools import partial
+from typing import Any
 
 from raft.engine.batching import make_crowd
 from raft.engine.core import Core
@@ -32,8 +33,7 @@ from raft.engine.log.writer import Write
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
 from raft.engine.receivers.sender_check import is_believed
 from raft.engine.replication.commitment import Commitment
-from raft.engine.roles.base import Role
-from raft.engine.roles.leadership.clock_jump import SetClock
+from raft.engine.roles.base import Handler, Role
 from raft.engine.roles.leadership.commit_stall import CommitWatch
 from raft.engine.roles.leadership.forwarded_commands import (
     forwarded_applies,
@@ -41,11 +41,10 @@ from raft.engine.roles.leadership.forwarded_commands import (
     let_go_of_forwarded,
 )
 from raft.engine.roles.leadership.frozen_clock import FrozenClock
-from raft.engine.roles.leadership.health import FullDisk
+from raft.engine.roles.leadership.handover import FullDisk, LostSnapshot, Preference, SetClock
 from raft.engine.roles.leadership.inflight import InFlight, callers
 from raft.engine.roles.leadership.lease import Lease, Reads, report_contacts
 from raft.engine.roles.leadership.membership_changes import Changes
-from raft.engine.roles.leadership.missing_snapshot import LostSnapshot
 from raft.engine.roles.leadership.peers import Peers, make_links
 from raft.engine.roles.leadership.timers import Due
 from raft.engine.roles.leadership.transfer import Transfers
@@ -111,6 +110,7 @@ class Leader(Role):
         self.reads = Reads(core, self.start_index, self.peers, self.commitment, self._sync_clock)
         self.watch = CommitWatch(core, self.commitment, self.peers)
         self.transfers = Transfers(core, self.term, self.commitment, self.peers, self.reads.lease)
+        self.preference = Preference(core)
         self.full_disk = FullDisk(core, self.transfers)
         dispatch = self._dispatch_one
         self.due = Due(core, self.term, dispatch)
@@ -119,10 +119,16 @@ class Leader(Role):
         self.restores = UserRestores(
             core, self.term, dispatch, self._give_way_to_restore, self.upgrades
         )
-        lost_snapshot = LostSnapshot(core, self.term, self.peers, self.transfers, self.restores)
+        self.lost_snapshot = LostSnapshot(
+            core, self.term, self.peers, self.transfers, self.restores
+        )
         self.clock = SetClock(core, self.due, self.transfers)
         self.changes = Changes(core, self.commitment, self.peers, dispatch, self._may_change)
-        self.handlers |= {
+        self.handlers |= self._leader_handlers()
+
+    def _leader_handlers(self) -> dict[type[Any], Handler]:
+        """Return the handlers of the messages that only a leader accepts."""
+        return {
             Apply: self.on_apply,
             ChangeConfiguration: self.on_change,
             VerifyLeader: self.reads.add,
@@ -131,7 +137,7 @@ class Leader(Role):
             UserRestore: self.on_user_restore,
             CommitAdvanced: self.on_commit,
             ForLeader: self.on_duty,
-            SnapshotWanted: lost_snapshot.wanted,
+            SnapshotWanted: self.lost_snapshot.wanted,
             NewerTermSeen: self.on_newer_term,
             BeatAnswered: self.on_beat,
             PeerMet: self.reads.met,
@@ -427,7 +433,10 @@ class Leader(Role):
         self._look_for_stall()
         self.peers.on_tick()
         self.due.on_tick(is_refused=self._refusal() is not None)
-        self.transfers.on_tick(now)
+        if self.transfers.target():
+            self.transfers.on_tick(now)
+        elif preferred := self.preference.look(now):
+            self.transfers.prefer(preferred)
         is_busy = self._refusal() is not None
         if not is_busy:
             self.upgrades.on_tick()

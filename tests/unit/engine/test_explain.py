@@ -11,7 +11,7 @@ from raft.engine.core import Core
 from raft.engine.diagnostics.explain import explain, is_ready, own_troubles
 from raft.engine.diagnostics.network_hints import advise
 from raft.engine.election_history import LostRound
-from raft.engine.fsm.rejections import Refusals
+from raft.engine.fsm.divergence import Refusals
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
 from raft.engine.roles.base import Role
 from raft.errors import StoreError

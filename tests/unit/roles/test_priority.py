@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.roles.leadership.priority import Preference
+from raft.engine.roles.leadership.handover import Preference
 from raft.testing.script import ScriptedNode
 from raft.types import Peer, ServerSuffrage
 

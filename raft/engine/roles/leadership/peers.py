@@ -6,7 +6,7 @@ from collections.abc import Callable
 from weakref import ref
 
 from raft.engine.core import Core
-from raft.engine.fsm.rejections import disputed
+from raft.engine.fsm.divergence import disputed
 from raft.engine.membership.incarnations import Verdict
 from raft.engine.replication.commitment import Commitment
 from raft.engine.replication.heartbeat import Links, Promised

@@ -15,7 +15,6 @@ from raft.engine.core import Core
 from raft.engine.inbox_messages import ForLeader, TransferLeadership
 from raft.engine.replication.commitment import Commitment
 from raft.engine.roles.leadership.peers import Peers
-from raft.engine.roles.leadership.priority import Preference
 from raft.engine.roles.leadership.read_lease import ReadLease
 from raft.errors import (
     LeadershipLostError,
@@ -94,11 +93,15 @@ class Transfers:
         self._commitment = commitment
         self._peers = peers
         self._current: _Transfer | None = None
-        self._preference = Preference(core)
 
     def moments(self) -> list[float]:
         """Return when the transfer under way is given up, if there is one."""
         return [] if self._current is None else [self._current.deadline]
+
+    def target(self) -> ServerID:
+        """Return the target of the transfer in progress, or "" if there is none. Any thread."""
+        current = self._current
+        return "" if current is None else current.target.id
 
     def refusal(self) -> LeadershipTransferInProgressError | None:
         """Return what new entries are refused with while leadership is being handed over."""
@@ -195,15 +198,13 @@ class Transfers:
             current.deadline = self._in_time()
 
     def on_tick(self, now: float) -> None:
-        """Lead on if the target has not taken over in time; hand over to a preferred server."""
+        """Lead on if the target has not taken over in time."""
         current = self._current
-        if current is None:
-            if better := self._preference.look(now):
-                self._prefer(better)
-        elif now >= current.deadline:
+        if current is not None and now >= current.deadline:
             self._fail(f"leadership transfer timeout: {current.phase.value}")
 
-    def _prefer(self, peer: Peer) -> None:
+    def prefer(self, peer: Peer) -> None:
+        """Start a transfer to a server that has a higher priority."""
         log = self._core.log
         log.info("%s has a higher priority, handing leadership over", peer.id)
         try:
