@@ -47,9 +47,8 @@ class Elections:
         self._throttle = Throttle(runtime, _PERIOD)
         self.last: LostRound | None = None
         self.rounds = 0  # of all candidacies: a late answer to an earlier one must not count
-        self.unheard: tuple[
-            ServerID, ...
-        ] = ()  # whom the only voter waits for (`engine/roles/startup_probe.py`)
+        # The servers that a sole voter still waits for (`engine/disk_loss/startup_probe.py`).
+        self.unheard: tuple[ServerID, ...] = ()
         self.deposers = Deposers(runtime)
         # The latest candidate that is not a member, or not at its address, and when it asked.
         self.outsider: tuple[RPCHeader, float] = RPCHeader(), 0.0

@@ -12,14 +12,12 @@ from collections.abc import Sequence
 
 from raft.codec import dumps, encode_configuration, loads
 from raft.config import Config
+from raft.engine.disk_loss.incarnations import forget_copy, forget_incarnations, forget_told
 from raft.engine.fsm.state_machine import StateMachine, release_view
 from raft.engine.fsm.versions import Program
 from raft.engine.lifecycle.startup import newest_end, restore_newest, usable_snapshots
 from raft.engine.log.corruption import DAMAGE_KEY, note_replaced, read_damage, replaced_by
 from raft.engine.log.raft_log import RaftLog
-from raft.engine.membership.commit_floor import forget_told
-from raft.engine.membership.epochs import forget_copy
-from raft.engine.membership.incarnations import forget_incarnations
 from raft.engine.snapshotting.writer import persist, write_snapshot
 from raft.engine.state import CLUSTER_ID_KEY, load_cluster_id, note_committed_configuration
 from raft.errors import CantRecoverError, KeyNotFoundError, SnapshotError

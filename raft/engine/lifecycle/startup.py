@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from raft.engine.core import Core
+from raft.engine.disk_loss.incarnations import keep_incarnation
 from raft.engine.fsm.faults import halted_at, note_halt, shown
 from raft.engine.log.corruption import replaced_by
-from raft.engine.membership.incarnations import keep_incarnation
 from raft.engine.state import (
     HardState,
     end_restore,

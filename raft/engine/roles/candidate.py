@@ -9,14 +9,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from raft.engine.core import Core
+from raft.engine.disk_loss.incarnations import Verdict
+from raft.engine.disk_loss.rollback_check import hear_of_itself
+from raft.engine.disk_loss.startup_probe import NO_ROUND, Others
 from raft.engine.election_history import HAS_FORGOTTEN
 from raft.engine.inbox_messages import ConfigReloaded, VoteReceived
-from raft.engine.membership.incarnations import Verdict
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
 from raft.engine.receivers.request_vote import reason_not_to_lead
-from raft.engine.receivers.rollback_check import hear_of_itself
 from raft.engine.roles.base import Role
-from raft.engine.roles.startup_probe import NO_ROUND, Others
 from raft.engine.roles.vote_sender import Ballot
 from raft.engine.state import HardState
 from raft.errors import (

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from raft.codec import decode_configuration, loads
-from raft.engine.membership.incarnations import NOTES_KEY
+from raft.engine.disk_loss.incarnations import NOTES_KEY
 from raft.testing.simulation.cluster import SimCluster, SimServer
 from raft.testing.simulation.disk import Content
 from raft.types import EMPTY_CONFIGURATION, NO_INDEX, Configuration, LogType, ServerID

@@ -2,8 +2,8 @@
 
 import pytest
 
+from raft.engine.disk_loss.incarnations import Incarnations, Verdict
 from raft.engine.lease_promise import Promise
-from raft.engine.membership.incarnations import Incarnations, Verdict
 from raft.engine.receivers import sender_check
 from raft.engine.roles.leadership.read_lease import ReadLease
 from raft.testing.simulation.faults import DiskFaults, ServerFaults

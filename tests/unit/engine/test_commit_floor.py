@@ -5,7 +5,7 @@ The commit floor is part of disk-loss detection.
 
 import pytest
 
-from raft.engine.membership.commit_floor import TOLD_KEY, Told, forget_told
+from raft.engine.disk_loss.incarnations import TOLD_KEY, Told, forget_told
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.errors import StorageFailedError
 from raft.messages import AppendEntriesRequest

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raft.engine.diagnostics.explain import own_troubles
-from raft.engine.membership.epochs import RUNS_KEY
+from raft.engine.disk_loss.incarnations import RUNS_KEY
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower

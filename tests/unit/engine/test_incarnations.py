@@ -3,7 +3,7 @@
 import pytest
 
 from raft.codec import dumps
-from raft.engine.membership.incarnations import INCARNATION_KEY, NOTES_KEY, Verdict
+from raft.engine.disk_loss.incarnations import INCARNATION_KEY, NOTES_KEY, Verdict
 from raft.messages import AppendEntriesRequest, Note, RequestVoteRequest, RPCHeader
 from raft.observer import VoterReplacedObservation
 from raft.testing.script import ScriptedNode, configuration_entry, entries, header, servers

@@ -4,9 +4,8 @@ import pytest
 
 from raft import Config, Raft
 from raft.codec import encode_hard_state
+from raft.engine.disk_loss.incarnations import INCARNATION_KEY, NOTES_KEY, TOLD_KEY
 from raft.engine.log.corruption import DAMAGE_KEY, REPLACED_KEY
-from raft.engine.membership.commit_floor import TOLD_KEY
-from raft.engine.membership.incarnations import INCARNATION_KEY, NOTES_KEY
 from raft.engine.state import (
     CLUSTER_ID_KEY,
     HARD_STATE_KEY,

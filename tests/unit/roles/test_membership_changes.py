@@ -7,8 +7,8 @@ import pytest
 
 import raft.engine.roles.leadership.membership_changes
 from raft.codec import loads
+from raft.engine.disk_loss.incarnations import Verdict
 from raft.engine.inbox_messages import NewerTermSeen, PeerMet
-from raft.engine.membership.incarnations import Verdict
 from raft.errors import (
     CatchUpError,
     CatchUpInProgressError,

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from weakref import ref
 
 from raft.engine.core import Core
+from raft.engine.disk_loss.incarnations import Verdict
+from raft.engine.disk_loss.voters import Voters
 from raft.engine.fsm.divergence import disputed
-from raft.engine.membership.incarnations import Verdict
 from raft.engine.replication.commitment import Commitment
 from raft.engine.replication.heartbeat import Links, Promised
 from raft.engine.replication.replicator import PeerReplicator, PeerStatus, Reach
-from raft.engine.roles.leadership.voter_incarnations import Voters
 from raft.errors import NoThreadError
 from raft.messages import Note, RPCHeader
 from raft.observer import PeerObservation

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from raft.engine.core import Core
+from raft.engine.disk_loss.incarnations import Verdict
 from raft.engine.inbox_messages import PeerMet, TailWriteFailed
 from raft.engine.log.writer import Write
-from raft.engine.membership.incarnations import Verdict
 from raft.engine.replication.commitment import Commitment
 from raft.messages import Note
 from raft.types import NO_INDEX, Configuration, ServerID

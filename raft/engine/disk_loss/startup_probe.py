@@ -7,8 +7,8 @@ goes on. So it asks all servers that `open_node` was given. Those may be off, or
 from __future__ import annotations
 
 from raft.engine.core import Core
+from raft.engine.disk_loss.rollback_check import be_copy
 from raft.engine.inbox_messages import VoteReceived
-from raft.engine.receivers.rollback_check import be_copy
 from raft.engine.roles.vote_sender import Ballot
 from raft.interfaces import WithPreVote
 from raft.messages import RequestPreVoteRequest

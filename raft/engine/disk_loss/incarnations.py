@@ -1,19 +1,8 @@
-"""Which data directory of each voter this server has counted on (departure 21, emptied voters).
+"""What a server stores in order to detect lost and rolled-back disks.
 
-A voter that lost its disk and comes back empty, under its old id, has forgotten what it
-acknowledged and whom it voted for: an acknowledged write can be lost by it. So each data directory
-has an *incarnation*: random, made at the first start, kept in the stable store, and named in the
-header of every message. A server notes the incarnation of each voter that it counts on, durably and
-before it does. Another one under the same id counts for nothing, neither for a vote nor for a
-match, a confirmation or the lease, until a configuration has removed the id and added it again. It
-still gets the log.
-
-Leaders send their notes along, so that a server that has never heard the voter itself knows them.
-An incarnation "" says nothing (another protocol, an older version): it counts.
-
-A leader that contradicts what is committed here is *disowned*: it counts for nothing either, and is
-not followed, whatever its incarnation (departure 3, conflicts in the log). Nobody tells that to
-others. It may be this server that is wrong, and each can see for itself.
+- `Incarnations`: which data directory of each voter this server has counted on.
+- `Runs`: the epochs of its own data directory, which reveal a rollback.
+- `Told`: the commit floor, below which an emptied server grants no vote.
 """
 
 from __future__ import annotations
@@ -24,16 +13,17 @@ from functools import partial
 
 from raft.codec import MOST_OTHER_ITEMS, dumps, loads, pack_notes, unpack_notes
 from raft.engine.context import World
+from raft.engine.log.raft_log import RaftLog
 from raft.engine.log.writer import Disk
 from raft.engine.membership.configurations import Membership
-from raft.engine.state import read_value
+from raft.engine.state import decode_entry_id, encode_entry_id, read_value
 from raft.errors import KeyNotFoundError, ProtocolError
 from raft.interfaces import StableStore
-from raft.messages import Note, RPCHeader
+from raft.messages import AppendEntriesRequest, Note, RPCHeader
 from raft.metrics import count
 from raft.observer import VoterReplacedObservation
 from raft.runtime import Runtime, Throttle
-from raft.types import NO_INDEX, Configuration, Log, ServerID
+from raft.types import NO_ENTRY, NO_INDEX, NO_TERM, Configuration, EntryID, Log, ServerID
 
 INCARNATION_KEY = b"Incarnation"
 NOTES_KEY = b"Incarnations"
@@ -41,6 +31,15 @@ NOTES_KEY = b"Incarnations"
 _DISOWNED = "disowned"  # stands in a note instead of an incarnation
 _BYTES = 8  # of chance in an incarnation: two directories of one id never share one
 _PERIOD = 60.0  # seconds between two log records about one voter
+
+RUNS_KEY = b"Runs"
+COPY_KEY = b"IsCopy"
+
+_CHANCE_BYTES = 4
+_EPOCHS_KEPT = 100  # runs; an older one is taken for ours
+_EPOCH_TIMEOUTS = 600  # election timeouts
+
+TOLD_KEY = b"CommittedAsTold"
 
 
 def draw_incarnation(runtime: Runtime) -> str:
@@ -85,7 +84,23 @@ class Verdict(Enum):
 
 
 class Incarnations:
-    """The notes of one server. Main thread only, but `notes`, which any thread may read."""
+    """The notes of one server. Main thread only, but `notes`, which any thread may read.
+
+    A voter that lost its disk and comes back empty, under its old id, has forgotten what it
+    acknowledged and whom it voted for: an acknowledged write can be lost by it. So each data
+    directory has an *incarnation*: random, made at the first start, kept in the stable store, and
+    named in the header of every message. A server notes the incarnation of each voter that it
+    counts on, durably and before it does. Another one under the same id counts for nothing, neither
+    for a vote nor for a match, a confirmation or the lease, until a configuration has removed the
+    id and added it again. It still gets the log.
+
+    Leaders send their notes along, so that a server that has never heard the voter itself knows
+    them. An incarnation "" says nothing (another protocol, an older version): it counts.
+
+    A leader that contradicts what is committed here is *disowned*: it counts for nothing either,
+    and is not followed, whatever its incarnation (departure 3, conflicts in the log). Nobody tells
+    that to others. It may be this server that is wrong, and each can see for itself.
+    """
 
     def __init__(
         self,
@@ -327,3 +342,151 @@ class Incarnations:
                 and self.verdict(server_id, incarnation) is Verdict.ANOTHER
             }
         )
+
+
+def forget_copy(stable: StableStore) -> None:
+    """Take the directory for the right one from now on."""
+    stable.set(COPY_KEY, b"")
+
+
+def _number(run: int) -> int:
+    return run >> 8 * _CHANCE_BYTES
+
+
+class Runs:
+    """The latest runs of this data directory. Any thread may read what is durable.
+
+    A server cannot see by itself that its disk was rolled back, but other servers remember what it
+    has told them. So it divides its life into *runs*, and leaders spread its latest run with their
+    notes. If others name a run that the directory does not know, the directory is an older copy.
+
+    A run begins when a server has a leader, after a start or an election, and again every ten
+    minutes while commands come. It has a number that rises, so that others know the latest, and 32
+    bits of chance: a copy that restarts a few times would catch up with a number.
+    """
+
+    def __init__(self, world: World, stable: StableStore, disk: Disk) -> None:
+        self._world = world
+        self._stable = stable
+        self._disk = disk
+        self._runs: tuple[int, ...] = ()  # durable; replaced as a whole
+        self._began = NO_TERM, NO_INDEX, 0.0  # the latest: term, commit index and time
+        self.is_copy = False  # that was found out, and nobody counts on it yet
+
+    def load(self) -> None:
+        """Read the runs; before the node runs."""
+        self._runs = read_value(
+            self._stable, RUNS_KEY, lambda data: tuple(map(int, loads(data))), ()
+        )
+        self.is_copy = read_value(self._stable, COPY_KEY, bool, False)
+
+    def latest(self) -> int:
+        """Return the run that others may be told; 0 before the first."""
+        return self._runs[-1] if self._runs else 0
+
+    def lacks(self, run: int) -> bool:
+        """Tell whether a run that others name is one that this directory has not seen."""
+        runs = self._runs
+        is_too_old = len(runs) == _EPOCHS_KEPT and _number(run) < _number(runs[0])
+        return bool(run) and run not in runs and not is_too_old
+
+    def keep_up(self, term: int, commit_index: int) -> None:
+        """Begin a run if one is due; main thread, while a leader is known. Nobody waits for it."""
+        now, (of_term, of_commit, at) = self._world.runtime.monotonic(), self._began
+        is_over = (
+            commit_index > of_commit
+            and now - at > _EPOCH_TIMEOUTS * self._world.config.election_timeout
+        )
+        if term != of_term or is_over:
+            self._began = term, commit_index, now
+            self._disk.submit("run", self._begin)
+
+    # ---- on the disk thread ----
+
+    def _begin(self, after: int = 0) -> None:
+        number = _number(max(after, self.latest())) + 1
+        chance = self._world.runtime.random_bytes(_CHANCE_BYTES)
+        runs = (*self._runs, number << 8 * _CHANCE_BYTES | int.from_bytes(chance, "big"))[
+            -_EPOCHS_KEPT:
+        ]
+        self._stable.set(RUNS_KEY, dumps(runs))
+        self._runs = runs
+
+    def note_copy(self, known: int) -> None:
+        """Remember to be a copy, and go on behind the run that others know."""
+        self._stable.set(COPY_KEY, b"1")
+        self.is_copy = True
+        self._begin(known)
+
+    def forget_copy(self) -> None:
+        """Clear the mark of an older copy."""
+        forget_copy(self._stable)
+        self.is_copy = False
+
+
+def forget_told(stable: StableStore) -> None:
+    """Forget it: a recovery by hand has decided anew what is committed."""
+    stable.set(TOLD_KEY, encode_entry_id(NO_ENTRY))
+
+
+class Told:
+    """The highest index and the highest term of what was told to be committed. Main thread only.
+
+    A server that was emptied, and added again under its id, has voted and acknowledged before. An
+    old member may not know that it was removed itself, and may still count on this server. If it
+    never counted it before, it cannot notice the new directory. But once the emptied server has
+    heard a leader, it knows more than its log shows. A server that may lead has everything that is
+    committed (leader completeness, 3.6.3), so its log ends no earlier, in index and in term.
+
+    Once the log of this server reaches that far, it speaks for itself, and what was told is
+    forgotten: a server that lied may have said anything.
+    """
+
+    def __init__(self, stable: StableStore, raft_log: RaftLog) -> None:
+        self._stable = stable
+        self._raft_log = raft_log
+        self.upto = NO_ENTRY  # the highest term and the highest index: perhaps not of one entry
+        self._is_stored = False
+
+    def load(self) -> None:
+        """Read what was stored; before the node runs."""
+        self.upto = read_value(self._stable, TOLD_KEY, decode_entry_id, NO_ENTRY)
+        self._is_stored = self.upto != NO_ENTRY
+
+    def forget(self, write: Callable[[str, Callable[[], None]], None]) -> None:
+        """Forget it, as the log reaches as far by now; `write` has an action done on the disk."""
+        self.upto = NO_ENTRY
+        if self._is_stored:
+            self._is_stored = False
+            write("committed as told", lambda: forget_told(self._stable))
+
+    def hear_request(self, request: AppendEntriesRequest) -> Callable[[], None] | None:
+        """Take note of the commit index in a request; return what is to be stored, or None."""
+        is_committed = NO_INDEX < request.prev_log_index <= request.leader_commit
+        term = request.prev_log_term if is_committed else NO_TERM
+        return self.hear(EntryID(term, request.leader_commit))
+
+    def hear(self, committed: EntryID) -> Callable[[], None] | None:
+        """Take note of a committed entry; return what is to be stored, or None.
+
+        Stored is what a blank server hears: with the first entry it begins to have a log that
+        speaks for itself, and what comes later is a matter of one run.
+        """
+        upto = EntryID(max(self.upto.term, committed.term), max(self.upto.index, committed.index))
+        if upto == self.upto:
+            return None
+        self.upto = upto
+        if self._raft_log.last() != NO_ENTRY:
+            return None
+        self._is_stored = True
+        return lambda: self._stable.set(TOLD_KEY, encode_entry_id(upto))
+
+    def is_catching_up(self) -> bool:
+        """Tell whether this server was blank, and its own log would not get its vote yet."""
+        return self._is_stored and self.refusal(self._raft_log.last()) is not None
+
+    def refusal(self, last: EntryID) -> str | None:
+        """Return why a log with this end cannot be a leader's, None if it can."""
+        if last.term < self.upto.term or last.index < self.upto.index:
+            return f"log ends before what is committed at index {self.upto.index}"
+        return None

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raft.engine.core import Core
-from raft.engine.membership.incarnations import INCARNATION_KEY, draw_incarnation
+from raft.engine.disk_loss.incarnations import INCARNATION_KEY, draw_incarnation
 from raft.messages import Note
 
 
