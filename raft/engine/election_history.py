@@ -37,13 +37,15 @@ class LostRound:
 
 
 class Elections:
-    """Keeps the last lost round. The main thread replaces `last`; any thread reads it.
+    """What a node remembers from one candidacy or leadership to the next.
 
+    Only the main thread writes; any thread may read.
     `last` says nothing while a leader is known.
     """
 
     def __init__(self, world: World) -> None:
         self._log, runtime = world.log, world.runtime
+        self._runtime = runtime
         self._throttle = Throttle(runtime, _PERIOD)
         self.last: LostRound | None = None
         self.rounds = 0  # of all candidacies: a late answer to an earlier one must not count
@@ -52,6 +54,34 @@ class Elections:
         self.deposers = Deposers(runtime)
         # The latest candidate that is not a member, or not at its address, and when it asked.
         self.outsider: tuple[RPCHeader, float] = RPCHeader(), 0.0
+        self.transfer_candidacy = False  # set by TimeoutNow, for the next round only (3.10)
+        self.stalls = 0  # leaderships of this node in a row that committed nothing
+        self.rest_until = 0.0  # after a stall, this node does not campaign before this time
+        # For each preferred server: when it was last given the leadership, and for how many seconds
+        # it must be healthy before it gets it again.
+        self.handed_over: dict[ServerID, tuple[float, float]] = {}
+
+    def begin_transfer_candidacy(self) -> None:
+        """Let the next round skip the pre-vote and depose the leader, which has asked for it."""
+        self.transfer_candidacy = True
+
+    def end_transfer_candidacy(self) -> None:
+        """Make further rounds ordinary ones."""
+        self.transfer_candidacy = False
+
+    def note_stall(self, shortest: float, longest: float) -> float:
+        """Count a leadership that committed nothing, and return the seconds to leave to others.
+
+        The pause doubles with each stall in a row, from `shortest` up to `longest`.
+        """
+        self.stalls += 1
+        pause = backoff(shortest, self.stalls, longest)
+        self.rest_until = self._runtime.monotonic() + pause
+        return pause
+
+    def note_commit(self) -> None:
+        """End the series of stalls, because an entry was committed."""
+        self.stalls = 0
 
     def lost(
         self,

@@ -25,7 +25,7 @@ def wait_for_writes(core: Core) -> None:
     core.raft_log.drop_tail()
     core.wait_for(core.disk.submit("settle", lambda: None, core.write_done))
     if core.fault is None:
-        core.fault = _try_reread(core, has_failed=False)
+        core.set_fault(_try_reread(core, has_failed=False))
 
 
 def recover_disk(core: Core) -> bool:
@@ -34,7 +34,7 @@ def recover_disk(core: Core) -> bool:
     if write.error is not None:
         core.log.warning("disk probe failed error=%s", write.error)
         return False
-    core.fault = _try_reread(core)
+    core.set_fault(_try_reread(core))
     if core.fault is not None:
         return False
     core.log.info("disk is fit again last_index=%d", core.raft_log.last_index())
@@ -142,12 +142,11 @@ def _read_stores(core: Core, has_failed: bool) -> None:
     no vote is given meanwhile.
     """
     core.raft_log.reload()
-    core.cluster_id = load_cluster_id(core.stable)
+    core.publish_cluster_id(load_cluster_id(core.stable))
     hard_state = HardState.load(core.stable)
     if hard_state.term < core.hard_state.term:
         raise RaftInternalError("the vote record fell back: the disk lost a durable write")
-    core.hard_state = hard_state
-    core.state.set_term(hard_state.term)
+    core.publish_hard_state(hard_state)
     if hard_state.term < core.raft_log.last().term:  # a bootstrap was cut short
         core.save_hard_state(HardState(core.raft_log.last().term))
     if core.raft_log.must_drop():

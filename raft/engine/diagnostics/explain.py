@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 
 from raft.compat.texts import names_a_leader
 from raft.engine.core import Core
@@ -68,15 +67,10 @@ def own_troubles(core: Core) -> str:
 def tell_state(core: Core) -> None:
     """Have the next messages say how this server is, and how much it should lead."""
     # Half as late as a leader that gives up. So where all are at one slow command, none is better.
-    is_late, refusals = core.is_late(0.5) or core.fsm.restores.poison is not None, core.refusals()
+    is_late = core.is_late(0.5) or core.fsm.restores.poison is not None
+    refusals = core.fsm.refusals()
     is_unwell = core.disk.is_full or is_late
-    core.header = replace(
-        core.header,
-        priority=0 if is_unwell else core.config.priority,
-        lacks_room=is_unwell,
-        troubles=own_troubles(core),
-        digest=refusals.pack() if refusals else core.header.digest,
-    )
+    core.advertise_health(is_unwell=is_unwell, troubles=own_troubles(core), refusals=refusals)
 
 
 def is_ready(core: Core) -> bool:
@@ -106,16 +100,16 @@ def _cluster(core: Core, now: Published) -> Iterator[str]:
         yield from _peers(core, now)
         yield from _never_added(core, now)
         yield from _functions(core)
-        if target := core.transfer_target:
+        if target := core.transfer_target():
             yield (
                 f"Leadership is being handed to {target}. Commands are refused until that ends."
                 f" That takes {2 * core.config.election_timeout:g} s at most."
             )
     elif not now.leader_id:
         yield from _no_leader(core, now)
-    if core.stalls:
+    if stalls := core.elections.stalls:
         yield (
-            f"{core.local_id} has led {core.stalls} times in a row and committed nothing, though"
+            f"{core.local_id} has led {stalls} times in a row and committed nothing, though"
             " heartbeats were answered. Run `raft doctor` on the others: their disks may be full."
             " If not, the network may lose large packets: compare the MTUs."
         )
@@ -162,7 +156,7 @@ def _double(core: Core, peers: list[Peer]) -> Iterator[str]:
     The configuration may have a name where a server calls itself by a number. So what counts is
     what the one that answers calls itself.
     """
-    asker, calls_itself = _outsider(core), {each.id: each.address for each in core.peers_say()}
+    asker, calls_itself = _outsider(core), {each.id: each.address for each in core.peer_headers()}
     for peer in peers:
         if asker is None or peer.id != asker.id or peer.failures:
             continue
@@ -262,12 +256,12 @@ def _peers(core: Core, now: Published) -> Iterator[str]:
     if silent and _is_last_quorum(peers, silent):
         yield "If one more server fails, no command works."
     absent = {peer.id for peer in peers if peer.failures}
-    for each in core.peers_say():
+    for each in core.peer_headers():
         if each.troubles:
             yield f"{each.id} {'said last' if each.id in absent else 'says'}: {each.troubles}"
         elif lacking := core.program.missing_at(each):
             yield f"{each.id} lacks {lacking}, which is in use. Install the same program there."
-    own = core.refusals() or Refusals()
+    own = core.fsm.refusals() or Refusals()
     if disputes := {i: at for i, at in core.disputes.items() if at > own.began}:
         yield (
             f"The state machines of {' and '.join(disputes)} and of this server are of different"

@@ -89,7 +89,7 @@ def trust_seconds(core: Core) -> float | None:
 def _versions(core: Core) -> str:
     """Return by which versions the state goes, and on the leader who holds a newer one back."""
     used, members = core.program.used(), core.state.published().configuration
-    known = {each.id: known_by(each) for each in (core.header, *core.peers_say())}
+    known = {each.id: known_by(each) for each in (core.header, *core.peer_headers())}
     voters = {voter.id: known.get(voter.id, Versions()) for voter in members.voters()}
     wanted = Versions(0, core.wanted_shared, max(each.own for each in known.values()))
     is_leader, lines = core.state.role is RaftState.LEADER, []

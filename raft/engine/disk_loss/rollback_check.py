@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import INCARNATION_KEY, draw_incarnation
@@ -35,7 +34,7 @@ def be_copy(core: Core, reason: str, known_run: int = 0) -> None:
         core.runs.note_copy(known_run)
 
     core.write("older copy", begin_anew)
-    core.header = replace(core.header, incarnation=incarnation)
+    core.advertise_incarnation(incarnation)
     core.log.error(
         "data directory is an older copy, so its vote does not count: %s. `raft doctor` says what"
         " to do",

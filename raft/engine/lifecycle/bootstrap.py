@@ -129,9 +129,8 @@ def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | N
         core.raft_log.reload()
 
     core.write("bootstrap", action)
-    core.cluster_id = chosen
-    core.hard_state = hard_state
-    core.state.set_term(hard_state.term)
+    core.publish_cluster_id(chosen)
+    core.publish_hard_state(hard_state)
     core.membership.append(FIRST_INDEX, configuration)
     core.publish_log()
     core.log.info("bootstrapped configuration=%s", configuration)

@@ -52,7 +52,7 @@ def load_state(core: Core) -> None:
     """
     if core.config.restore_committed_logs:
         core.raft_log.track_commits()
-    core.cluster_id = load_cluster_id(core.stable)
+    core.publish_cluster_id(load_cluster_id(core.stable))
     core.incarnations.load()
     core.runs.load()
     meta, lost = _restore_newest(core)
@@ -60,7 +60,7 @@ def load_state(core: Core) -> None:
         last = meta.last
         core.raft_log.set_boundary(last)
         core.state.set_last_snapshot(last)
-        core.note_size(meta)
+        core.compaction.note_size(meta)
         if meta.unsettled:
             core.pending_restore.meta = meta
         else:
@@ -173,8 +173,7 @@ def _load_term(core: Core) -> None:
     if hard_state.term < last_term:
         hard_state = HardState(last_term)
         hard_state.save(core.stable)
-    core.hard_state = hard_state
-    core.state.set_term(hard_state.term)
+    core.publish_hard_state(hard_state)
 
 
 def _apply_committed(core: Core) -> None:

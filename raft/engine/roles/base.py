@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any, ClassVar
 
 from raft.engine.core import Core, Pause, StoppingError
@@ -210,7 +209,7 @@ class Role:
         core, sender = self.core, request.header.id
         if sender != core.state.leader()[1]:
             raise NotLeaderError(f"{core.local_id} does not follow {sender}")
-        core.change_settings(dict(request.settings))
+        core.settings.change(dict(request.settings), may_wait=False)
         rpc.respond(SettingsResponse(core.header))
 
     def _not_leading(self) -> tuple[RPCHeader, int, int, str]:
@@ -270,7 +269,7 @@ class Role:
 
         What such a write has left may look like durable entries (law 6, durable first).
         """
-        self.core.fault = message.error
+        self.core.set_fault(message.error)
 
     def on_log_corrupted(self, message: LogCorrupted) -> None:
         """Do without a spoiled entry (departure 16, checksums).
@@ -285,7 +284,7 @@ class Role:
         elif found is Remedy.SNAPSHOT:
             core.snapshotter.take_now(lambda _: None)
         elif found is Remedy.FETCH:
-            core.fault = error
+            core.set_fault(error)
         else:
             raise RaftInternalError(f"{error}, and no other voter has it: restore a backup")
 
@@ -305,5 +304,4 @@ class Role:
 
     def on_digest_taken(self, message: DigestTaken) -> None:
         """Tell the digest with every message from now on: so the leader hears of it."""
-        core = self.core
-        core.header = replace(core.header, digest=(message.index, message.digest))
+        self.core.advertise_digest(message.index, message.digest)

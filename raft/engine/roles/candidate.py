@@ -74,7 +74,7 @@ class Candidate(Role):
 
     def leave(self) -> None:
         """A transfer's privilege ends with the candidacy."""
-        self.core.transfer_candidacy = False
+        self.core.elections.end_transfer_candidacy()
         self.core.elections.unheard = ()
 
     def on_deadline(self) -> None:
@@ -86,7 +86,7 @@ class Candidate(Role):
                 self.reasons,
                 is_warned_of=self._has_vote(),
             )
-        self.core.transfer_candidacy = False
+        self.core.elections.end_transfer_candidacy()
         self._start_round()
 
     def on_reload(self, message: ConfigReloaded) -> None:
@@ -112,7 +112,7 @@ class Candidate(Role):
         # Whose removal may be committed, for all it knows, runs its term up for nobody's sake.
         wants_to_ask = not core.config.pre_vote_disabled or not self._has_vote()
         may_ask = isinstance(core.transport, WithPreVote) and wants_to_ask
-        if may_ask and not core.transfer_candidacy:
+        if may_ask and not core.elections.transfer_candidacy:
             self._ask(is_pre_vote=True)
         else:
             self._start_election()
@@ -158,7 +158,7 @@ class Candidate(Role):
                     self.campaign_term,
                     last.index,
                     last.term,
-                    core.transfer_candidacy,
+                    core.elections.transfer_candidacy,
                     members,
                     known,
                     nonce,

@@ -77,7 +77,7 @@ class Follower(Role):
     def on_deadline(self) -> None:
         """Probe a disk that is not fit; campaign if nothing was heard for long, and if we may."""
         core = self.core
-        core.make_room()
+        core.compaction.make_room(core.leadership)
         if core.state.leader()[1] and core.fault is None and core.disk.is_fit():
             core.runs.keep_up(core.state.term, core.state.commit_index)
         tell_state(core)
@@ -128,7 +128,7 @@ class Follower(Role):
             return self._warn(f"{reason}, aborting election")
         if core.promise.binds_against(core.local_id):
             return self._warn("promised a leader not to campaign yet, aborting election")
-        if core.runtime.monotonic() < core.rest_until:
+        if core.runtime.monotonic() < core.elections.rest_until:
             return self._warn("committed nothing as the leader, leaving the election to others")
         return True
 

@@ -71,9 +71,10 @@ from raft.messages import (
     ReadIndexRequest,
     ReadIndexResponse,
     RequestVoteRequest,
+    RPCHeader,
 )
 from raft.metrics import count
-from raft.types import NO_INDEX, LogType, RaftState, ServerID, log_checksum, log_of
+from raft.types import NO_INDEX, LogType, Peer, RaftState, ServerID, log_checksum, log_of
 
 
 class Leader(Role):
@@ -148,6 +149,7 @@ class Leader(Role):
     def enter(self) -> None:
         """Start replication and commit an entry of our own term (§5.4.2, §8)."""
         core = self.core
+        core.leadership = self
         count(core.metrics, "raft.state.leader")
         core.announce_leadership(True)
         self.peers.follow(core.membership.latest)
@@ -169,6 +171,7 @@ class Leader(Role):
         core.budget.watch()
         self.peers.stop()
         self.abandon()
+        core.leadership = None  # not earlier: if a step above fails, shutdown calls `abandon`
         core.state.touch(core.runtime.monotonic())  # be patient as a follower
         address, server_id = core.state.leader()
         if (address, server_id) == (core.header.address, core.local_id):
@@ -204,6 +207,24 @@ class Leader(Role):
         if self.core.state.role is self.role:
             self.changes.advance()
         self._rearm()
+
+    # ---- the `Leadership` protocol: any thread ----
+
+    def peer_states(self) -> tuple[Peer, ...]:
+        """Return the replication state of each peer."""
+        return self.peers.states()
+
+    def peer_headers(self) -> list[RPCHeader]:
+        """Return the header of each peer's latest response."""
+        return self.peers.headers()
+
+    def peer_indexes(self) -> list[int]:
+        """Return the last index that each reachable peer has, or will soon have."""
+        return self.peers.indexes()
+
+    def transfer_target(self) -> ServerID:
+        """Return the target of the leadership transfer in progress, or "" if there is none."""
+        return self.transfers.target()
 
     # ---- commands ----
 
@@ -511,6 +532,4 @@ def _deposes(core: Core, term: int, rpc: RPC) -> bool:
 
 def run_leader(core: Core, snapshots: SnapshotReceiver) -> None:
     """Lead until deposed or stopped."""
-    leader = Leader(core, snapshots)
-    core.abandon_leadership = leader.abandon
-    leader.run()
+    Leader(core, snapshots).run()

@@ -8,10 +8,9 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from raft.config import Config
-from raft.engine import core
 from raft.engine.fsm import runner
 from raft.engine.log import size_index
-from raft.engine.snapshotting import snapshotter
+from raft.engine.snapshotting import compaction, snapshotter
 
 MIB = 256
 
@@ -35,7 +34,7 @@ def small_mebibytes() -> Iterator[None]:
     scale = size_index.MIB // MIB
     with (
         patch.multiple(size_index, MIB=MIB),
-        patch.multiple(core, MIB=MIB),
+        patch.multiple(compaction, MIB=MIB),
         patch.multiple(snapshotter, MIB=MIB, _LEAST_GROWTH=snapshotter._LEAST_GROWTH // scale),
         patch.multiple(runner, _GROWTH=runner._GROWTH // scale),
     ):

@@ -101,7 +101,7 @@ def deploy(cluster, member, make_fsm):
 
     def is_heard():
         core, own = cluster.leader().node._core, member.node._core.header
-        heard = [(i.id, i.versions, i.lacks_sessions) for i in (core.header, *core.peers_say())]
+        heard = [(i.id, i.versions, i.lacks_sessions) for i in (core.header, *core.peer_headers())]
         return (own.id, own.versions, own.lacks_sessions) in heard
 
     wait_for(is_heard, what=f"the leader to know the program of {member.id}")

@@ -18,6 +18,7 @@ from raft.errors import StoreError
 from raft.messages import RequestPreVoteRequest, RPCHeader
 from raft.testing.script import Asked, ScriptedNode, servers
 from raft.types import EMPTY_CONFIGURATION, Configuration, EntryID, Peer, RaftState, ServerSuffrage
+from tests.unit.fake_leadership import FakeLeadership
 
 
 def node_with(configuration: Configuration) -> Core:
@@ -37,7 +38,7 @@ def leader_with(**peers: dict[str, object]) -> Core:
         Peer(**{name: getattr(peer, name) for name in Peer.__slots__} | peers[peer.id])
         for peer in known
     )
-    core.peers = lambda: changed
+    core.leadership = FakeLeadership(changed)
     return core
 
 
@@ -206,7 +207,7 @@ def test_a_machine_that_was_replaced_is_named_and_not_the_member(
 ) -> None:
     core = leader_with(n2={}, n3={})
     core.incarnations.plan("n3", "new")()
-    core.peers_say = lambda: [RPCHeader("n3", calls_itself, incarnation="new")]
+    core.leadership.headers = [RPCHeader("n3", calls_itself, incarnation="new")]
 
     refusal = ask_for_a_vote(core, RPCHeader("n3", "10.0.0.3:1", incarnation="old"))
 
@@ -281,7 +282,7 @@ def test_a_leader_names_the_servers_whose_state_differs(
 def test_a_leader_passes_on_what_others_say_of_themselves() -> None:
     core = leader_with(n2={}, n3={"failures": 7, "last_error": "no answer"})
     full = RPCHeader("n2", troubles="The disk is full.")
-    core.peers_say = lambda: [full, RPCHeader("n3", troubles="All is lost.")]
+    core.leadership.headers = [full, RPCHeader("n3", troubles="All is lost.")]
 
     assert explain(core)[-2:] == ["n2 says: The disk is full.", "n3 said last: All is lost."]
 
@@ -327,11 +328,11 @@ def halt(core: Core) -> None:
 
 
 def lead_in_vain(core: Core) -> None:
-    core.stalls = 2
+    core.elections.stalls = 2
 
 
 def hand_over(core: Core) -> None:
-    core.transfer_target = "n2"
+    core.leadership.target = "n2"
 
 
 STILL_READY = (halt, wear_out_disk, hold_interpreter, lead_in_vain, hand_over, damage_log)

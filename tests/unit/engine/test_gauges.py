@@ -8,6 +8,7 @@ from raft.engine.state import HardState
 from raft.metrics import InmemSink
 from raft.testing.script import ScriptedNode, entries
 from raft.types import Log, Peer, RaftState, ServerSuffrage
+from tests.unit.fake_leadership import FakeLeadership
 
 
 class Bench:
@@ -50,8 +51,8 @@ def test_the_lag_of_a_peer_ends_with_its_removal_and_with_the_leadership():
     bench = Bench()
 
     def told(**lags):
-        bench.core.peers = lambda: tuple(
-            Peer(peer, f"{peer}:1", ServerSuffrage.VOTER, lag=lag) for peer, lag in lags.items()
+        bench.core.leadership = FakeLeadership(
+            [Peer(peer, f"{peer}:1", ServerSuffrage.VOTER, lag=lag) for peer, lag in lags.items()]
         )
         bench.runtime.advance(10.01)
         gauges = bench.sink.intervals()[-1].gauges

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.lifecycle.reload_config import Settings
+from raft.engine.lifecycle.reload_config import change_all
 from raft.errors import DeadlockError, InvalidConfigError, NotLeaderError
 from raft.messages import AppendEntriesRequest, SettingsRequest, SettingsResponse
 from raft.testing.script import ScriptedNode, entries, header
@@ -19,9 +19,7 @@ def with_settings():
     """A follower of n2 whose settings can change."""
     node = ScriptedNode(log=entries(2, terms=(1,)))
     node.ask(AppendEntriesRequest(header("n2"), 1))
-    settings = Settings(node.core)
-    node.core.change_settings = lambda changes: settings.change(changes, may_wait=False)
-    return node, settings
+    return node, node.core.settings
 
 
 def test_only_the_leader_may_change_settings_of_others():
@@ -56,12 +54,12 @@ def test_settings_that_are_wrong_are_refused_and_the_node_goes_on(wrong):
 
 def test_a_leader_among_go_servers_changes_its_own_settings_and_says_so():
     """Their protocol has no such message, and so the transport has no such method."""
-    node, settings = with_settings()
+    node, _ = with_settings()
     with pytest.raises(NotLeaderError):
-        settings.change_all({"trailing_logs": 7})
+        change_all(node.core, {"trailing_logs": 7})
     node.core.state.set_role(RaftState.LEADER)
 
-    refusals = settings.change_all({"trailing_logs": 7})
+    refusals = change_all(node.core, {"trailing_logs": 7})
 
     why = "the transport cannot take settings to other servers"
     assert refusals == {"n2": why, "n3": why}

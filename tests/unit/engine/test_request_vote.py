@@ -371,7 +371,10 @@ def test_who_is_asked_to_campaign_does():
     asked = node.ask(TimeoutNowRequest(header("n2")))
 
     assert asked.response is not None
-    assert (node.core.state.role, node.core.transfer_candidacy) == (RaftState.CANDIDATE, True)
+    assert (node.core.state.role, node.core.elections.transfer_candidacy) == (
+        RaftState.CANDIDATE,
+        True,
+    )
     assert node.core.state.leader() == ("", "")
     assert node.events[-2] == LeaderObservation("", "")
 
@@ -415,7 +418,10 @@ def test_who_is_not_fit_to_lead_refuses_to_campaign(fault):
 
     assert isinstance(asked.error, NotLeaderError)
     assert str(asked.error).endswith(reason_not_to_lead(node.core))
-    assert (node.core.state.role, node.core.transfer_candidacy) == (RaftState.FOLLOWER, False)
+    assert (node.core.state.role, node.core.elections.transfer_candidacy) == (
+        RaftState.FOLLOWER,
+        False,
+    )
 
 
 # ---- protocol version ----

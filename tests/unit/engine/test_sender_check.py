@@ -28,7 +28,7 @@ PAUSE = 0.1  # the heartbeat timeout of a scripted node
 def started(role=Follower, configuration=MEMBERS):
     log = entries(2, terms=(1,)) if configuration.servers else ()
     node = ScriptedNode(configuration, log=log)
-    node.core.rest_until = float("inf")  # no election interferes
+    node.core.elections.rest_until = float("inf")  # no election interferes
     node.runtime.chance = 0.5
     node.start(role)
     return node

@@ -308,7 +308,7 @@ def test_a_follower_whose_timer_fired_too_early_comes_back_and_disturbs_nobody()
 def test_a_transfer_skips_the_pre_vote_and_says_so():
     """Section 3.10"""
     node = node_with(pre_vote=True)
-    node.core.transfer_candidacy = True
+    node.core.elections.transfer_candidacy = True
 
     node.play(Candidate)
     node.runtime.run()
@@ -318,22 +318,22 @@ def test_a_transfer_skips_the_pre_vote_and_says_so():
 
 def test_the_privilege_of_a_transfer_lasts_one_round():
     node = node_with(pre_vote=True)
-    node.core.transfer_candidacy = True
+    node.core.elections.transfer_candidacy = True
 
     node.play(Candidate, DEADLINE)
     node.runtime.run()
 
     assert len(requests(node, RequestPreVoteRequest)) == 2
-    assert not node.core.transfer_candidacy
+    assert not node.core.elections.transfer_candidacy
 
 
 def test_the_privilege_of_a_transfer_ends_with_the_candidacy():
     node = node_with()
-    node.core.transfer_candidacy = True
+    node.core.elections.transfer_candidacy = True
 
     node.play(Candidate, Asked(AppendEntriesRequest(header("n2"), TERM + 1)))
 
-    assert not node.core.transfer_candidacy
+    assert not node.core.elections.transfer_candidacy
 
 
 # ---- who cannot campaign ----

@@ -67,7 +67,7 @@ def test_a_voter_that_came_back_empty_shows_no_progress():
 
 def test_who_led_in_vain_leaves_the_next_election_to_the_others():
     node = ScriptedNode()
-    node.core.rest_until = node.runtime.now + 1.0
+    node.core.elections.rest_until = node.runtime.now + 1.0
 
     node.play(Follower, DEADLINE, DEADLINE)
     assert node.core.state.role is RaftState.FOLLOWER
@@ -82,12 +82,12 @@ def test_others_have_longer_each_time_until_something_is_committed():
     node = ScriptedNode(config={"commit_stall_timeout": STALL})
     for _ in range(5):
         Watch(node).advance(1.2 * STALL)
-        pauses.append(round(node.core.rest_until - node.runtime.now, 1))
+        pauses.append(round(node.core.elections.rest_until - node.runtime.now, 1))
     node.core.apply_committed(1)
     Watch(node).advance(1.2 * STALL)
 
     assert pauses == [0.4, 0.8, 1.0, 1.0, 1.0]
-    assert round(node.core.rest_until - node.runtime.now, 1) == 0.4
+    assert round(node.core.elections.rest_until - node.runtime.now, 1) == 0.4
 
 
 class Watch:

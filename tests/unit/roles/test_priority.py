@@ -5,6 +5,7 @@ import pytest
 from raft.engine.roles.leadership.handover import Preference
 from raft.testing.script import ScriptedNode
 from raft.types import Peer, ServerSuffrage
+from tests.unit.fake_leadership import FakeLeadership
 
 WHILE = 10.0  # seconds, with the election timeout of one second
 
@@ -17,7 +18,7 @@ def peer(server_id="n2", priority=5, **more):
 @pytest.fixture
 def core():
     node = ScriptedNode(config={"priority": 2, "election_timeout": 1.0, "heartbeat_timeout": 1.0})
-    node.core.peers = lambda: (peer(),)
+    node.core.leadership = FakeLeadership((peer(),))
     return node.core
 
 
@@ -30,7 +31,7 @@ def handed_over_after(core, preference, began):
 
 
 def test_the_best_one_leads_once_it_has_been_well_for_a_while(core):
-    core.peers = lambda: (peer("n3", 3), peer(), peer("n4", 4))
+    core.leadership = FakeLeadership((peer("n3", 3), peer(), peer("n4", 4)))
     preference = Preference(core)
 
     assert preference.look(100.0) is None
@@ -51,7 +52,7 @@ def test_the_best_one_leads_once_it_has_been_well_for_a_while(core):
     ],
 )
 def test_nobody_else_leads_who_is_no_better_or_not_well(core, other):
-    core.peers = lambda: (other,)
+    core.leadership = FakeLeadership((other,))
 
     assert handed_over_after(core, Preference(core), 100.0) is None
 
@@ -59,9 +60,9 @@ def test_nobody_else_leads_who_is_no_better_or_not_well(core, other):
 def test_a_moment_of_weakness_begins_the_while_anew(core):
     preference = Preference(core)
     preference.look(100.0)
-    core.peers = lambda: (peer(failures=1),)
+    core.leadership = FakeLeadership((peer(failures=1),))
     preference.look(105.0)
-    core.peers = lambda: (peer(),)
+    core.leadership = FakeLeadership((peer(),))
     preference.look(106.0)
 
     assert preference.look(106.0 + WHILE - 0.1) is None

@@ -15,7 +15,6 @@ from raft.engine.replication.replicator import Reach
 from raft.engine.roles.leadership.peers import Peers
 from raft.errors import LeadershipLostError
 from raft.metrics import count
-from raft.runtime import backoff
 from raft.types import NO_INDEX, ServerID
 
 _TURNS = 4  # election timeouts that the others have to themselves, twice as many each time
@@ -98,9 +97,7 @@ class CommitWatch:
         core = self._core
         config = core.config
         longest = max(config.commit_stall_timeout, _TURNS * config.election_timeout)
-        core.stalls += 1
-        pause = backoff(_TURNS * config.election_timeout, core.stalls, longest)
-        core.rest_until = core.runtime.monotonic() + pause
+        pause = core.elections.note_stall(_TURNS * config.election_timeout, longest)
         count(core.metrics, "raft.transition.commit_stall")
         awaited = self._commitment.awaited()
         lacking = [i for i, m in self._commitment.match_indexes().items() if m < awaited]
@@ -112,7 +109,7 @@ class CommitWatch:
             "commit stalled, stepping down reason=%s stalls=%d others_have_seconds=%.1f"
             " (does the network lose large packets? see commit_stall_timeout)",
             reason,
-            core.stalls,
+            core.elections.stalls,
             pause,
         )
         return LeadershipLostError(f"leadership given up: {reason}")

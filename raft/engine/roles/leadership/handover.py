@@ -102,7 +102,7 @@ class FullDisk:
         elected waits: where all are slow in turns, leadership would only go round.
         """
         core, is_late = self._core, self._core.is_late()
-        core.make_room()
+        core.compaction.make_room(core.leadership)
         if core.disk.is_full:
             core.disk.look_for_room()
         if not (core.disk.is_full or is_late) or now < self._may_hand_over_at or is_busy:
@@ -179,13 +179,13 @@ class Preference:
         if best.id != self._chosen:
             self._chosen, self._since = best.id, now
         shortest = _WHILE * core.config.election_timeout
-        handed_at, pause = core.handed_over.get(best.id, (now, shortest))
+        handed_at, pause = core.elections.handed_over.get(best.id, (now, shortest))
         if now - handed_at > _FORGIVEN * pause:
             pause = shortest
         if now - self._since < pause:
             return None
         self._since = now
-        core.handed_over[best.id] = (now, min(2.0 * pause, _LONGEST))
+        core.elections.handed_over[best.id] = (now, min(2.0 * pause, _LONGEST))
         return best
 
     def _is_well(self, peer: Peer) -> bool:

@@ -69,6 +69,7 @@ class Peers:
         self._links = links
         self.voters = Voters(core, links.term, commitment, self.probe_again)
         self._replicators: dict[ServerID, PeerReplicator] = {}
+        self._published: tuple[PeerReplicator, ...] = ()  # a copy that any thread may read
         # Removed, and being told so. Their own threads keep them for as long.
         self._departing: list[ref[PeerReplicator]] = []
         self._lacks_some = False  # those without a replicator are tried again
@@ -170,10 +171,10 @@ class Peers:
 
     def _compare_answers(self) -> None:
         """Look whether a state machine has refused a command that another one has not."""
-        core, own = self._core, self._core.refusals()
+        core, own = self._core, self._core.fsm.refusals()
         if own is None:
             return
-        for peer in core.peers_say():
+        for peer in self.headers():
             index = disputed(own.pack(), peer.digest)
             if index > core.disputes.get(peer.id, NO_INDEX):
                 core.disputes[peer.id] = index
@@ -249,11 +250,20 @@ class Peers:
         return {i: peer.status().next_index for i, peer in self._replicators.items()}
 
     def _publish(self) -> None:
-        """Have `core.peers` tell of those that there are now."""
-        replicators = tuple(self._replicators.values())
-        self._core.peers = lambda: tuple([self._describe(peer.status()) for peer in replicators])
-        self._core.peers_say = lambda: [peer.heart.peer for peer in replicators]
-        self._core.peers_have = lambda: [i for p in replicators if (i := _has(p)) is not None]
+        """Make the current set of replicators visible to other threads."""
+        self._published = tuple(self._replicators.values())
+
+    def states(self) -> tuple[Peer, ...]:
+        """Return the replication state of each peer. Any thread."""
+        return tuple([self._describe(peer.status()) for peer in self._published])
+
+    def headers(self) -> list[RPCHeader]:
+        """Return the header of each peer's latest response. Any thread."""
+        return [peer.heart.peer for peer in self._published]
+
+    def indexes(self) -> list[int]:
+        """Return the last index that each reachable peer has, or will soon have. Any thread."""
+        return [index for peer in self._published if (index := _has(peer)) is not None]
 
     def _describe(self, status: PeerStatus) -> Peer:
         """Say what is known of a peer; any thread, without a lock."""
@@ -279,7 +289,7 @@ class Peers:
 
     def stop(self) -> None:
         """End all replication, farewells included; does not wait for it."""
-        self._core.peers, self._core.peers_have, self._core.peers_say = tuple, list, list
+        self._published = ()
         for replicator in (*self._replicators.values(), *(each() for each in self._departing)):
             if replicator is not None:
                 replicator.stop()

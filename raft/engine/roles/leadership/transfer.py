@@ -125,7 +125,6 @@ class Transfers:
             )
         last_index = core.raft_log.last_index()
         self._current = _Transfer(message, target, last_index, self._in_time())
-        core.transfer_target = target.id
         self._commitment.watch(target.id, last_index)
         self._peers.kick()
         core.state.note(f"{core.local_id} hands leadership to {target.id}")
@@ -221,7 +220,6 @@ class Transfers:
     def _end(self) -> _Transfer | None:
         """Take commands again; return the transfer that was under way."""
         current, self._current = self._current, None
-        self._core.transfer_target = ""
         return current
 
     def leave(self, loss: RaftError) -> None:

@@ -33,7 +33,7 @@ BUGS = (
     bug(
         "log is compacted while a snapshot is sent",
         "2236290: a follower that needs long for a snapshot needs the next one after it, for ever",
-        "Core.compact",
+        "Compaction.compact",
         "        elif behind:\n",
         "        elif False:\n",
     ),
@@ -83,9 +83,9 @@ BUGS = (
     bug(
         "server with a full disk is preferred",
         "2236290: it hands leadership over, and gets it back, again and again",
-        "tell_state",
-        "        priority=0 if is_unwell else core.config.priority,\n",
-        "        priority=core.config.priority,\n",
+        "Core.advertise_health",
+        "        priority=0 if is_unwell else self.config.priority,\n",
+        "        priority=self.config.priority,\n",
     ),
     bug(
         "leader that was a non-voter is not believed",

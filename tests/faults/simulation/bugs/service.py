@@ -52,8 +52,8 @@ BUGS = (
     bug(
         "full disk deletes nothing",
         "entries that a snapshot covered stayed until the next one, for which there was no room",
-        "Core.make_room",
-        "if self.pending_restore.meta is not None:",
+        "Compaction.make_room",
+        "if self._pending_restore.meta is not None:",
         "if True:",
     ),
     bug(
@@ -72,13 +72,13 @@ BUGS = (
                 "if applied < _LEAST_GROWTH:",
                 "if applied < _LEAST_GROWTH or self.failure:",
             ),
-            Change("Core.make_room", "and self.snapshotter.failure:", "and False:"),
+            Change("Compaction.make_room", "and self._snapshotter.failure:", "and False:"),
         ),
     ),
     bug(
         "size of the snapshot is not known",
         "too little of the log is kept, so a peer gets one large snapshot after the other",
-        "Core.note_size",
+        "Compaction.note_size",
         "max(_LEAST_MIB, meta.size // MIB)",
         "_LEAST_MIB",
     ),
@@ -103,7 +103,7 @@ BUGS = (
         "        taken, program = self._taken, self._core.program\n",
         "        taken, program = self._taken, self._core.program\n"
         "        if extensions.startswith(OPERATION_MARK) and any(\n"
-        "            said.lacks_sessions for said in self._core.peers_say()\n"
+        "            said.lacks_sessions for said in self._core.peer_headers()\n"
         "        ):\n"
         '            return "a server lacks ExactlyOnce"\n',
     ),

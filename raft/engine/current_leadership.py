@@ -1,0 +1,31 @@
+"""What the rest of the engine may ask of the current leadership.
+
+`Core.leadership` is the `Leader` while this server leads, and None otherwise. The layers below the
+roles cannot import that class, so they use this protocol.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from raft.messages import RPCHeader
+from raft.types import Peer, ServerID
+
+
+class Leadership(Protocol):
+    """One term as leader. Any thread may call these methods."""
+
+    def peer_states(self) -> tuple[Peer, ...]:
+        """Return the replication state of each peer."""
+
+    def peer_headers(self) -> list[RPCHeader]:
+        """Return the header of each peer's latest response."""
+
+    def peer_indexes(self) -> list[int]:
+        """Return the last index that each reachable peer has, or gets by a snapshot in transit."""
+
+    def transfer_target(self) -> ServerID:
+        """Return the target of the leadership transfer in progress, or "" if there is none."""
+
+    def abandon(self) -> None:
+        """Fail every pending request. Shutdown calls this if the main thread is stuck or dead."""

@@ -1,0 +1,48 @@
+"""Changes the reloadable settings of a running node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from raft.config import ReloadableConfig, doubts, validate_config
+from raft.engine.context import World
+from raft.engine.inbox import Inbox
+from raft.engine.inbox_messages import ConfigReloaded
+from raft.engine.snapshotting.snapshotter import Snapshotter
+from raft.errors import DeadlockError, InvalidConfigError
+
+_PATIENCE = 5.0  # seconds; a change takes microseconds, unless the thread waits for itself
+
+
+class Settings:
+    """Validates and applies a change, then wakes the threads that depend on it. Any thread."""
+
+    def __init__(self, world: World, inbox: Inbox, snapshotter: Snapshotter) -> None:
+        self._config, self._logger = world.config, world.log
+        self._inbox = inbox
+        self._snapshotter = snapshotter
+        self._lock = world.runtime.lock()  # one change at a time
+
+    def change(self, changes: Mapping[str, Any], *, may_wait: bool = True) -> None:
+        """Change some settings of this node, all or none; see `Raft.reload_config`."""
+        config = self._config
+        if unknown := changes.keys() - set(ReloadableConfig.__slots__):
+            names = ", ".join(sorted(unknown))
+            raise InvalidConfigError(f"{names} cannot change while a node runs")
+        if not self._lock.acquire(may_wait, _PATIENCE if may_wait else -1):
+            raise DeadlockError(
+                "another change of settings has not ended: try again; a signal handler that has"
+                " interrupted it must set a flag instead"
+            )
+        try:
+            validate_config(replace(config, **changes))
+            for name, value in changes.items():
+                setattr(config, name, value)
+        finally:
+            self._lock.release()
+        for doubt in doubts(config):
+            self._logger.warning(doubt)
+        self._inbox.post(ConfigReloaded())
+        self._snapshotter.look_again()

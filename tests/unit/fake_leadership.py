@@ -1,0 +1,31 @@
+"""A stand-in for `Core.leadership`, for tests that need peers but no running leader."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from raft.messages import RPCHeader
+from raft.types import Peer
+
+
+@dataclass
+class FakeLeadership:
+    """Reports the peers that a test gives it."""
+
+    peers: Sequence[Peer] = ()
+    headers: Sequence[RPCHeader] = ()
+    target: str = ""
+
+    def peer_states(self):
+        return tuple(self.peers)
+
+    def peer_headers(self):
+        return list(self.headers)
+
+    def peer_indexes(self):
+        return [peer.match_index for peer in self.peers if peer.match_index]
+
+    def transfer_target(self):
+        return self.target
+
+    def abandon(self):
+        """Do nothing, because no request is pending."""
