@@ -57,6 +57,7 @@ from raft.errors import (
     NotAppliedError,
     NotLeaderError,
     RaftError,
+    RaftInternalError,
     RestoreInProgressError,
     ShutdownOutcomeUnknownError,
     StorageFailedError,
@@ -501,12 +502,29 @@ class Leader(Role):
 
     def on_rpc(self, rpc: RPC) -> None:
         """Answer as any role does; but who deposes us is heard once leadership is cleaned up."""
-        self.check_sender(rpc.command)
-        if _deposes(self.core, self.term, rpc):
+        request = rpc.command
+        self.check_sender(request)
+        if (
+            isinstance(request, AppendEntriesRequest | InstallSnapshotRequest)
+            and request.term == self.term
+        ):
+            self._reject_second_leader(rpc)
+        elif _deposes(self.core, self.term, rpc):
             self.core.inbox.put_back(rpc)
-            self._step_down(f"{rpc.command.header.id} is in a later term")
+            self._step_down(f"{request.header.id} is in a later term")
         else:
             super().on_rpc(rpc)
+
+    def _reject_second_leader(self, rpc: RPC) -> None:
+        """Reject a request from another leader of this term, which breaks election safety (§5.2).
+
+        The error is sent but not raised, because raising it would halt this node. The fault may lie
+        with the sender alone, such as a clone of a server or a member of another cluster, and its
+        request must not stop a healthy leader. The sender's transport reports a `RemoteError`.
+        """
+        core = self.core
+        core.log.error("another leader of our own term id=%s", rpc.command.header.id)
+        rpc.respond(None, RaftInternalError(f"{core.local_id} leads this term already"))
 
     def on_fsm_poisoned(self, message: FSMPoisoned) -> None:
         """Lead no longer: this node can answer nobody."""
@@ -518,10 +536,6 @@ def _deposes(core: Core, term: int, rpc: RPC) -> bool:
     """Tell whether a request ends the leadership of a term."""
     request = rpc.command
     if isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
-        if request.term == term:
-            # §5.2: one leader a term. Nothing of what the other one says may be believed.
-            core.log.error("another leader of our own term id=%s", request.header.id)
-            raise StorageFailedError(f"{core.local_id} leads this term already")
         return request.term > term
     if isinstance(request, RequestVoteRequest):
         if not request.leadership_transfer or request.term <= term:

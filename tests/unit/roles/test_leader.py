@@ -27,6 +27,7 @@ from raft.errors import (
     NotLeaderError,
     OutcomeUnknownError,
     RaftError,
+    RaftInternalError,
     ShutdownOutcomeUnknownError,
     StorageFailedError,
 )
@@ -510,13 +511,15 @@ def test_a_request_of_a_newer_term_deposes_and_is_answered(request_):
     [AppendEntriesRequest(header("n2"), TERM), InstallSnapshotRequest(header("n2"), TERM, 9, 2)],
 )
 def test_another_leader_of_the_same_term_is_not_believed(request_):
-    """Section 5.2: one leader a term."""
-    bench = Bench()
+    """Section 5.2: one leader a term. A misdirected request must not halt a healthy leader."""
+    bench = Bench(storing=["n2", "n3"])
 
     asked = bench.node.deliver(request_)
 
-    assert asked.error is not None
+    assert isinstance(asked.error, RaftInternalError)
+    assert (bench.node.crashes, bench.core.fault) == ([], None)
     assert bench.is_leading()
+    assert bench.node.apply(b"x").error(0) is None
 
 
 def test_a_leader_of_the_past_is_refused():
