@@ -6,6 +6,7 @@ has really applied.
 
 from __future__ import annotations
 
+from raft.compat.shared_format import SHARED_NAME
 from raft.compat.texts import VERSION_HELD_BACK
 from raft.engine.core import Core
 from raft.engine.fsm.versions import Versions, known_by
@@ -93,7 +94,7 @@ def _versions(core: Core) -> str:
     voters = {voter.id: known.get(voter.id, Versions()) for voter in members.voters()}
     wanted = Versions(0, core.wanted_shared, max(each.own for each in known.values()))
     is_leader, lines = core.state.role is RaftState.LEADER, []
-    for name, field in (("state machine", "own"), ("raft.shared", "shared")):
+    for name, field in (("state machine", "own"), (SHARED_NAME, "shared")):
         now, then = getattr(used, field), getattr(wanted, field)
         late = [i for i, knows in voters.items() if getattr(knows, field) < then > now]
         if late and is_leader:

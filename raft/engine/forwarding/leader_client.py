@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias, cast
 
+from raft.compat.shared_format import shared_version_of
 from raft.engine.context import World
-from raft.engine.fsm.versions import Program, Versions, shared_in
+from raft.engine.fsm.versions import Program, Versions
 from raft.engine.state import NodeState
 from raft.errors import PeerUnreachableError, RemoteError, RPCTimeoutError, describe_error
 from raft.interfaces import Transport, WithForwarding
@@ -76,7 +77,7 @@ class Line:
         if program.parts is None or (said.id == leader_id and said.versions):
             return None
         used = program.used().shared
-        needed = [shared_in(command) for _, command in request.commands]
+        needed = [shared_version_of(command) for _, command in request.commands]
         if max(needed, default=0) <= used:
             return None
         lacking = Versions().lacks(Versions(shared=max(needed)))

@@ -17,20 +17,17 @@ from contextlib import contextmanager
 from io import BufferedReader, BytesIO
 from typing import NamedTuple
 
-from raft.encoding.values import dump_value
+from raft.compat.shared_format import VERSION_ENTRY_DATA, describe_shared_version
 from raft.engine.fsm.streams import RestoreReader
 from raft.errors import SnapshotError, too_old
 from raft.interfaces import FSM, FSMSnapshot, PartsFSM, SnapshotSink, VersionedFSM, layers
 from raft.messages import RPCHeader
-from raft.sessions import OPERATION_MARK, PARTS_MARK, SNAPSHOT_MARK, ExactlyOnce
+from raft.sessions import OPERATION_MARK, SNAPSHOT_MARK, ExactlyOnce
 from raft.types import Log, LogType
 
 _LARGEST = 10**9 - 1
 _RAISED = b"version "  # begins the extensions of an entry that raises versions
 _NUMBERS = re.compile(rb"version (\d{1,9}) (\d{1,9})\n?")
-_SHARED = re.compile(rb"\0raft\.shared (\d{1,9})\n")
-# The data of such an entry. 8be7f14 takes it for a newer command of the shared parts, and halts.
-_RAISING = PARTS_MARK + dump_value(["version"])
 
 VERSIONS_MARK = SNAPSHOT_MARK + b"\0\0\0\1\xc1"
 """Snapshots with a line of versions begin so: to early releases, a damaged table of sessions."""
@@ -40,7 +37,7 @@ class Versions(NamedTuple):
     """What a program knows, what an entry needs, or what the state uses."""
 
     sessions: int = 0  # 1 for `ExactlyOnce`
-    shared: int = 0  # of `raft.shared`
+    shared: int = 0  # of the `PartsFSM`
     own: int = 0  # of the user's own state machine
 
     def lacks(self, needed: Versions) -> str:
@@ -48,9 +45,7 @@ class Versions(NamedTuple):
         if self.sessions < needed.sessions:
             return "raft.sessions.ExactlyOnce"
         if self.shared < needed.shared:
-            return (
-                "raft.shared" if needed.shared == 1 else f"version {needed.shared} of raft.shared"
-            )
+            return describe_shared_version(needed.shared)
         return f"version {needed.own} of the state machine" if self.own < needed.own else ""
 
     def join(self, other: Versions) -> Versions:
@@ -74,12 +69,6 @@ def known_by(header: RPCHeader, *, if_silent: int = 0) -> Versions:
     return Versions(not header.lacks_sessions, *(header.versions or (if_silent, 0)))
 
 
-def shared_in(command: bytes) -> int:
-    """Return the version of the shared parts that a command is for, 0 for none."""
-    found = _SHARED.match(command)
-    return int(found[1]) if found else 0
-
-
 def raising(to: Versions, used: Versions) -> tuple[LogType, bytes, bytes]:
     """Return type, data and extensions of the entry from which on versions are used.
 
@@ -87,12 +76,12 @@ def raising(to: Versions, used: Versions) -> tuple[LogType, bytes, bytes]:
     state. They cannot without the shared parts: the user's state machine would get the command.
     """
     halts_early = to.is_past_early_releases() and to.join(used).shared
-    return LogType.COMMAND if halts_early else LogType.BARRIER, _RAISING, _pack(to)
+    return LogType.COMMAND if halts_early else LogType.BARRIER, VERSION_ENTRY_DATA, _pack(to)
 
 
 def raised_by(log: Log) -> Versions | None:
     """Return what is used from an entry on, None if it raises nothing."""
-    return _unpack(log.extensions) if log.data == _RAISING else None
+    return _unpack(log.extensions) if log.data == VERSION_ENTRY_DATA else None
 
 
 def _pack(versions: Versions) -> bytes:

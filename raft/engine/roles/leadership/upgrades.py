@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from raft.compat.shared_format import shared_version_of
 from raft.engine.core import Core
-from raft.engine.fsm.versions import Versions, known_by, raising, shared_in
+from raft.engine.fsm.versions import Versions, known_by, raising
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.timers import Due
@@ -60,7 +61,8 @@ class Upgrades:
         """
         taken, program = self._taken, self._core.program
         has_parts = program.parts is not None or any(sender.versions[:1])
-        sessions, shared = extensions.startswith(OPERATION_MARK), has_parts and shared_in(command)
+        sessions = extensions.startswith(OPERATION_MARK)
+        shared = has_parts and shared_version_of(command)
         if sessions <= taken.sessions and shared <= taken.shared:
             return ""
         used = program.used()

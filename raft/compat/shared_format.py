@@ -1,0 +1,31 @@
+"""The frozen formats and texts of `raft.shared` that every node needs.
+
+A node without the shared primitives has no `PartsFSM` to ask, but it may still lead servers that
+have them, and it must name what it lacks. These bytes are in released logs, so they never change.
+"""
+
+from __future__ import annotations
+
+import re
+
+SHARED_NAME = "raft.shared"
+"""The name of the shared primitives in error messages and in `stats()["fsm_versions"]`."""
+
+VERSION_ENTRY_DATA = b"\x00raft.shared 1\n\x81gversion"
+"""The data of an entry that raises versions: the mark of version 1, then `["version"]` in CBOR.
+
+Release 0.0.3 takes it for an unknown command of the shared primitives, and halts.
+"""
+
+_COMMAND_MARK = re.compile(rb"\0raft\.shared (\d{1,9})\n")
+
+
+def shared_version_of(command: bytes) -> int:
+    """Return the version of the shared primitives that a command needs, or 0 for other commands."""
+    found = _COMMAND_MARK.match(command)
+    return int(found[1]) if found else 0
+
+
+def describe_shared_version(version: int) -> str:
+    """Return how an error message names a version of the shared primitives."""
+    return SHARED_NAME if version == 1 else f"version {version} of {SHARED_NAME}"
