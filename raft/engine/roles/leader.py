@@ -43,7 +43,7 @@ from raft.engine.roles.leadership.forwarded_commands import (
 from raft.engine.roles.leadership.frozen_clock import FrozenClock
 from raft.engine.roles.leadership.handover import FullDisk, LostSnapshot, Preference, SetClock
 from raft.engine.roles.leadership.inflight import InFlight, callers
-from raft.engine.roles.leadership.lease import Lease, Reads, report_contacts
+from raft.engine.roles.leadership.lease import Lease, Reads, Verifications, report_contacts
 from raft.engine.roles.leadership.membership_changes import Changes
 from raft.engine.roles.leadership.peers import Peers, make_links
 from raft.engine.roles.leadership.timers import Due
@@ -102,14 +102,17 @@ class Leader(Role):
         self.tail_write: Write | None = None
         self.lease = Lease(core.config.leader_lease_timeout, core.runtime.monotonic())
         self.loss: RaftError | None = None  # why leadership ended, for those in flight
+        verifications = Verifications()  # heartbeats carry its sequence, and `reads` advances it
         links = make_links(
             core,
             self.commitment,
-            verify_sequence=lambda: self.reads.verifications.sequence,
-            overdue=lambda: core.runtime.monotonic() - (self.deadline or math.inf),
+            verify_sequence=lambda: verifications.sequence,
+            overdue=self._seconds_overdue,
         )
         self.peers = Peers(core, links, self.commitment)
-        self.reads = Reads(core, self.start_index, self.peers, self.commitment, self._sync_clock)
+        self.reads = Reads(
+            core, self.start_index, self.peers, self.commitment, verifications, self._sync_clock
+        )
         self.watch = CommitWatch(core, self.commitment, self.peers)
         self.transfers = Transfers(core, self.term, self.commitment, self.peers, self.reads.lease)
         self.preference = Preference(core)
@@ -487,6 +490,10 @@ class Leader(Role):
             self._step_down("it has lost contact with a majority")
             core.log.warning("failed to contact quorum of nodes, stepped down")
             count(core.metrics, "raft.transition.leader_lease_timeout")
+
+    def _seconds_overdue(self) -> float:
+        """Return how far the main thread is past its deadline; negative before it. Any thread."""
+        return self.core.runtime.monotonic() - (self.deadline or math.inf)
 
     def _rearm(self) -> None:
         """Wake up for the lease, or earlier for what runs out of time."""

@@ -57,7 +57,7 @@ def test_looks_are_never_closer_than_the_shortest_check():
 
 def settle(verifications, configuration, local_id):
     """Answer what is settled, as the leader does."""
-    for message in verifications.take_confirmed(configuration, local_id):
+    for message in verifications.take_confirmed(configuration, local_id, lambda *_: True):
         message.future.respond(None)
 
 

@@ -158,8 +158,7 @@ class Verifications:
     count may still be on its way to the disk (departure 21, emptied voters).
     """
 
-    def __init__(self, counts: Callable[[ServerID, str], bool] = lambda *_: True) -> None:
-        self._counts = counts
+    def __init__(self) -> None:
         self.sequence = 0  # of the newest request; read by the beat threads
         self._answers: dict[ServerID, _Answer] = {}
         self._waiting: deque[_Waiting] = deque()
@@ -180,12 +179,15 @@ class Verifications:
         if sequence >= self._answers.get(server_id, _Answer()).sequence:
             self._answers[server_id] = _Answer(sequence, incarnation)
 
-    def _confirmed(self, server_id: ServerID) -> int:
+    def _confirmed(self, server_id: ServerID, counts: Callable[[ServerID, str], bool]) -> int:
         sequence, incarnation = self._answers.get(server_id, _Answer())
-        return sequence if self._counts(server_id, incarnation) else 0
+        return sequence if counts(server_id, incarnation) else 0
 
     def take_confirmed(
-        self, configuration: Configuration, local_id: ServerID
+        self,
+        configuration: Configuration,
+        local_id: ServerID,
+        counts: Callable[[ServerID, str], bool],
     ) -> list[VerifyLeader | ReadBarrier]:
         """Return the requests that a quorum of voters has confirmed, to be answered."""
         answered: list[VerifyLeader | ReadBarrier] = []
@@ -193,7 +195,7 @@ class Verifications:
             return answered
         confirmed = majority_index(
             [
-                self.sequence if server.id == local_id else self._confirmed(server.id)
+                self.sequence if server.id == local_id else self._confirmed(server.id, counts)
                 for server in configuration.voters()
             ]
         )
@@ -221,6 +223,7 @@ class Reads:
         start_index: int,
         peers: Peers,
         commitment: Commitment,
+        verifications: Verifications,
         sync_clock: Callable[[], int],
     ) -> None:
         self._core = core
@@ -230,7 +233,7 @@ class Reads:
         self._commitment = commitment
         self._confirmed: list[ReadBarrier] = []
         self.lease = ReadLease(core, peers)
-        self.verifications = Verifications(peers.voters.counts)
+        self.verifications = verifications
 
     def add(self, message: VerifyLeader | ReadBarrier) -> None:
         """Ask all voters, by one heartbeat that begins after now, for all who wait to read.
@@ -268,7 +271,9 @@ class Reads:
     def answer_confirmed(self, leased: Sequence[ReadBarrier] = ()) -> None:
         """Answer whom a quorum has confirmed, or hand them to the FSM thread."""
         core = self._core
-        confirmed = self.verifications.take_confirmed(core.membership.latest, core.local_id)
+        confirmed = self.verifications.take_confirmed(
+            core.membership.latest, core.local_id, self._peers.voters.counts
+        )
         confirmed += leased
         if not confirmed and not self._confirmed:
             return

@@ -38,7 +38,7 @@ BUGS = (
         "read without asking anybody",
         "a leader takes its own word for leading (rqlite PR #1950)",
         "Verifications.take_confirmed",
-        "self.sequence if server.id == local_id else self._confirmed(server.id)",
+        "self.sequence if server.id == local_id else self._confirmed(server.id, counts)",
         "self.sequence",
     ),
     bug(
