@@ -25,7 +25,7 @@ class World:
 
     runtime: Runtime
     config: Config
-    log: Logger
+    logger: Logger
     metrics: Metrics | None = field(default=None, kw_only=True)
     # To the observers; never blocks.
     emit: Callable[[ObservationData], None] = field(default=_to_nobody, kw_only=True)

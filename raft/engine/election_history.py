@@ -44,7 +44,7 @@ class Elections:
     """
 
     def __init__(self, world: World) -> None:
-        self._log, runtime = world.log, world.runtime
+        self._log, runtime = world.logger, world.runtime
         self._runtime = runtime
         self._throttle = Throttle(runtime, _PERIOD)
         self.last: LostRound | None = None

@@ -20,7 +20,7 @@ class Settings:
     """Validates and applies a change, then wakes the threads that depend on it. Any thread."""
 
     def __init__(self, world: World, inbox: Inbox, snapshotter: Snapshotter) -> None:
-        self._config, self._logger = world.config, world.log
+        self._config, self._logger = world.config, world.logger
         self._inbox = inbox
         self._snapshotter = snapshotter
         self._lock = world.runtime.lock()  # one change at a time

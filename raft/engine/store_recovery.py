@@ -32,12 +32,12 @@ def recover_disk(core: Core) -> bool:
     """Probe an unfit disk and read everything anew; tell whether it is fit now."""
     write = core.wait_for(core.disk.probe(core.stable, core.write_done))
     if write.error is not None:
-        core.log.warning("disk probe failed error=%s", write.error)
+        core.logger.warning("disk probe failed error=%s", write.error)
         return False
     core.set_fault(_try_reread(core))
     if core.fault is not None:
         return False
-    core.log.info("disk is fit again last_index=%d", core.raft_log.last_index())
+    core.logger.info("disk is fit again last_index=%d", core.raft_log.last_index())
     return True
 
 
@@ -48,7 +48,7 @@ def _try_reread(core: Core, *, has_failed: bool = True) -> Exception | None:
     except (RaftInternalError, LogGapError, StoppingError):
         raise
     except Exception as error:  # noqa: BLE001 - a store is foreign code
-        core.log.warning("stores cannot be read error=%s", error)
+        core.logger.warning("stores cannot be read error=%s", error)
         return error
     return None
 
@@ -125,11 +125,11 @@ def _end_before(core: Core, spoiled: int) -> None:
     """
     if not core.raft_log.is_spoiled(spoiled):
         return
-    last = core.logs.get_log(core.raft_log.last_on_disk())
+    last = core.log_store.get_log(core.raft_log.last_on_disk())
     term = last.term if last.is_intact() else HardState.load(core.stable).latest_term_at(last.index)
     core.damage.note(EntryID(term, last.index))
     core.raft_log.end_before(spoiled)
-    core.log.error(
+    core.logger.error(
         "log is damaged, waiting for a leader's entries first=%d last=%d", spoiled, last.index
     )
 

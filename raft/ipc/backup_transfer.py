@@ -123,7 +123,7 @@ class Copies:
 
     def describe_state(self) -> bytes:
         """Return what the state covers; nothing in a new cluster, without any command."""
-        logs, last = inside(self._node).logs, self._node.last_index()
+        logs, last = inside(self._node).log_store, self._node.last_index()
         try:
             first = (logs.get_log(index).type for index in range(1, min(last, _FEW) + 1))
             if LogType.COMMAND not in first and last <= _FEW:

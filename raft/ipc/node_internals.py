@@ -29,7 +29,7 @@ class Inside(Protocol):
     forwarder: Forwarder  # takes commands there
     follower_reads: FollowerReads  # and reads
     fsm: FsmRunner  # answers questions
-    logs: LogStore  # to be read only
+    log_store: LogStore  # to be read only
     snapshots: SnapshotStore
     machines: tuple[FSM, ...]  # the state machine, and those inside it
     take_errand: Callable[[RPC, bool], None] | None  # set by an endpoint; never blocks

@@ -55,7 +55,7 @@ class Replicas:
                 try:
                     self.compare(_PATIENCE)
                 except (RaftError, TimeoutError) as error:
-                    core.log.info("replicas were not compared error=%s", error)
+                    core.logger.info("replicas were not compared error=%s", error)
 
     def compare(self, timeout: float | None) -> ReplicaComparison:
         """Have all servers compute a digest at one index, and say which differ."""
@@ -79,7 +79,7 @@ class Replicas:
         core = self._core
         count_later(core.metrics, "raft.replica.diverged", peer_id=server_id)
         core.emit(ReplicaDivergedObservation(server_id, index))
-        core.log.error(
+        core.logger.error(
             "the state machine of %s differs from the others, at entry %d or before: commands must"
             " do the same on every server. Mend that. %s",
             server_id,

@@ -30,7 +30,7 @@ class Gauges:
         self._core = core
         self._metrics = metrics
         self._period = period
-        self._store = core.logs if isinstance(core.logs, MeasuredStore) else None
+        self._store = core.log_store if isinstance(core.log_store, MeasuredStore) else None
         self._lags: dict[ServerID, int] = {}  # as they were told last
         self._led = False  # the same
         self._functions: dict[str, dict[str, Any]] = {}  # the same
@@ -93,9 +93,9 @@ class Gauges:
     def _oldest_log_age(self) -> float:
         """Return milliseconds; 0 when there is no entry, or nobody knows when it was appended."""
         try:
-            oldest = oldest_log(self._core.logs)
+            oldest = oldest_log(self._core.log_store)
             # The first configuration has no time, so that it is the same on all servers.
-            found = oldest if oldest.appended_at else self._core.logs.get_log(oldest.index + 1)
+            found = oldest if oldest.appended_at else self._core.log_store.get_log(oldest.index + 1)
         except Exception:  # noqa: BLE001 - a store is foreign code, and may just be closed
             return 0.0
         if not found.appended_at:
@@ -108,7 +108,7 @@ class Gauges:
         try:
             stats = self._store.stats()
         except Exception as error:  # noqa: BLE001 - a store is foreign code, and may just be closed
-            self._core.log.debug("store cannot be measured error=%s", error)
+            self._core.logger.debug("store cannot be measured error=%s", error)
             return
         for key, name in _STORE_GAUGES.items():
             if key in stats:

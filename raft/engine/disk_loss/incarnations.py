@@ -323,7 +323,7 @@ class Incarnations:
             reason = "leader contradicts what is committed here"
             cure = "Rebuild the server that the others contradict (`raft help backup`)"
         self._world.emit(VoterReplacedObservation(server_id, expected, incarnation))
-        self._world.log.error(
+        self._world.logger.error(
             "%s: its votes and acknowledgements do not count. %s peer=%s expected=%s found=%s",
             reason,
             cure,

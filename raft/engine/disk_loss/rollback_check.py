@@ -35,7 +35,7 @@ def be_copy(core: Core, reason: str, known_run: int = 0) -> None:
 
     core.write("older copy", begin_anew)
     core.advertise_incarnation(incarnation)
-    core.log.error(
+    core.logger.error(
         "data directory is an older copy, so its vote does not count: %s. `raft doctor` says what"
         " to do",
         reason,

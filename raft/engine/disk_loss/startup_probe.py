@@ -35,7 +35,7 @@ class Others:
         core = self._core
         if core.elections.unheard and self._until.is_over():
             silent, core.elections.unheard = ", ".join(core.elections.unheard), ()
-            core.log.warning("leading alone without an answer of the other members=%s", silent)
+            core.logger.warning("leading alone without an answer of the other members=%s", silent)
         question = RequestPreVoteRequest(core.header, NO_TERM, NO_INDEX, NO_TERM)
         for server_id in core.elections.unheard:
             server = Server(server_id, core.given[server_id])

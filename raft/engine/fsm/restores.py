@@ -50,7 +50,7 @@ class Restores:
         log: RaftLog,
         snapshots: SnapshotStore,
     ) -> None:
-        self._runtime, self._logger = world.runtime, world.log
+        self._runtime, self._logger = world.runtime, world.logger
         self._lock = lock
         self._news = news
         self._machine = machine

@@ -25,7 +25,7 @@ class Answers:
     """Delivers what the FSM answered. The constructing thread, then the FSM thread only."""
 
     def __init__(self, world: World) -> None:
-        self._emit, self._logger = world.emit, world.log
+        self._emit, self._logger = world.emit, world.logger
         self._throttle = Throttle(world.runtime, _PERIOD)
 
     def deliver(

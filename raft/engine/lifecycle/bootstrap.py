@@ -125,7 +125,7 @@ def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | N
     hard_state = core.hard_state if core.hard_state.term else HardState(FIRST_TERM)
 
     def action() -> None:
-        write_first_state(core.logs, core.stable, configuration, chosen, hard_state)
+        write_first_state(core.log_store, core.stable, configuration, chosen, hard_state)
         core.raft_log.reload()
 
     core.write("bootstrap", action)
@@ -133,7 +133,7 @@ def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | N
     core.publish_hard_state(hard_state)
     core.membership.append(FIRST_INDEX, configuration)
     core.publish_log()
-    core.log.info("bootstrapped configuration=%s", configuration)
+    core.logger.info("bootstrapped configuration=%s", configuration)
 
 
 def _check_addresses(configuration: Configuration, check: Callable[[ServerAddress], None]) -> None:

@@ -91,7 +91,7 @@ def load_state(core: Core) -> None:
     if isinstance(poison := core.fsm.restores.poison, TooOldError) and is_alone:
         raise TooOldError(f"{poison}. Start the program that has written it")
     core.publish_log()
-    core.log.info(
+    core.logger.info(
         "initial configuration index=%d servers=%s",
         core.membership.latest_index,
         core.membership.latest,
@@ -108,9 +108,9 @@ def _replace_restores(core: Core, meta: SnapshotMeta) -> None:
     last = meta.last
     for other in core.snapshots.list():
         if other.unsettled and other.last < last:
-            if other.index > meta.index and core.logs.first_index() == other.index + 1:
-                core.log.warning("restored snapshot never took hold id=%s", other.id)
-                core.logs.delete_range(other.index + 1, core.logs.last_index())
+            if other.index > meta.index and core.log_store.first_index() == other.index + 1:
+                core.logger.warning("restored snapshot never took hold id=%s", other.id)
+                core.log_store.delete_range(other.index + 1, core.log_store.last_index())
             core.pending_restore.forget(other)
 
 
@@ -119,7 +119,7 @@ def _load_log(core: Core, meta: SnapshotMeta | None) -> None:
     _start_members(core, meta)
     core.raft_log.reload()
     if core.raft_log.must_drop():
-        core.log.warning("dropping log that the newest snapshot has replaced")
+        core.logger.warning("dropping log that the newest snapshot has replaced")
         core.raft_log.drop_all(core.raft_log.boundary())
     _load_term(core)
     scan_configurations(core, core.raft_log.boundary().index + 1)
@@ -163,7 +163,7 @@ def _fall_back(core: Core, lost: EntryID) -> None:
             " node from its peers (`raft help backup`), or restore a backup"
         )
     core.damage.note(lost)
-    core.log.error("snapshot is lost, waiting for a leader's upto=%d", lost.index)
+    core.logger.error("snapshot is lost, waiting for a leader's upto=%d", lost.index)
 
 
 def _load_term(core: Core) -> None:
@@ -193,12 +193,14 @@ def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
     read = not core.config.no_snapshot_restore_on_start or under_way != NO_ENTRY
     # Listed once: a difference between two looks must not remove anything.
     listed = core.snapshots.list()
-    usable = usable_snapshots(listed, core.logs, replaced_by(core.stable))
+    usable = usable_snapshots(listed, core.log_store, replaced_by(core.stable))
     for meta in listed:
         if meta not in usable:
-            core.log.warning("ignoring a restored snapshot that never took hold id=%s", meta.id)
+            core.logger.warning("ignoring a restored snapshot that never took hold id=%s", meta.id)
             core.pending_restore.forget(meta)
-    restored = restore_newest(usable, lambda meta: core.fsm.start_from(meta, read=read), core.logs)
+    restored = restore_newest(
+        usable, lambda meta: core.fsm.start_from(meta, read=read), core.log_store
+    )
     if core.fsm.restores.poison is None:  # else it is left to the newer program
         end_restore(core.stable, under_way)
     newest = max(newest_end(usable, core.snapshots), replaced_by(core.stable))

@@ -149,7 +149,7 @@ class Role:
             if isinstance(error, LogCorruptError):
                 self.on_log_corrupted(LogCorrupted(error))
             is_loud = not isinstance(message, RPC) or self.core.complaints.admits()
-            say = self.core.log.warning if is_loud else self.core.log.debug
+            say = self.core.logger.warning if is_loud else self.core.logger.debug
             say("request failed error=%s", error)
         except Exception as error:
             # The node halts. Only this caller is in nobody's hands any more.
@@ -258,7 +258,7 @@ class Role:
         The only voter ends if it is too old: nobody else would lead meanwhile.
         """
         core, error = self.core, message.error
-        core.log.error("fsm is poisoned error=%s", error)
+        core.logger.error("fsm is poisoned error=%s", error)
         tell_state(core)
         has_others = core.membership.latest.has_other_voter(core.local_id) or core.state.leader()[1]
         if isinstance(error, TooOldError) and not has_others:
@@ -278,7 +278,7 @@ class Role:
         """
         core, error = self.core, message.error
         found = remedy_for(core, error.index)
-        core.log.error("log is damaged error=%s remedy=%s", error, found.name)
+        core.logger.error("log is damaged error=%s remedy=%s", error, found.name)
         if found is Remedy.DROP:
             core.disk.submit_background(lambda: core.raft_log.compact_step(error.index))
         elif found is Remedy.SNAPSHOT:
@@ -300,7 +300,7 @@ class Role:
         else:
             cause = "the interpreter was held, or the machine paused or is overloaded"
         core.last_pause = Pause(core.runtime.monotonic(), seconds, cause)
-        core.log.warning("process was stalled seconds=%.3f likely_cause=%s", seconds, cause)
+        core.logger.warning("process was stalled seconds=%.3f likely_cause=%s", seconds, cause)
 
     def on_digest_taken(self, message: DigestTaken) -> None:
         """Tell the digest with every message from now on: so the leader hears of it."""

@@ -124,7 +124,7 @@ class Candidate(Role):
         try:
             core.save_hard_state(HardState(term, core.local_id, core.header.address))
         except StorageFailedError as error:
-            core.log.error("cannot campaign error=%s", error)
+            core.logger.error("cannot campaign error=%s", error)
             core.become(RaftState.FOLLOWER)
             return
         self._ask(is_pre_vote=False)
@@ -192,7 +192,7 @@ class Candidate(Role):
             if not vote.is_copy or noted.is_disowned(vote.server_id):
                 return
         if vote.term > self.campaign_term:
-            core.log.info("newer term discovered, falling back to follower newer=%d", vote.term)
+            core.logger.info("newer term discovered, falling back to follower newer=%d", vote.term)
             core.become_follower(vote.term)
         elif not vote.granted:
             self.reasons[vote.server_id] = vote.reason or "refused"
@@ -212,15 +212,15 @@ class Candidate(Role):
         if not has_majority and not self.tally.is_unanimous(core.membership.latest.voters()):
             return
         if reason := reason_not_to_lead(core):  # by now
-            core.log.warning("%s, giving up the election", reason)
+            core.logger.warning("%s, giving up the election", reason)
             core.become(RaftState.FOLLOWER)
         elif self.is_pre_vote:
-            core.log.info("pre-vote successful, starting election")
+            core.logger.info("pre-vote successful, starting election")
             self._start_election()
         else:
             for copy, incarnation in () if has_majority else self.tally.copies.items():
                 core.write("incarnation", core.incarnations.plan(copy, incarnation))
-            core.log.info("election won votes=%d", len(self.tally.granted))
+            core.logger.info("election won votes=%d", len(self.tally.granted))
             core.become(RaftState.LEADER)
             core.set_leader(core.local_id, core.header.address)
 

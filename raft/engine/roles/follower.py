@@ -107,9 +107,9 @@ class Follower(Role):
         core.set_leader("", "")
         if self._may_campaign():
             if self._is_alone():
-                core.log.info("the only voter, starting election")
+                core.logger.info("the only voter, starting election")
             else:
-                core.log.warning("heartbeat timeout reached, starting election")
+                core.logger.warning("heartbeat timeout reached, starting election")
             core.become(RaftState.CANDIDATE)
 
     def _may_campaign(self) -> bool:
@@ -135,7 +135,7 @@ class Follower(Role):
     def _warn(self, reason: str) -> bool:
         if not self._warned:
             self._warned = True
-            self.core.log.warning(reason)
+            self.core.logger.warning(reason)
         return False
 
     def on_reload(self, message: ConfigReloaded) -> None:

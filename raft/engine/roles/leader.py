@@ -365,7 +365,7 @@ class Leader(Role):
         if core.config.shutdown_on_remove and not core.membership.latest.server(core.local_id):
             core.request_shutdown()
         self._step_down("it has no vote any more")
-        core.log.info("removed ourself, gave up leadership")
+        core.logger.info("removed ourself, gave up leadership")
 
     def on_duty(self, message: ForLeader) -> None:
         """Go on with what this leadership has begun."""
@@ -470,7 +470,7 @@ class Leader(Role):
         if not self.core.disk.is_fit():
             # Departure 8; also when what overran, or failed in the background, has ended.
             self._step_down(StorageFailedError("the leader's disk has failed or stalled"))
-            self.core.log.error("own disk is not fit, stepped down")
+            self.core.logger.error("own disk is not fit, stepped down")
         elif why := self.watch.on_tick(now) or self.clock.on_tick(now, is_busy=is_busy):
             self._step_down(why)
         elif self.lease.is_over(now):
@@ -488,7 +488,7 @@ class Leader(Role):
             self.lease.renew(now, again)
         else:
             self._step_down("it has lost contact with a majority")
-            core.log.warning("failed to contact quorum of nodes, stepped down")
+            core.logger.warning("failed to contact quorum of nodes, stepped down")
             count(core.metrics, "raft.transition.leader_lease_timeout")
 
     def _seconds_overdue(self) -> float:
@@ -530,7 +530,7 @@ class Leader(Role):
         request must not stop a healthy leader. The sender's transport reports a `RemoteError`.
         """
         core = self.core
-        core.log.error("another leader of our own term id=%s", rpc.command.header.id)
+        core.logger.error("another leader of our own term id=%s", rpc.command.header.id)
         rpc.respond(None, RaftInternalError(f"{core.local_id} leads this term already"))
 
     def on_fsm_poisoned(self, message: FSMPoisoned) -> None:

@@ -45,7 +45,9 @@ class Ballot:
         except NoThreadError as error:
             self._report(Vote(self.request.term, granted=False, reason=str(error)))
             if self.core.threads.complaints.admits():
-                self.core.log.warning("vote not asked for peer=%s error=%s", self.server.id, error)
+                self.core.logger.warning(
+                    "vote not asked for peer=%s error=%s", self.server.id, error
+                )
 
     def _run(self) -> None:
         try:
@@ -56,7 +58,7 @@ class Ballot:
             is_granted = is_pre_vote and UNEXPECTED_COMMAND in str(error)
             vote = Vote(self.request.term, is_granted, reason=str(error))
         except (RaftError, OSError) as error:
-            self.core.log.debug("vote request failed peer=%s error=%s", self.server.id, error)
+            self.core.logger.debug("vote request failed peer=%s error=%s", self.server.id, error)
             vote = Vote(self.request.term, granted=False, reason=describe_error(error))
             if not isinstance(error, ClusterMismatchError):
                 vote = vote._replace(members_index=None)

@@ -35,7 +35,7 @@ class Compaction:
         pending_restore: PendingRestore,
     ) -> None:
         self._runtime, self._config = world.runtime, world.config
-        self._logger, self._metrics = world.log, world.metrics
+        self._logger, self._metrics = world.logger, world.metrics
         self._state = state
         self._disk = disk
         self._raft_log = raft_log

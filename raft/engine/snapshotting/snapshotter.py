@@ -48,7 +48,7 @@ class Snapshotter:
         on_taken: Callable[[SnapshotTaken], None],
     ) -> None:
         self._world = world
-        self._runtime, self._logger = world.runtime, world.log
+        self._runtime, self._logger = world.runtime, world.logger
         self._host = host
         self._fsm = fsm
         self._log = log

@@ -47,7 +47,7 @@ class Bench:
             runtime=core.runtime,
             config=core.config,
             threads=core.threads,
-            logger=core.log,
+            logger=core.logger,
             log=core.raft_log,
             snapshots=core.snapshots,
             transport=core.transport,

@@ -105,7 +105,7 @@ class CommitWatch:
             f"nothing was committed for {self._seconds:.1f} s though heartbeats are answered: entry"
             f" {awaited} does not get to {', '.join(lacking)}"
         )
-        core.log.error(
+        core.logger.error(
             "commit stalled, stepping down reason=%s stalls=%d others_have_seconds=%.1f"
             " (does the network lose large packets? see commit_stall_timeout)",
             reason,

@@ -138,7 +138,7 @@ class LostSnapshot:
         if message.term != self._term or now < self._next_at:
             return
         self._next_at = now + core.config.election_timeout * _SNAPSHOT_RETRY_TIMEOUTS
-        core.log.error("no snapshot that a peer needs can be read, taking another one")
+        core.logger.error("no snapshot that a peer needs can be read, taking another one")
         core.snapshotter.take_now(self._taken)
 
     def _taken(self, error: BaseException | None) -> None:
@@ -149,7 +149,7 @@ class LostSnapshot:
         if error is None:
             self._peers.probe_again()
             return
-        self._core.log.error("snapshot failed, too error=%s", error)
+        self._core.logger.error("snapshot failed, too error=%s", error)
         if self._restores.refusal() is None:  # a user restore goes first
             self._transfers.hand_over("no snapshot can be sent or taken here")
 

@@ -213,7 +213,7 @@ class Changes:
             self._catching_up.pop(server_id).message.fail(
                 CatchUpError(f"{server_id} was removed while it caught up")
             )
-        core.log.info(
+        core.logger.info(
             "updating configuration command=%s server=%s servers=%s",
             message.kind.value,
             message.server_id,

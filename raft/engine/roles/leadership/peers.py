@@ -43,7 +43,7 @@ def make_links(
         runtime=core.runtime,
         config=core.config,
         threads=core.threads,
-        logger=core.log,
+        logger=core.logger,
         log=core.raft_log,
         snapshots=core.snapshots,
         transport=core.transport,
@@ -85,7 +85,7 @@ class Peers:
                 self._start(server)
             elif replicator.status().server.address != server.address:
                 replicator.move(server)
-                self._core.log.info("updating peer address peer=%s", server.id)
+                self._core.logger.info("updating peer address peer=%s", server.id)
         for server_id in [peer for peer in self._replicators if peer not in wanted]:
             self._dismiss(self._replicators.pop(server_id))
         self.voters.follow(configuration)
@@ -107,11 +107,11 @@ class Peers:
             self._lacks_some = True
             replicator.stop()  # one of its threads may run
             if self._core.threads.complaints.admits():
-                self._core.log.warning("cannot replicate yet peer=%s error=%s", server.id, error)
+                self._core.logger.warning("cannot replicate yet peer=%s error=%s", server.id, error)
             return
         self._replicators[server.id] = replicator
         self._core.emit(PeerObservation(removed=False, peer=server))
-        self._core.log.info("added peer, starting replication peer=%s", server.id)
+        self._core.logger.info("added peer, starting replication peer=%s", server.id)
 
     def _counts(self, server_id: ServerID) -> bool:
         """Tell whether a server is a voter, from the directory that it had before."""
@@ -140,13 +140,13 @@ class Peers:
     def deposed_by(self, server_id: ServerID, incarnation: str, newer: int) -> None:
         """Say whose newer term ended the leadership; see `Deposers` for those without a vote."""
         core = self._core
-        core.log.info("peer has newer term, stepped down peer=%s newer=%d", server_id, newer)
+        core.logger.info("peer has newer term, stepped down peer=%s newer=%d", server_id, newer)
         if core.incarnations.verdict(server_id, incarnation) is Verdict.ANOTHER:
             core.incarnations.report(server_id, incarnation)
         if self._counts(server_id):
             return
         if pause := core.elections.deposers.note(server_id, _PAUSE * core.config.heartbeat_timeout):
-            core.log.warning(
+            core.logger.warning(
                 "a server without a vote has newer terms again and again, not believing them for"
                 " seconds=%.1f peer=%s",
                 pause,
@@ -160,7 +160,7 @@ class Peers:
         still_there = [each for each in self._departing if each() is not None]
         self._departing = [*still_there, ref(replicator)]
         self._core.emit(PeerObservation(removed=True, peer=server))
-        self._core.log.info("removed peer, stopping replication peer=%s", server.id)
+        self._core.logger.info("removed peer, stopping replication peer=%s", server.id)
 
     def on_tick(self) -> None:
         """Start what could not be started before, and look what the others say."""
@@ -178,7 +178,7 @@ class Peers:
             index = disputed(own.pack(), peer.digest)
             if index > core.disputes.get(peer.id, NO_INDEX):
                 core.disputes[peer.id] = index
-                core.log.error(
+                core.logger.error(
                     "a command was answered by an exception on one server alone: the state machines"
                     " are of different versions index=%d peer=%s",
                     index,

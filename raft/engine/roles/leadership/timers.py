@@ -50,7 +50,7 @@ class Due:
                     found.append(wanted)
             except Exception:
                 self._machines.remove(machine)
-                self._core.log.exception(
+                self._core.logger.exception(
                     "%s.wake failed: nobody wakes it until another term begins",
                     type(machine).__name__,
                 )
@@ -88,7 +88,7 @@ class Due:
                 check_type("what absence() returns", command, bytes)
             except Exception:
                 self._giving.remove(machine)
-                self._core.log.exception("%s.absence failed", type(machine).__name__)
+                self._core.logger.exception("%s.absence failed", type(machine).__name__)
                 break
             if command:
                 return command

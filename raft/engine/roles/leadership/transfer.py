@@ -128,7 +128,7 @@ class Transfers:
         self._commitment.watch(target.id, last_index)
         self._peers.kick()
         core.state.note(f"{core.local_id} hands leadership to {target.id}")
-        core.log.info("starting leadership transfer target=%s", target.id)
+        core.logger.info("starting leadership transfer target=%s", target.id)
 
     def is_any_well(self) -> bool:
         """Tell whether another voter is better off than a leader that is not well."""
@@ -136,7 +136,7 @@ class Transfers:
 
     def hand_over(self, reason: str) -> None:
         """Have somebody else lead for a reason of this server's own, if there is anybody."""
-        log = self._core.log
+        log = self._core.logger
         is_alone = not self._core.membership.latest.has_other_voter(self._core.local_id)
         if is_alone or self._current is not None:
             return
@@ -204,7 +204,7 @@ class Transfers:
 
     def prefer(self, peer: Peer) -> None:
         """Start a transfer to a server that has a higher priority."""
-        log = self._core.log
+        log = self._core.logger
         log.info("%s has a higher priority, handing leadership over", peer.id)
         try:
             self.begin(TransferLeadership(peer.id, peer.address, Future()))
@@ -215,7 +215,7 @@ class Transfers:
         current = self._end()
         if current is not None:
             current.message.fail(LeadershipTransferError(reason))
-        self._core.log.warning("leadership transfer failed reason=%s", reason)
+        self._core.logger.warning("leadership transfer failed reason=%s", reason)
 
     def _end(self) -> _Transfer | None:
         """Take commands again; return the transfer that was under way."""

@@ -130,7 +130,7 @@ class Upgrades:
             self.on_tick()
             command = b"" if parts is None else parts.behind_restore(token, self._due.now())
             if command and (who := self.refusal(core.header, b"", command)):
-                core.log.warning("tokens of locks may fall after this restore cause=%s", who)
+                core.logger.warning("tokens of locks may fall after this restore cause=%s", who)
             elif command:
                 self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
 

@@ -109,7 +109,7 @@ class UserRestores:
             theirs.size,
             unsettled=True,
         )
-        core.log.info("restoring snapshot given by hand index=%d size=%d", meta.index, meta.size)
+        core.logger.info("restoring snapshot given by hand index=%d size=%d", meta.index, meta.size)
         current = _Restore(message, meta, core.runtime.event(), core.runtime.monotonic())
         core.threads.spawn("restore", lambda: self._copy(current))
         self._current = current
@@ -195,7 +195,7 @@ class UserRestores:
             return
         self._current = None
         restore.message.fail(error)
-        self._core.log.warning("snapshot given by hand is not used error=%s", error)
+        self._core.logger.warning("snapshot given by hand is not used error=%s", error)
 
     def _tried(self, restore: _Restore, error: RaftError | None) -> None:
         """On the FSM thread."""

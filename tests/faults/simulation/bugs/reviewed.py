@@ -11,7 +11,7 @@ BUGS = (
         "2236290: nobody else may have them (entry checksums)",
         "store_recovery._end_before",
         "    core.raft_log.end_before(spoiled)\n",
-        "    core.logs.delete_range(spoiled, last.index)\n",
+        "    core.log_store.delete_range(spoiled, last.index)\n",
     ),
     bug(
         "damaged server has no vote",
