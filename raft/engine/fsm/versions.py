@@ -3,7 +3,7 @@
 Servers have different programs during a deployment, or because one was forgotten. An entry that
 needs more than every program knows says so in its extensions: a command of a session, and the entry
 from which on a version is used. A server that lacks it waits there until its program is newer. It
-stays a member, keeps the log, and votes. `engine/roles/leadership/upgrades.py` has the leader's part.
+stays a member, keeps the log, and votes. `roles/leadership/upgrades.py` has the leader's part.
 
 A command's data needs nothing by itself. Logs of early releases have stray commands of the shared
 parts, which went to the user's own state machine: all servers would wait there.

@@ -522,6 +522,17 @@ def test_another_leader_of_the_same_term_is_not_believed(request_):
     assert bench.node.apply(b"x").error(0) is None
 
 
+def test_the_node_knows_its_leadership_only_while_it_leads():
+    bench = Bench()
+    assert bench.core.leadership is bench.leader
+    assert [peer.id for peer in bench.core.peers()] == ["n2", "n3"]
+
+    bench.node.deliver(AppendEntriesRequest(header("n2"), TERM + 1))
+
+    assert bench.core.leadership is None
+    assert (bench.core.peers(), bench.core.peer_headers()) == ((), [])
+
+
 def test_a_leader_of_the_past_is_refused():
     """ETC-14: what it sent when it still led changes nothing, and the logs become this one's."""
     bench = Bench()
