@@ -100,7 +100,7 @@ class Node:
         self.child.stdin.flush()
         line = self.child.stdout.readline()
         if not line:
-            raise RuntimeError(f"a process has ended: {self.child.args!r}")
+            raise RuntimeError(f"a benchmark process exited unexpectedly: {self.child.args!r}")
         return json.loads(line)
 
     def stop(self) -> None:
@@ -212,22 +212,22 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(prog="make bench", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.5, help="length of each load")
+    parser.add_argument("--seconds", type=float, default=1.5, help="duration of each workload")
     parser.add_argument(
         "--loads", default="1,8,64,256,o1024", help=f"separated by commas. {Load.__doc__}"
     )
-    parser.add_argument("--nodes", type=int, default=3, help="in each cluster")
+    parser.add_argument("--nodes", type=int, default=3, help="number of nodes per cluster")
     parser.add_argument("--bytes", type=int, default=100, help="size of a command")
     parser.add_argument(
-        "--sync-delay", type=float, default=0.0, help="ms that each sync of the disk takes longer"
+        "--sync-delay", type=float, default=0.0, help="extra latency per disk sync, in ms"
     )
     parser.add_argument(
-        "--switch-interval", type=float, help="seconds, for sys.setswitchinterval in our nodes"
+        "--switch-interval", type=float, help="sys.setswitchinterval for our nodes, in seconds"
     )
     parser.add_argument(
         "--systems", help="names or parts of names, separated by commas; all by default"
     )
-    parser.add_argument("--folder", type=Path, help="where to write; a temporary one by default")
+    parser.add_argument("--folder", type=Path, help="data directory (default: a temporary one)")
     parser.add_argument("--json", type=Path, help="also write all results to this file")
     parser.add_argument("--runs", action="store_true", help="measure durable functions instead")
     options = parser.parse_args()
@@ -243,7 +243,7 @@ def main() -> None:
             try:
                 command = (*slower, *prepare(name, folder).command)
             except MissingError as error:
-                print(f"left out: {name}: {error}")
+                print(f"skipped: {name}: {error}")
                 continue
             if options.switch_interval and name.startswith("ours"):
                 command = (*command, "--switch-interval", str(options.switch_interval))

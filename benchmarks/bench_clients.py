@@ -128,7 +128,7 @@ def measure(address: str, load: str, operation: str, seconds: float) -> str:
     middle, late = (1000 * max(float(each[at]) for each in results) for at in (1, 2))
     errors = sum(int(each[3]) for each in results)
     why = next((each[4].strip() for each in results if len(each) > 4), "")
-    return f"{rate:7.0f} a second, {middle:6.1f} ms, 99 %: {late:6.1f} ms, {errors} errors {why}"
+    return f"{rate:7.0f} req/s, {middle:6.1f} ms, 99 %: {late:6.1f} ms, {errors} errors {why}"
 
 
 def main() -> None:
@@ -136,7 +136,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--beside", default="", help="redis,postgres,etcd: what is installed")
+    parser.add_argument("--beside", default="", help="systems to compare: redis,postgres,etcd")
     parser.add_argument("--be", nargs=4, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.be:

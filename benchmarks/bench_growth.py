@@ -64,9 +64,9 @@ def cut(cluster: Cluster) -> None:
     load = {"do": "callers", "count": 8, "seconds": _PIECE, "bytes": 100, "operation": "call"}
     try:
         print("8 callers, ms:        p50      p99    p99.9  longest")
-        for what in ("before", "meanwhile", "afterwards"):
+        for what in ("before", "during", "afterwards"):
             cutting = threading.Thread(target=cluster.nodes[leader].ask, kwargs={"do": "snapshot"})
-            if what == "meanwhile":
+            if what == "during":
                 cutting.start()
             began = time.monotonic()
             while time.monotonic() - began < _PATIENCE:
@@ -88,7 +88,7 @@ def main() -> None:
     command = (*prepare("ours", folder).command, "--keep-log")
     cluster = Cluster(folder / "cluster", *3 * (command,))
     try:
-        print("commands a second:    8 callers, 64 callers, 1,024 outstanding")
+        print("commands per second:  8 callers, 64 callers, 1,024 outstanding")
         size = 10_000
         while size < options.entries:
             cluster.fill(size)

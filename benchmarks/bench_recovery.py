@@ -161,7 +161,7 @@ def main() -> None:
             try:
                 systems.append(prepare(name, folder))
             except MissingError as error:
-                print(f"left out: {name}: {error}")
+                print(f"skipped: {name}: {error}")
         for number in range(options.rounds):
             for system in systems if number % 2 else reversed(systems):
                 part = folder / "cluster"

@@ -170,9 +170,7 @@ def beside_sleepers(sleepers: int) -> None:
                 some.append((time.process_time() - began) / 200)
         ratio = statistics.median(b / a for a, b in zip(*times, strict=True))
         micros = 1e6 * statistics.median(times[1])
-        print(
-            f"{name} beside {sleepers:,} sleeping runs: {micros:.0f} us, {ratio:.2f} times as long"
-        )
+        print(f"{name} with {sleepers:,} sleeping runs: {micros:.0f} us, {ratio:.2f} times as long")
 
 
 def main(rounds: int = 5) -> int:

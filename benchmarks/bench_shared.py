@@ -35,7 +35,7 @@ SETTLE = 20.0  # seconds for all watcher processes to start on a two-core machin
 TURN = 10  # writes per phase; phases alternate between running and paused watchers
 PAUSE = 0.5  # seconds between writes, so that watchers finish handling the previous one
 VALUE = "x" * 100
-QUANTILES = ("  median       ", "  fastest tenth")
+QUANTILES = ("  median       ", "  10th pctile  ")
 
 
 class Nothing:
@@ -145,7 +145,7 @@ def beside_watchers(address: str, count: int, prefix: str) -> None:
 def main() -> None:
     """Run the benchmark, or act as a watcher subprocess if `--watch` is given."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--count", type=int, default=1000, help="of writes of each kind")
+    parser.add_argument("--count", type=int, default=1000, help="number of writes of each kind")
     parser.add_argument("--watch", nargs=4, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.watch:

@@ -142,7 +142,7 @@ def measure(operate: Operation, seconds: float) -> float:
 def run(folder: Path, seconds: float) -> None:
     """Measure every operation on both stores, and print the results as a table."""
     print(f"fsync of 4 KiB: p50 {measure_fsync(folder) * 1e3:.0f} us")
-    print(f"{'us an operation':<16}{'InmemStore':>12}{'SQLiteStore':>14}")
+    print(f"{'us/operation':<16}{'InmemStore':>12}{'SQLiteStore':>14}")
     for prepare in OPERATIONS:
         memory = measure(prepare(InmemStore()), seconds)
         with SQLiteStore(folder / f"{prepare.__name__}.db") as store:
@@ -155,7 +155,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=0.5, help="length of each run")
-    parser.add_argument("--folder", type=Path, help="where to write; a temporary one by default")
+    parser.add_argument("--folder", type=Path, help="data directory (default: a temporary one)")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(dir=arguments.folder) as folder:
         run(Path(folder), arguments.seconds)

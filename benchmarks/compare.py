@@ -52,7 +52,7 @@ class Client:
         while select.select([self.process.stdout], [], [], seconds)[0]:
             line = self.process.stdout.readline()
             if not line:
-                raise RuntimeError("a client has ended")
+                raise RuntimeError("a lock client exited unexpectedly")
             if line.strip():  # etcdctl adds an empty line
                 return True
         return False
@@ -78,7 +78,7 @@ def count_syncs(service: Service) -> int:
             for _ in pids:
                 line = strace.stderr.readline()
                 if not re.search("attached|No such process", line):  # a child may have exited
-                    raise MissingError(f"strace may not attach: {line.strip()}")
+                    raise MissingError(f"strace cannot attach: {line.strip()}")
             for _ in range(WRITES):
                 service.write()
         finally:
@@ -143,7 +143,9 @@ def lose_server(service: Service, watch: float) -> str:
         return f"yes: two owners for {time.monotonic() - began:.1f} s"
     has_given_up = owner.reports(0)
     owner.process.kill()
-    waiter.expect("get the lock at last")  # proves that the owner was blocking it
+    waiter.expect(
+        "get the lock after the owner was killed"
+    )  # proves that the owner was blocking it
     return "no, but the owner gave the lock up" if has_given_up else "no"
 
 
@@ -162,7 +164,7 @@ def run_trials(service: Service) -> Iterator[str]:
     try:
         yield f"syncs for {WRITES} writes: {count_syncs(service)}"
     except MissingError as error:
-        yield f"syncs are left out: {error}"
+        yield f"sync count skipped: {error}"
     if len(service.servers) > 1:
         yield f"stale reads of {WRITES} on a follower: {count_stale_reads(service)}"
     if service.lock:
@@ -176,7 +178,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Compare locks, writes and reads under failures.")
     parser.add_argument("--systems", default=",".join(SERVICES), help="default: %(default)s")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--ttl", type=int, default=10, help="of locks and sessions, in seconds")
+    parser.add_argument("--ttl", type=int, default=10, help="lock and session TTL, in seconds")
     options = parser.parse_args()
     names = options.systems.split(",")
     if unknown := set(names) - set(SERVICES):
@@ -192,7 +194,7 @@ def main() -> None:
                     for line in run_trials(service):
                         print(f"  {line}", flush=True)
         except MissingError as error:
-            print(f"{name} is left out: {error}", flush=True)
+            print(f"{name} skipped: {error}", flush=True)
 
 
 if __name__ == "__main__":

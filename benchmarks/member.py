@@ -102,12 +102,14 @@ def main(
     """Run one node until stdin closes. `more` returns additional request handlers."""
     parser = arguments()
     parser.add_argument("--one-core", action="store_true")
-    parser.add_argument("--segment-log", action="store_true", help="instead of SQLite for the log")
+    parser.add_argument(
+        "--segment-log", action="store_true", help="use SegmentLog instead of SQLite"
+    )
     parser.add_argument("--go", action="store_true", help="speak the protocol of hashicorp/raft")
     parser.add_argument("--lease-reads", action="store_true")
-    parser.add_argument("--keep-log", action="store_true", help="take snapshots when told to")
+    parser.add_argument("--keep-log", action="store_true", help="take snapshots only on request")
     parser.add_argument("--window", type=int, default=Config("").max_inflight_appends)
-    parser.add_argument("--log", action="store_true", help="write what it logs to a file, too")
+    parser.add_argument("--log", action="store_true", help="write log messages to a file")
     parser.add_argument("--switch-interval", type=float, default=sys.getswitchinterval())
     options = parser.parse_args()
     sys.setswitchinterval(options.switch_interval)

@@ -39,7 +39,7 @@ def main() -> None:
     parser = arguments()
     parser.add_argument("--quick", action="store_true")
     parser.add_argument(
-        "--ttl", type=float, default=0.0, help="of locks; without it there are none"
+        "--ttl", type=float, default=0.0, help="lock TTL in seconds; 0 disables locks"
     )
     options = parser.parse_args()
     addresses: dict[str, str] = options.addresses
@@ -68,7 +68,7 @@ def main() -> None:
 
         def wait() -> None:
             if not done.wait(PATIENCE) or failures:
-                raise TimeoutError(f"no answer: {failures}")
+                raise TimeoutError(f"command failed or timed out: {failures}")
 
         node.add(command, callback=answered)
         return wait

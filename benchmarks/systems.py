@@ -71,7 +71,7 @@ def describe_python() -> str:
         return f"{name}, compiled with optimizations"
     if sys.base_prefix == "/usr":  # Debian optimizes its build without that configure flag
         return f"{name} of this Linux distribution"
-    return f"{name}, compiled without optimizations: one of a Linux distribution is faster"
+    return f"{name}, compiled without optimizations: a Linux distribution's build is faster"
 
 
 def slow_disk(delay: float, folder: Path) -> tuple[str, ...]:
@@ -90,7 +90,7 @@ def prepare(name: str, folder: Path) -> System:
     """Return the named system, first building its executable in `folder` if necessary."""
     if name in _PYTHON:
         if "PySyncObj" in name and importlib.util.find_spec("pysyncobj") is None:
-            raise MissingError("it is not installed: pip install pysyncobj")
+            raise MissingError("PySyncObj is not installed: pip install pysyncobj")
         return System(name, (sys.executable, "-m", *_PYTHON[name]))
     program = folder / "hashicorp_member"
     if not program.exists():
@@ -104,7 +104,7 @@ def build_go(sources: Path, program: Path) -> None:
     """
     go = shutil.which("go")
     if go is None:
-        raise MissingError("there is no Go on this machine")
+        raise MissingError("Go is not installed")
     built = subprocess.run(
         [go, "build", "-o", program, "."],
         cwd=sources,
@@ -115,4 +115,4 @@ def build_go(sources: Path, program: Path) -> None:
         timeout=_BUILD_SECONDS,
     )
     if built.returncode:
-        raise MissingError(f"it could not be built: {built.stderr.strip().splitlines()[-1]}")
+        raise MissingError(f"go build failed: {built.stderr.strip().splitlines()[-1]}")

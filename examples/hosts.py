@@ -97,5 +97,5 @@ def run(*web: str) -> None:
         for host in hosts:
             print(f"{host.name}: http://{host.http}")
             print(f"  its log: {host.log}\n  its node: raft status --socket {host.socket}")
-        print("Change something on one, and look at another. Ctrl+C ends all.", flush=True)
+        print("Make a change on one host, then reload another. Press Ctrl+C to stop.", flush=True)
         stopping.wait()

@@ -202,7 +202,7 @@ def _check_name(path: Path, final: Path) -> None:
             with zipfile.ZipFile(final) as archive:
                 names = archive.namelist()
     if not {_META, _STATE} <= set(names):
-        raise SnapshotError(f"{path} is there, and is not a backup: choose another name")
+        raise SnapshotError(f"{path} exists and is not a backup: choose another name")
 
 
 def _remove_leftovers(final: Path) -> None:
@@ -290,6 +290,6 @@ def _explained(what: str) -> Iterator[None]:
         EOFError,
         RuntimeError,  # an encrypted archive; also covers NotImplementedError
     ) as exc:
-        raise SnapshotCorruptError(f"{what}: it is not a whole backup: {exc}") from exc
+        raise SnapshotCorruptError(f"{what}: it is not a valid backup: {exc}") from exc
     except OSError as exc:
         raise SnapshotError(f"{what}: {exc}") from exc

@@ -205,7 +205,8 @@ def doubts(config: Config) -> list[str]:
 def long_durations(durations: Mapping[str, float]) -> list[str]:
     """Return a warning for each duration above a minute. `durations` maps names to seconds."""
     return [
-        f"{name} is {seconds:g} seconds, more than a minute: durations are seconds"
+        f"{name} is {seconds:g} seconds, more than a minute: durations are in seconds,"
+        " not milliseconds"
         for name, seconds in durations.items()
         if seconds > _LONGEST_USUAL
     ]
@@ -240,10 +241,10 @@ def _faults(c: Config) -> list[tuple[bool, str]]:
             c.protocol_version != PROTOCOL_VERSION,
             f"protocol_version {c.protocol_version} is not supported, only {PROTOCOL_VERSION}",
         ),
-        (not c.local_id, "local_id cannot be empty: give every server an id of its own"),
+        (not c.local_id, "local_id cannot be empty: give every server a unique id"),
         (
             not c.local_id.isprintable() or len(c.local_id.encode()) > MOST_NAME_BYTES,
-            f"local_id must be printable and of {MOST_NAME_BYTES} bytes at most",
+            f"local_id must be printable and at most {MOST_NAME_BYTES} bytes long",
         ),
         *_too_short(c),
         (c.max_append_entries <= 0, "max_append_entries must be at least 1"),
@@ -327,11 +328,12 @@ def _own_faults(c: Config) -> list[tuple[bool, str]]:
         ),
         (
             c.notify_ch is not None and not isinstance(c.notify_ch, LatestValue),
-            "notify_ch must be a LatestValue: a queue could make consensus wait for its reader",
+            "notify_ch must be a LatestValue, because a full queue would block the node",
         ),
         (
             c.logger is not None and not isinstance(c.logger, logging.Logger),
-            "logger is not a logging.Logger: instead of an adapter give its logger, with a filter",
+            "logger is not a logging.Logger: instead of a LoggerAdapter, pass its underlying"
+            " logger and add a filter",
         ),
         (
             not _are_exceptions(c.fsm_halt_on),
@@ -360,7 +362,7 @@ def _too_large(c: Config) -> list[tuple[bool, str]]:
         ),
         (
             c.max_pending_bytes < c.max_command_bytes,
-            "max_pending_bytes must hold at least one command of max_command_bytes",
+            "max_pending_bytes must be at least max_command_bytes",
         ),
     ]
 

@@ -286,7 +286,7 @@ class TooOldError(SnapshotError):
 
 def too_old(what: str, lacking: str) -> TooOldError:
     """Return the error for an entry or a snapshot that needs a feature this server is missing."""
-    return TooOldError(f"the program of this server is too old: {what} needs {lacking}")
+    return TooOldError(f"this server's software is too old: {what} needs {lacking}")
 
 
 # ---- stores ----
@@ -427,7 +427,7 @@ def origin(error: BaseException) -> str:
         for frame, line in traceback.walk_tb(error.__traceback__)
         if not frame.f_code.co_filename.startswith(_PACKAGE)
     ]
-    return ", ".join(dict.fromkeys([*lines[:1], *lines[-1:]])) or "an unknown place"
+    return ", ".join(dict.fromkeys([*lines[:1], *lines[-1:]])) or "an unknown location"
 
 
 def describe_error(error: BaseException) -> str:

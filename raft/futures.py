@@ -166,12 +166,12 @@ class Future(concurrent.futures.Future[T], Generic[T]):
     def set_result(self, result: T) -> None:
         """Complete the future with a result. Raise `InvalidStateError` if it is already done."""
         if not self.respond(result):
-            raise concurrent.futures.InvalidStateError(f"{self!r} has an answer")
+            raise concurrent.futures.InvalidStateError(f"{self!r} is already done")
 
     def set_exception(self, exception: BaseException | None) -> None:
         """Complete the future with an error. Raise `InvalidStateError` if it is already done."""
         if not self._answer(None, exception):
-            raise concurrent.futures.InvalidStateError(f"{self!r} has an answer")
+            raise concurrent.futures.InvalidStateError(f"{self!r} is already done")
 
     def respond(self, value: T) -> bool:
         """Complete the future with a result. Return False if it was already done."""
@@ -245,8 +245,9 @@ class Future(concurrent.futures.Future[T], Generic[T]):
         """
         if sys.is_finalizing():
             raise ShutdownOutcomeUnknownError(
-                "Python is ending, and runs no other thread any more: nobody can answer. Leave the"
-                " `with` block of the node before, or shut it down by `atexit`"
+                "cannot wait for a result while the interpreter is exiting, because the node's"
+                " threads no longer run. Exit the node's `with` block earlier, or shut the node"
+                " down in an `atexit` handler"
             )
         host = self._host
         host.check_may_wait()
@@ -265,7 +266,10 @@ class Future(concurrent.futures.Future[T], Generic[T]):
                 self._followers.remove(wake)
             except ValueError:
                 pass  # another thread is completing the future right now
-            raise ResultTimeoutError("no answer yet: the request goes on, its outcome is not known")
+            raise ResultTimeoutError(
+                "timed out waiting for the result: the request is still in progress, and its"
+                " outcome is not known"
+            )
 
 
 def _keep(_: object) -> None:
@@ -302,7 +306,7 @@ def aside(
             return work()
         return future.result()
     except BaseException:
-        has_left = future.fail(RaftError("the caller has left"))
+        has_left = future.fail(RaftError("the caller stopped waiting"))
         if not has_left and future.exception(0) is None:
             undo(future.result(0))
         raise
@@ -362,7 +366,7 @@ class SnapshotFuture(Future[str]):
         self.result()
         opener, self._opener = self._opener, None
         if opener is None:
-            raise SnapshotError("no snapshot available: it was opened before")
+            raise SnapshotError("no snapshot available: it has already been opened")
         return opener()
 
     def set_opener(self, opener: Callable[[], tuple[SnapshotMeta, SnapshotReader]]) -> None:

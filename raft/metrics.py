@@ -110,95 +110,138 @@ def _timer(about: str, *labels: str) -> Metric:
 
 METRICS: Mapping[str, Metric] = {
     "raft.apply": _counter(
-        "calls of call, apply and apply_log on this server, refused ones included"
+        "calls of call, apply and apply_log on this server, including rejected calls"
     ),
-    "raft.barrier": _counter("calls of barrier, refused ones included"),
-    "raft.verify_leader": _counter("calls of verify_leader, refused ones included"),
-    "raft.restore": _counter("calls of restore, refused ones included"),
+    "raft.barrier": _counter("calls of barrier, including rejected calls"),
+    "raft.verify_leader": _counter("calls of verify_leader, including rejected calls"),
+    "raft.restore": _counter("calls of restore, including rejected calls"),
     "raft.state.follower": _counter("times that this node became a follower"),
-    "raft.state.candidate": _counter("rounds of campaigning that this node began"),
+    "raft.state.candidate": _counter("election rounds that this node started"),
     "raft.state.leader": _counter("times that this node became leader"),
-    "raft.transition.heartbeat_timeout": _counter("times that no leader was heard for too long"),
-    "raft.transition.leader_lease_timeout": _counter("times that a leader lost its quorum"),
-    "raft.transition.commit_stall": _counter("times that a leader committed nothing and gave up"),
-    "raft.peers": _gauge("servers in the configuration, this one and non-voters included"),
-    "raft.commitNumLogs": _gauge("entries of the last commit of this leader"),
-    "raft.commitTime": _timer("an entry's way from the leader's main thread to a majority"),
-    "raft.leader.dispatchLog": _timer("handing a batch of entries to peers and disk"),
-    "raft.leader.dispatchNumLogs": _gauge("entries of the last batch that the leader dispatched"),
-    "raft.leader.lastContact": _sample(
-        "time since the leader heard another voter, when it looks at its lease", Unit.MILLISECONDS
+    "raft.transition.heartbeat_timeout": _counter(
+        "times that this node timed out waiting for the leader"
     ),
-    "raft.leader.oldestLogAge": _gauge("age of the leader's oldest entry", Unit.MILLISECONDS),
-    "raft.restoreUserSnapshot": _timer("a user's snapshot taking the place of the leader's state"),
-    "raft.rpc.processHeartbeat": _timer("answering a heartbeat, or passing it on to main"),
-    "raft.rpc.appendEntries": _timer("answering AppendEntries"),
-    "raft.rpc.appendEntries.storeLogs": _timer("making the entries of a request durable"),
-    "raft.rpc.appendEntries.processLogs": _timer("committing what a request says is committed"),
-    "raft.rpc.requestVote": _timer("answering RequestVote"),
-    "raft.rpc.requestPreVote": _timer("answering RequestPreVote"),
-    "raft.rpc.installSnapshot": _timer("taking in and installing a leader's snapshot"),
-    "raft.candidate.electSelf": _timer("a vote request to one peer"),
-    "raft.candidate.preElectSelf": _timer("a pre-vote request to one peer"),
-    "raft.replication.appendEntries.rpc": _timer("AppendEntries to a peer, if answered", "peer_id"),
-    "raft.replication.appendEntries.logs": _counter("entries that a peer answered", "peer_id"),
-    "raft.replication.heartbeat": _timer("a heartbeat to a peer, if answered", "peer_id"),
-    "raft.replication.installSnapshot": _timer("a snapshot to a peer, if answered", "peer_id"),
-    "raft.fsm.apply": _timer("FSM.apply, one command"),
-    "raft.fsm.applyBatch": _timer("BatchingFSM.apply_batch"),
-    "raft.fsm.applyBatchNum": _sample("entries of a batch that a BatchingFSM had to do with"),
-    "raft.fsm.store_config": _timer("ConfigurationStore.store_configuration"),
-    "raft.fsm.snapshot": _timer("FSM.snapshot"),
-    "raft.fsm.restore": _timer("FSM.restore, if it succeeded"),
-    "raft.fsm.lastRestoreDuration": _gauge("how long the last restore took", Unit.MILLISECONDS),
-    "raft.snapshot.takeSnapshot": _timer("taking a snapshot, from the wish to the end"),
-    "raft.snapshot.create": _timer("SnapshotStore.create, for a snapshot of our own"),
-    "raft.snapshot.persist": _timer("FSMSnapshot.persist"),
-    "raft.compactLogs": _timer("the disk's time for deleting entries behind a snapshot"),
-    "raft.removeOldLogs": _timer("the disk's time for deleting a log that a snapshot replaces"),
-    "raft.thread.main.saturation": _sample("how busy the main thread was", Unit.RATIO),
-    "raft.thread.fsm.saturation": _sample("how busy the FSM thread was", Unit.RATIO),
-    "raft.net.getRPCType": _timer("waiting for the next request on an inbound connection"),
-    "raft.net.rpcDecode": _timer("reading a request", "rpcType"),
-    "raft.net.rpcEnqueue": _timer("handing a request over", "rpcType"),
-    "raft.net.rpcRespond": _timer("waiting for the answer to a request", "rpcType"),
+    "raft.transition.leader_lease_timeout": _counter(
+        "times that this node stepped down because it lost its quorum"
+    ),
+    "raft.transition.commit_stall": _counter(
+        "times that this node stepped down because it could not commit"
+    ),
+    "raft.peers": _gauge("servers in the cluster, including this server and non-voters"),
+    "raft.commitNumLogs": _gauge("entries in the leader's latest commit"),
+    "raft.commitTime": _timer(
+        "time from when the leader sends out an entry until a majority has stored it"
+    ),
+    "raft.leader.dispatchLog": _timer("time to hand a batch of entries to the peers and the disk"),
+    "raft.leader.dispatchNumLogs": _gauge("entries in the leader's latest batch"),
+    "raft.leader.lastContact": _sample(
+        "time since the leader last heard from a voter, sampled at each quorum check",
+        Unit.MILLISECONDS,
+    ),
+    "raft.leader.oldestLogAge": _gauge(
+        "age of the oldest entry in the leader's log", Unit.MILLISECONDS
+    ),
+    "raft.restoreUserSnapshot": _timer("time to replace the leader's state with a backup"),
+    "raft.rpc.processHeartbeat": _timer(
+        "time to answer a heartbeat, or to pass it to the main thread"
+    ),
+    "raft.rpc.appendEntries": _timer("time to answer AppendEntries"),
+    "raft.rpc.appendEntries.storeLogs": _timer("time to write the entries of a request to disk"),
+    "raft.rpc.appendEntries.processLogs": _timer(
+        "time to commit the entries that the leader's request reports as committed"
+    ),
+    "raft.rpc.requestVote": _timer("time to answer RequestVote"),
+    "raft.rpc.requestPreVote": _timer("time to answer RequestPreVote"),
+    "raft.rpc.installSnapshot": _timer("time to receive and install a snapshot from the leader"),
+    "raft.candidate.electSelf": _timer("duration of a vote request to one peer"),
+    "raft.candidate.preElectSelf": _timer("duration of a pre-vote request to one peer"),
+    "raft.replication.appendEntries.rpc": _timer(
+        "duration of AppendEntries to a peer, if answered", "peer_id"
+    ),
+    "raft.replication.appendEntries.logs": _counter(
+        "entries in the requests that a peer answered", "peer_id"
+    ),
+    "raft.replication.heartbeat": _timer(
+        "duration of a heartbeat to a peer, if answered", "peer_id"
+    ),
+    "raft.replication.installSnapshot": _timer(
+        "duration of a snapshot transfer to a peer, if answered", "peer_id"
+    ),
+    "raft.fsm.apply": _timer("duration of FSM.apply for one command"),
+    "raft.fsm.applyBatch": _timer("duration of BatchingFSM.apply_batch"),
+    "raft.fsm.applyBatchNum": _sample("entries that a BatchingFSM received in one batch"),
+    "raft.fsm.store_config": _timer("duration of ConfigurationStore.store_configuration"),
+    "raft.fsm.snapshot": _timer("duration of FSM.snapshot"),
+    "raft.fsm.restore": _timer("duration of FSM.restore, if it succeeded"),
+    "raft.fsm.lastRestoreDuration": _gauge("duration of the latest restore", Unit.MILLISECONDS),
+    "raft.snapshot.takeSnapshot": _timer("total time to take a snapshot"),
+    "raft.snapshot.create": _timer("duration of SnapshotStore.create for a local snapshot"),
+    "raft.snapshot.persist": _timer("duration of FSMSnapshot.persist"),
+    "raft.compactLogs": _timer("disk time spent deleting the entries that a snapshot covers"),
+    "raft.removeOldLogs": _timer(
+        "disk time spent deleting the whole log when a snapshot replaces it"
+    ),
+    "raft.thread.main.saturation": _sample(
+        "fraction of the time that the node's main thread was busy, from 0 to 1", Unit.RATIO
+    ),
+    "raft.thread.fsm.saturation": _sample(
+        "fraction of the time that the state machine's thread was busy, from 0 to 1", Unit.RATIO
+    ),
+    "raft.net.getRPCType": _timer(
+        "time spent waiting for the next request on an inbound connection"
+    ),
+    "raft.net.rpcDecode": _timer("time to read a request", "rpcType"),
+    "raft.net.rpcEnqueue": _timer("time to hand a request to the node", "rpcType"),
+    "raft.net.rpcRespond": _timer(
+        "time spent waiting for the node's response to a request", "rpcType"
+    ),
     # The remaining metrics do not exist in hashicorp/raft.
-    "raft.role": _gauge("0 follower, 1 candidate, 2 leader, 3 shut down"),
-    "raft.halted": _counter("times that an error has ended this node"),
-    "raft.leaderKnown": _gauge("1 if a leader is known here, else 0"),
+    "raft.role": _gauge("the node's role: 0 follower, 1 candidate, 2 leader, 3 shut down"),
+    "raft.halted": _counter("times that an error halted this node"),
+    "raft.leaderKnown": _gauge("1 if this node knows a leader, otherwise 0"),
     "raft.certificate.secondsLeft": _gauge(
-        "seconds until this server's certificate, or its list of revoked ones, ends"
+        "seconds until this server's certificate or revocation list expires"
     ),
     "raft.replication.lag": _gauge(
-        "entries that a peer lacks; 0 once this server does not lead it", Unit.NUMBER, "peer_id"
+        "entries that a peer is missing; 0 once this server is no longer its leader",
+        Unit.NUMBER,
+        "peer_id",
     ),
-    "raft.replication.failed": _counter("failures to send entries or snapshots", "peer_id"),
-    "raft.replication.failedHeartbeats": _counter("heartbeats without an answer", "peer_id"),
-    "raft.replication.snapshots": _counter("snapshots that were begun to be sent", "peer_id"),
-    "raft.replication.failedSnapshots": _counter("snapshots that could not be sent", "peer_id"),
-    "raft.snapshot.failed": _counter("snapshots of its state that this server could not take"),
+    "raft.replication.failed": _counter("failed attempts to send entries or snapshots", "peer_id"),
+    "raft.replication.failedHeartbeats": _counter("unanswered heartbeats", "peer_id"),
+    "raft.replication.snapshots": _counter("snapshot transfers started", "peer_id"),
+    "raft.replication.failedSnapshots": _counter("snapshot transfers that failed", "peer_id"),
+    "raft.snapshot.failed": _counter("failed attempts to take a local snapshot"),
     "raft.voter.replaced": _counter(
-        "voters found with another data directory, or another history, than before"
+        "voters that returned with a different data directory or write history"
     ),
     "raft.replica.diverged": _counter(
-        "comparisons that found another state on a server", "peer_id"
+        "comparisons in which a server's state differed from the others", "peer_id"
     ),
-    "raft.fsm.failedCommands": _counter("commands that FSM.apply answered by an exception"),
-    "raft.fsm.pending": _gauge("entries committed and not applied yet"),
-    "raft.runs.count": _gauge("runs of a durable function", Unit.NUMBER, "function", "state"),
-    "raft.runs.workers": _gauge("processes that can run a function", Unit.NUMBER, "function"),
+    "raft.fsm.failedCommands": _counter("commands for which FSM.apply raised an exception"),
+    "raft.fsm.pending": _gauge("entries that are committed but not yet applied"),
+    "raft.runs.count": _gauge(
+        "runs of a durable function in each state", Unit.NUMBER, "function", "state"
+    ),
+    "raft.runs.workers": _gauge(
+        "worker processes that can run a durable function", Unit.NUMBER, "function"
+    ),
     "raft.runs.oldestReadyAge": _gauge(
-        "for how long a run has waited for a worker", Unit.MILLISECONDS, "function"
+        "longest time that a ready run has been waiting for a worker", Unit.MILLISECONDS, "function"
     ),
-    "raft.runs.events": _counter("runs started, done, failed or retried", "function", "event"),
-    "raft.term": _gauge("the term"),
-    "raft.lastIndex": _gauge("the last index of the log"),
-    "raft.commitIndex": _gauge("the last index known to be committed"),
-    "raft.appliedIndex": _gauge("the last index that the FSM has applied"),
-    "raft.store.liveBytes": _gauge("bytes in use in the log store's file", Unit.BYTES),
-    "raft.store.freeBytes": _gauge("bytes free in the log store's file", Unit.BYTES),
-    "raft.store.walBytes": _gauge("bytes of the log store's write-ahead log", Unit.BYTES),
-    "raft.store.roomBytes": _gauge("bytes that the log store's disk has left", Unit.BYTES),
+    "raft.runs.events": _counter(
+        "runs of a durable function that started, finished, failed or were retried",
+        "function",
+        "event",
+    ),
+    "raft.term": _gauge("the current term"),
+    "raft.lastIndex": _gauge("the index of the last log entry"),
+    "raft.commitIndex": _gauge("the highest index known to be committed"),
+    "raft.appliedIndex": _gauge("the highest index that the state machine has applied"),
+    "raft.store.liveBytes": _gauge("used bytes in the log store's file", Unit.BYTES),
+    "raft.store.freeBytes": _gauge("unused bytes in the log store's file", Unit.BYTES),
+    "raft.store.walBytes": _gauge("size of the log store's write-ahead log", Unit.BYTES),
+    "raft.store.roomBytes": _gauge("free bytes on the log store's disk", Unit.BYTES),
 }
 """The definition of every metric by name, excluding legacy names.
 
@@ -509,7 +552,7 @@ class InmemSink:
         self, interval: float = 10.0, retain: float = 60.0, *, runtime: Runtime = THREADS
     ) -> None:
         if not interval > 0 or not retain >= interval:
-            raise ValueError("interval must be positive, and retain no shorter")
+            raise ValueError("interval must be positive, and retain must be at least interval")
         self._interval = interval
         self._runtime = runtime
         self._updates: Chore[Callable[[Interval], None]] = Chore(runtime, self._take_in)

@@ -92,8 +92,8 @@ def _register(registry: CollectorRegistry) -> Mapping[str, Family]:
         for family in done:
             registry.unregister(family)
         raise InvalidConfigError(
-            f"{exc}: if a PrometheusSink of another node is in this registry, take its"
-            " `for_node(node_id)`; else give this one a registry of its own"
+            f"{exc}: if another node's PrometheusSink uses this registry, call its"
+            " `for_node(node_id)`; otherwise give this sink a registry of its own"
         ) from exc
     return families
 

@@ -276,8 +276,8 @@ def refuse_green_threads() -> None:
     patcher = sys.modules.get("eventlet.patcher")
     if patcher is not None and patcher.is_monkey_patched("thread"):
         raise InvalidConfigError(
-            "eventlet has replaced the threads of this process (monkey_patch), and a node needs"
-            " real ones: run it in a process of its own, or under a server with threads (gunicorn:"
+            "eventlet has monkey-patched threading in this process, but a node needs real threads:"
+            " run the node in a separate process, or use a threaded server (gunicorn:"
             " --worker-class gthread --workers 1)"
         )
 
@@ -413,9 +413,9 @@ _COMPLAINT_PERIOD = 10.0  # minimum seconds between warnings that a thread could
 def no_thread(name: str, cause: RuntimeError) -> NoThreadError:
     """Return a `NoThreadError`, with advice, for a thread that could not be started."""
     if threading.main_thread().is_alive():
-        cure = "See the limits of the process or container"
+        cure = "Check the thread and memory limits of the process or container"
     else:
-        cure = "The program is ending: shut nodes down before that, as by `with`"
+        cure = "The interpreter is exiting: shut nodes down earlier, such as in a `with` block"
     return NoThreadError(f"cannot start thread {name}: {cause}. {cure}")
 
 

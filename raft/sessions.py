@@ -182,7 +182,7 @@ class _Kept:
         try:
             return unpack_answer(self.packed)
         except Exception:  # noqa: BLE001 - the result was not plain data, or is corrupt
-            return Refused(f"its answer, at {self.index}, was not kept", is_applied=True)
+            return Refused(f"the result of entry {self.index} was not kept", is_applied=True)
 
 
 class _Session:
@@ -327,7 +327,7 @@ class ExactlyOnce(WrappingFSM):
                 return name
             operation = _decode(log.extensions)
         except ValueError:
-            return Refused("its extensions are not those of an operation")
+            return Refused("the entry's extensions are not a valid session operation")
         session = self._sessions.pop(operation.session, None)
         if session is None:
             return Refused(f"session {operation.session} is not known", is_forgotten=True)
@@ -335,12 +335,12 @@ class ExactlyOnce(WrappingFSM):
         session.used_at = self._now
         session.forget_before(operation.needed_from)
         if operation.number < session.needed_from:
-            return Refused("nobody waited for its answer any more")
+            return Refused("the sender had already stopped waiting for the result")
         if operation.number not in session.answers:
             session.answers[operation.number] = self._by_key(operation.key, log)
         kept = session.answers[operation.number]
         if kept.index == NO_INDEX:
-            return Refused(f"{operation.key} is that of another command", is_another=True)
+            return Refused(f"{operation.key} belongs to a different command", is_another=True)
         return kept
 
     def _by_key(self, key: str, log: Log) -> _Kept:
@@ -442,9 +442,9 @@ def _check_row(row: Any) -> None:
     """Raise `SnapshotError` for a malformed row, which would otherwise fail much later."""
     types = tuple(type(value) for value in row) if isinstance(row, list) else ()
     if not types or types != _ROWS.get(row[0]):
-        raise SnapshotError("the table of sessions is damaged: it has a row of another kind")
+        raise SnapshotError("the table of sessions is corrupt: a row has an unexpected format")
     if any(not 0 <= value < _MOST_NUMBER for value in row if isinstance(value, int)):
-        raise SnapshotError("the table of sessions is damaged: it has a number out of range")
+        raise SnapshotError("the table of sessions is corrupt: a number is out of range")
 
 
 _ROWS: dict[object, tuple[type, ...]] = {
@@ -474,7 +474,7 @@ def read_rows(reader: BinaryIO, load: Callable[[bytes], Any]) -> Iterator[Any]:
 def _read(reader: BinaryIO, size: int) -> bytes:
     data = reader.read(size)
     if len(data) != size:
-        raise SnapshotError("the snapshot ends within a table")
+        raise SnapshotError("the snapshot is truncated: it ends within a table")
     return data
 
 

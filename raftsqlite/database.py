@@ -35,7 +35,7 @@ from raftsqlite.wal import check_write_ahead_log
 _log = get_logger(__name__)
 
 # Stored in `_failure` while a write runs, so that an interrupted write counts as failed.
-_INTERRUPTED = RuntimeError("it was interrupted")
+_INTERRUPTED = RuntimeError("the write was interrupted")
 _BACKUP_PAGES = 256  # pages that a backup copies per step
 # Seconds that a backup releases the lock between steps. Without this delay, the next step would
 # take the lock again before any waiting thread had woken up.
@@ -142,8 +142,8 @@ class Database:
                 raise StoreReadOnlyError(f"{what}: {self.path} was opened for reading only")
             if self._failure is not None:
                 raise StoreError(
-                    f"{what}: a write to {self.path} failed before ({self._failure!r}), and what is"
-                    " on disk is in doubt until reopen()"
+                    f"{what}: an earlier write to {self.path} failed ({self._failure!r}), so"
+                    " writes are rejected until reopen() is called"
                 )
             self._files.check_when_due()
             self._failure = _INTERRUPTED  # cleared below if the write completes
@@ -274,7 +274,7 @@ class Database:
             check_write_ahead_log(self.path + "-wal")
             self.mark.look(position_of(connection))
         except (StoreError, sqlite3.Error, OSError) as exc:
-            _log.warning("the store may lack entries path=%s cause=%s", self.path, exc)
+            _log.warning("store may have lost entries path=%s cause=%s", self.path, exc)
 
     def _close_connection(self) -> None:
         """Abort running backups and close the connection, which checkpoints the write-ahead log.
@@ -301,7 +301,9 @@ class Database:
             except StoreError as exc:
                 # Closing would make SQLite delete the write-ahead log of whichever database is now
                 # at this path.
-                _log.error("not closed, its files are gone path=%s cause=%s", self.path, exc)
+                _log.error(
+                    "store files were removed, skipping close path=%s cause=%s", self.path, exc
+                )
                 return
             self._files.log_is_removed()
         close_for_good(connection)
@@ -319,5 +321,5 @@ class Database:
         if self._connection is None:
             if self._is_closed:
                 raise StoreClosedError(f"{self.path} was closed")
-            raise StoreError(f"{self.path} could not be opened anew: call reopen() again")
+            raise StoreError(f"{self.path} could not be reopened: call reopen() again")
         return self._connection

@@ -63,8 +63,8 @@ class Mark:
             marked = self._read()
         except OSError as exc:
             raise StoreError(
-                f"cannot read {self._path}, which says how far {self._store_path} has come: {exc}."
-                " Let this process read and write it"
+                f"cannot read {self._path}, the high-water mark of {self._store_path}: {exc}."
+                " Let this process read and write the file"
             ) from exc
         _compare(self._store_path, position, marked)
         self.advance(position)
@@ -76,10 +76,10 @@ class Mark:
         """
         if position == Position() and not os.path.exists(self._path):
             raise StoreError(
-                f"{self._store_path} is empty, and {self._path} is not beside it, which every store"
-                " gets when it is made: this is the copy of a live store without its write-ahead"
-                f" log {self._store_path}-wal, where all of it was. Copy a live store by backup(),"
-                " or a stopped one with all its files. If it never held anything, remove it; else"
+                f"{self._store_path} is empty and {self._path} is missing, so this is a copy of an"
+                f" open store without its write-ahead log {self._store_path}-wal, which held all"
+                " the data. Use backup() to copy an open store, or copy all files of a stopped one."
+                " If the store never held data, remove it; otherwise"
                 f" {REBUILD}"
             )
 
@@ -108,7 +108,7 @@ class Mark:
             os.pwrite(self._descriptor, record, 0)
         # Not fatal: the commit has succeeded, and the older mark is still a valid lower bound.
         except OSError as exc:
-            _log.warning("cannot keep the mark path=%s cause=%s", self._path, exc)
+            _log.warning("cannot update high-water mark path=%s cause=%s", self._path, exc)
             self.close()
 
     def close(self) -> None:
@@ -158,8 +158,9 @@ def _compare(store_path: str, position: Position, marked: Position) -> None:
     if position < marked:
         raise StoreError(
             f"{store_path} has lost acknowledged entries or votes: it ends at entry"
-            f" {position.last_index} after {position.sequence} other changes, and had come to"
-            f" entry {marked.last_index} after {marked.sequence}. If this folder was copied from"
-            " another server, delete the copy, and remove no server. If no peer is left, and an"
-            f" older copy was put here on purpose, remove {store_path}.mark alone; else {REBUILD}"
+            f" {position.last_index} (sequence {position.sequence}), but had reached entry"
+            f" {marked.last_index} (sequence {marked.sequence}). If this directory was copied from"
+            " another server, delete the copy and do not remove any server. If no peer is left and"
+            f" you restored an older copy on purpose, remove only {store_path}.mark; otherwise"
+            f" {REBUILD}"
         )

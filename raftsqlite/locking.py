@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 REBUILD = (
-    "rebuild this node from its peers. First have the leader remove the server, then empty its"
-    " directory, start it and add it again: until it is removed, an empty one could vote away what"
-    " it had acknowledged"
+    "rebuild this node from its peers. First remove the server from the cluster, then empty its"
+    " directory, start it and add it again. An emptied server that is still a member could help"
+    " elect a leader that lacks acknowledged entries"
 )
 """Recovery advice that ends the error messages about a store that has lost data."""
 
@@ -80,7 +80,7 @@ class LockFile:
             os.ftruncate(self._descriptor, 0)
             os.write(self._descriptor, b"process %d\n" % os.getpid())
         except OSError as exc:
-            _log.warning("cannot note who has the lock path=%s cause=%s", path, exc)
+            _log.warning("cannot write process id to lock file path=%s cause=%s", path, exc)
 
     def _owner(self) -> str:
         return os.pread(self._descriptor, 100, 0).decode(errors="replace").strip()
@@ -158,10 +158,10 @@ class FilesInPlace:
             if identity is not None and _identity(name) != identity:
                 self._due = 0.0
                 raise StoreError(
-                    f"{name} was removed or replaced while the store {self._path} is open: nothing"
-                    " more is written, for it would be lost when this process ends. What was"
-                    " written before can still be read: call backup(path) to save it, or put the"
-                    f" files back; else {REBUILD}"
+                    f"{name} was removed or replaced while the store {self._path} was open. Writes"
+                    " are rejected, because they would be lost when this process exits. Existing"
+                    " data is still readable: call backup(path) to save it, or put the files back;"
+                    f" otherwise {REBUILD}"
                 )
 
 
@@ -184,10 +184,10 @@ _MAY_NOT_WRITE = (errno.EROFS, errno.EACCES, errno.EPERM)
 def locked_error(store_path: str, owner: str, waited: float = 0.0) -> StoreLockedError:
     """Build the error for a store that is already open. `waited` is the time waited, in seconds."""
     by = f" by {owner}" if owner else ""
-    after = f", and stayed so for {waited:g} s" if waited else ""
+    after = f" (waited {waited:g} s)" if waited else ""
     hint = ""
     if owner == f"process {os.getpid()}":
-        hint = " This very process has it: close the other SQLiteStore first."
+        hint = " It is open in this process: close the other SQLiteStore first."
     elif owner == f"process {os.getppid()}" or any(map(os.environ.get, _RELOADERS)):
         hint = (
             " A reloader (flask --debug, runserver) runs a program twice, in a parent and a child:"
@@ -195,11 +195,11 @@ def locked_error(store_path: str, owner: str, waited: float = 0.0) -> StoreLocke
             " switch the reloader off (use_reloader=False, --noreload)."
         )
     elif not waited:
-        hint = " Where a new process takes over from an old one, give it time: lock_timeout=30."
+        hint = " To wait for an old process to exit during a restart, pass lock_timeout=30."
     return StoreLockedError(
-        f"{store_path} is open already{by}{after}: one node in one process owns it.{hint} Other"
-        " processes of this host use the node by raft.client.RaftClient, or the web server has one"
-        " process (gunicorn: --workers 1 --threads 8)."
+        f"{store_path} is already locked{by}{after}: only one node can use a store.{hint} Use"
+        " raft.client.RaftClient in the other processes on this host, or run the web server with"
+        " one process (gunicorn: --workers 1 --threads 8)."
         " To copy or inspect a live store, call backup(path) on the SQLiteStore that has it open"
     )
 
@@ -255,7 +255,7 @@ def translated(what: str, path: str) -> Iterator[None]:
         raise ValueError(f"{what}: a number does not fit into 63 bits") from exc
 
 
-_CURE = f" is damaged or no database: {REBUILD}"
+_CURE = f" is damaged or is not a database: {REBUILD}"
 
 
 def _translate(error: sqlite3.Error, what: str, path: str) -> Exception:

@@ -75,12 +75,12 @@ class Reserve:
         if self._is_full:
             if left >= self._low_water + self._size and self._hold():
                 self._is_full = False
-                _log.info("disk has room again path=%s free=%d", self._path, left)
+                _log.info("disk is no longer full path=%s free=%d", self._path, left)
         elif left < self._low_water:
             self._is_full = True
             self._give_up()
             _log.error(
-                "disk is almost full, client entries are refused path=%s free=%d below=%d",
+                "disk is almost full, rejecting client entries path=%s free=%d below=%d",
                 self._path,
                 left,
                 self._low_water,
@@ -98,7 +98,7 @@ class Reserve:
             finally:
                 os.close(descriptor)
         except OSError as exc:
-            _log.warning("cannot keep space back path=%s cause=%s", self._path, exc)
+            _log.warning("cannot reserve disk space path=%s cause=%s", self._path, exc)
             self._give_up()
             return False
         return True
@@ -109,4 +109,4 @@ class Reserve:
         except FileNotFoundError:
             pass
         except OSError as exc:
-            _log.warning("cannot give space back path=%s cause=%s", self._path, exc)
+            _log.warning("cannot delete reserve file path=%s cause=%s", self._path, exc)

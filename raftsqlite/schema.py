@@ -221,7 +221,9 @@ def _connect(path: str) -> sqlite3.Connection:
 def _set_up(connection: sqlite3.Connection, synchronous: str) -> None:
     (mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
     if mode != "wal":
-        raise StoreError(f"the file system does not allow a write-ahead log, only {mode}")
+        raise StoreError(
+            f"the file system does not support a write-ahead log (journal mode {mode})"
+        )
     connection.execute(f"PRAGMA synchronous = {synchronous}")
     connection.execute("PRAGMA fullfsync = ON")  # on macOS, a plain fsync does not reach the disk
     # Keep checkpoints out of commits. `SQLiteStore.maintain` runs them instead.
@@ -247,7 +249,7 @@ def _check_ours(connection: sqlite3.Connection, path: str, oldest: int = 0) -> N
     except sqlite3.OperationalError as exc:
         if exc.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT:
             raise
-        raise StoreError(f"the schema of {path} never ends, so nothing of it was used") from exc
+        raise StoreError(f"cannot open {path}: reading its schema exceeded the step limit") from exc
     finally:
         connection.set_progress_handler(None, 0)
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _LONGEST_VALUE)
@@ -268,8 +270,8 @@ def _check_version(connection: sqlite3.Connection, path: str, oldest: int) -> No
     _refuse_newer(version, path)
     if version < oldest:
         raise StoreError(
-            f"{path} has version {version}, this library reads {oldest}: open it once without"
-            " read_only, which brings it up to date"
+            f"{path} has schema version {version}, expected {oldest}: open it once without"
+            " read_only to migrate it"
         )
 
 
@@ -293,8 +295,8 @@ def _check_schema(connection: sqlite3.Connection, path: str) -> None:
     if wanted - found or added:
         names = sorted({name for _, name, _, _ in (wanted - found) | {*added}})
         raise StoreError(
-            f"{path} has another schema than this library makes, at {', '.join(names)}: it may come"
-            f" from somebody else. Nothing of it was used; {REBUILD}"
+            f"{path} has an unexpected schema (differences: {', '.join(names)}), so another program"
+            f" may have modified it. Its data was not used; {REBUILD}"
         )
 
 
@@ -329,8 +331,8 @@ def _check_access(path: str) -> None:
     for name in (path, path + "-wal"):
         if os.path.exists(name) and not os.access(name, os.R_OK | os.W_OK):
             raise StoreError(
-                f"this process may not read and write {name}: give the directory to the user that"
-                " the node runs as, or see why its file system is mounted read-only"
+                f"this process may not read and write {name}: make the node's user the owner of"
+                " the directory, or check whether the file system is mounted read-only"
             )
 
 
@@ -383,9 +385,9 @@ def _check_room(needed: int, path: str) -> None:
     free = free_bytes(path)
     if free < needed:
         raise DiskFullError(
-            f"{path} is to be rewritten for this version of the library, which takes"
-            f" {(needed >> 20) + 1} MB for a while, and {free >> 20} MB are free. Nothing was"
-            " changed: make room and start again, or go on with the version that you had"
+            f"migrating {path} to this version of the library temporarily needs"
+            f" {(needed >> 20) + 1} MB, but only {free >> 20} MB are free. Nothing was changed:"
+            " free some disk space and restart, or keep using the previous version"
         )
 
 
@@ -471,6 +473,6 @@ def _check_files(path: str) -> None:
         check_file(name)
     if os.path.lexists(path + _JOURNAL):
         raise StoreError(
-            f"{path + _JOURNAL} is there, and a store never has a rollback journal: another program"
-            " made it. Nothing was opened. See where it comes from, and remove it"
+            f"{path + _JOURNAL} exists, but a store never has a rollback journal, so another"
+            " program created it. The store was not opened. Check the file's origin, and remove it"
         )

@@ -81,7 +81,7 @@ class SQLiteStore:
         lock_timeout: float = 0.0,
     ) -> None:
         if not 0.0 <= lock_timeout <= _LONGEST_WAIT:
-            raise ValueError(f"lock_timeout is from 0 to {_LONGEST_WAIT:g} s, not {lock_timeout}")
+            raise ValueError(f"lock_timeout must be 0 to {_LONGEST_WAIT:g} s, not {lock_timeout}")
         low_water = 0 if read_only else low_water_bytes
 
         # On a full disk, creating the `Reserve` frees its space so that the database can be opened.
@@ -130,8 +130,8 @@ class SQLiteStore:
             found = batches.first_and_last(connection)
         if not found[1] and self._database.read_row(_GET, (_BYTES, SEGMENT_LOG_KEY)):
             raise LogMovedError(
-                f"the log has moved from {self._database.path} to a SegmentLog: give the node that"
-                " one as its log store"
+                f"the log has moved from {self._database.path} to a SegmentLog: pass that"
+                " SegmentLog to the node as its log store"
             )
         return found
 

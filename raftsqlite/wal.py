@@ -90,7 +90,7 @@ def lengthen(path: str, size: int) -> bool:
 def _damaged(path: str, position: int) -> StoreError:
     return StoreError(
         f"the write-ahead log {path} is damaged at byte {position}, and durable entries or votes"
-        f" behind it are lost. Nothing was changed; {REBUILD}"
+        f" after that offset are lost. Nothing was changed; {REBUILD}"
     )
 
 

@@ -67,8 +67,8 @@ def main() -> None:
         addresses = [server.address for server in servers.values()]
         print("Count:", f"python -m examples.grpc_app.hammer {' '.join(addresses)}")
         admin = f"python -m examples.grpc_app.admin {','.join(addresses)}"
-        print("Have another server lead:", admin, "TransferLeadership")
-        print("Ctrl+C ends all.", flush=True)
+        print("Transfer leadership:", admin, "TransferLeadership")
+        print("Press Ctrl+C to stop all servers.", flush=True)
         stopping.wait()
 
 

@@ -27,10 +27,10 @@ def main(arguments: list[str]) -> str:
         try:
             request, call = find_method(channel, "Admin", name)
         except KeyError:
-            sys.exit(f"unknown method {name}: app.proto lists those that can be called")
+            sys.exit(f"unknown method {name}: see the Admin service in app.proto")
         fields = [field.name for field in request.DESCRIPTOR.fields]
         if len(values) > len(fields):
-            sys.exit(f"{name} takes no more than this: {' '.join(fields) or 'nothing'}")
+            sys.exit(f"too many arguments; {name} takes: {' '.join(fields) or 'nothing'}")
         try:
             answer = call(
                 request(**dict(zip(fields, values, strict=False))),

@@ -132,10 +132,10 @@ def main() -> None:
     """Run a server until SIGTERM or SIGINT."""
     parser = argparse.ArgumentParser(prog="python -m examples.grpc_app.server")
     parser.add_argument("id")
-    parser.add_argument("folder", type=Path, help="for log and snapshots")
+    parser.add_argument("folder", type=Path, help="data directory for the log and snapshots")
     parser.add_argument("listen", metavar="HOST:PORT", help="address for clients")
     parser.add_argument(
-        "members", metavar="ID=HOST:PORT", nargs="+", help="addresses for each other, of all"
+        "members", metavar="ID=HOST:PORT", nargs="+", help="Raft addresses of all members"
     )
     options = parser.parse_args()
     members = dict(member.split("=", 1) for member in options.members)

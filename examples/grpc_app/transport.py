@@ -107,7 +107,7 @@ def _unpack(data: bytes, kind: type[R]) -> R:
         raise_error(data[1:])
     message = decode_message(int.from_bytes(data[:1]), data[1:])
     if not isinstance(message, kind):
-        raise ProtocolError(f"a {type(message).__name__} came where another message belongs")
+        raise ProtocolError(f"received an unexpected message type: {type(message).__name__}")
     return message
 
 
@@ -142,8 +142,8 @@ class GRPCTransport(Calls):
         host, _ = split_address(bind)
         if credentials is None and not unprotected and not _is_loopback(host):
             raise InvalidConfigError(
-                f"any machine that reaches {bind} could read, change and erase all data: give"
-                " credentials=... On a network of the servers alone, say unprotected=True"
+                f"any machine that reaches {bind} could read, change and erase all data: pass"
+                " credentials=..., or unprotected=True if only the servers are on this network"
             )
         self._timeout = timeout
         self._credentials = credentials
@@ -167,14 +167,14 @@ class GRPCTransport(Calls):
                 port = self._server.add_secure_port(bind, credentials[0])
         except RuntimeError as error:
             raise TransportError(
-                f"cannot listen on {bind}, where another process may listen: {error}"
+                f"cannot listen on {bind} (the port may be in use): {error}"
             ) from error
         self._address = advertise or f"{bind.rpartition(':')[0]}:{port}"
         try:
             self.check_address(self._address)
         except ValueError as error:
             raise InvalidConfigError(
-                f"give advertise='host:port' that others dial: {error}"
+                f"pass advertise='host:port' with an address that peers can reach: {error}"
             ) from error
         self._lock = threading.Lock()  # guards the fields below
         self._channels: dict[ServerAddress, grpc.Channel] = {}
@@ -349,9 +349,9 @@ class GRPCTransport(Calls):
             return TransportShutdownError("transport is closed")
         code = error.code() if isinstance(error, grpc.Call) else None
         if code is grpc.StatusCode.DEADLINE_EXCEEDED or isinstance(error, grpc.FutureTimeoutError):
-            return RPCTimeoutError(f"{address} did not answer in time")
+            return RPCTimeoutError(f"timed out waiting for a response from {address}")
         reason = error.details() if isinstance(error, grpc.Call) else describe(error)
-        return ConnectionLostError(f"{address} gave no answer: {reason}")
+        return ConnectionLostError(f"no response from {address}: {reason}")
 
     # ---- inbound calls ----
 
@@ -382,7 +382,7 @@ class GRPCTransport(Calls):
             incoming = None
             if isinstance(request, InstallSnapshotRequest):
                 if pieces is None:
-                    raise ProtocolError("a snapshot came by a call that is not a stream")
+                    raise ProtocolError("InstallSnapshot must be sent on a streaming call")
                 incoming = _Incoming(pieces, request.size)
             is_awaited = isinstance(request, AppendEntriesRequest | ForwardRequest)
             rpc = RPC(
@@ -421,7 +421,7 @@ class GRPCTransport(Calls):
             except queue.Empty:
                 if incoming is not None and incoming.is_waiting:
                     if incoming.left == before:
-                        raise RPCTimeoutError("no more of the snapshot has come") from None
+                        raise RPCTimeoutError("timed out waiting for snapshot data") from None
                     before = incoming.left
 
 
@@ -438,7 +438,7 @@ def _outcomes_of(context: grpc.ServicerContext) -> queue.SimpleQueue[Any]:
     When the gRPC call ends, an error is put on the queue to unblock the handler.
     """
     outcomes: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    over = None, ConnectionLostError("the caller has gone")
+    over = None, ConnectionLostError("the caller disconnected")
     if not context.add_callback(lambda: outcomes.put(over)):
         outcomes.put(over)
     return outcomes
@@ -519,7 +519,7 @@ class _Pipeline:
         try:
             answer = self._answers.get(timeout=limit)
         except queue.Empty:
-            raise RPCTimeoutError(f"no answer within {limit:g} s") from None
+            raise RPCTimeoutError(f"no response within {limit:g} s") from None
         if isinstance(answer, Exception):
             self._answers.put(answer)  # requeue the error, so that later calls fail too
             raise self._reason(answer)
@@ -579,6 +579,6 @@ class _Incoming(io.RawIOBase):
         try:
             return next(self._pieces, b"")
         except grpc.RpcError as error:
-            raise ConnectionLostError("the sender of the snapshot has given up") from error
+            raise ConnectionLostError("the sender aborted the snapshot transfer") from error
         finally:
             self.is_waiting = False

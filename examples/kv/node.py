@@ -39,20 +39,22 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
         prog="python -m examples.kv.node",
         description="Run one node of a replicated key-value service.",
     )
-    parser.add_argument("--id", required=True, help="unique in the cluster, kept for ever")
+    parser.add_argument("--id", required=True, help="permanent, unique id of this node")
     parser.add_argument("--raft", required=True, metavar="HOST:PORT", help="address for the peers")
     parser.add_argument("--http", required=True, metavar="HOST:PORT", help="address for clients")
     parser.add_argument("--data", required=True, type=Path, help="folder for log and snapshots")
     parser.add_argument(
         "--token-file",
         type=Path,
-        help="holds what nodes say to join; the same for all, by default beside the folder of"
-        " --data, and made if it is not there",
+        help="file with the token that authorizes joins, the same for all nodes; created if"
+        " missing (default: kv-token next to the --data directory)",
     )
     start = parser.add_mutually_exclusive_group()
-    start.add_argument("--bootstrap", action="store_true", help="begin a new cluster, once")
+    start.add_argument(
+        "--bootstrap", action="store_true", help="create a new cluster (first node only)"
+    )
     start.add_argument("--join", metavar="HOST:PORT", help="HTTP address of any member")
-    parser.add_argument("--verbose", action="store_true", help="log what Raft does")
+    parser.add_argument("--verbose", action="store_true", help="log Raft events at INFO level")
     return parser.parse_args(arguments)
 
 
@@ -73,7 +75,7 @@ def announce(node: Raft, machine: KVMachine, options: argparse.Namespace) -> Non
                 address = machine.members().get(leader_id) or options.join
                 post_join(address, body, read_token(options))
         except (RaftError, OSError, ValueError, http.client.HTTPException) as error:
-            _log.info("not announced yet error=%s", error)
+            _log.info("failed to register with the cluster, retrying error=%s", error)
         pause.wait(RETRY_SECONDS)
 
 
@@ -93,7 +95,7 @@ def post_join(address: str | None, body: dict[str, Any], token: str) -> None:
     """Ask a member to add this node to the cluster, following redirects to the leader."""
     for _ in range(3):
         if not address:
-            raise ValueError("no member is known to ask: start with --bootstrap or --join")
+            raise ValueError("no cluster member is known: start with --bootstrap or --join")
         request = urllib.request.Request(
             f"http://{address}/join",
             data=json.dumps(body).encode(),

@@ -99,7 +99,7 @@ class Views:
         check_key(key)
         wanted = request.args.get("consistent", "0")
         if wanted not in ("0", "1"):
-            raise BadInputError("consistent is 0 or 1")
+            raise BadInputError("consistent must be 0 or 1")
         if wanted == "1":
             wait(lambda: self._node.read_barrier(QUEUE_SECONDS), ANSWER_SECONDS)
         found, value, applied = self._machine.read(key)
@@ -184,7 +184,7 @@ class Views:
         """Require the token, and a JSON content type, which cross-site HTML forms cannot send."""
         given = request.headers.get("Authorization", "").encode()
         if not hmac.compare_digest(given, f"Bearer {self._token}".encode()):
-            raise NotAllowedError(401, "send the header Authorization: Bearer <token of the file>")
+            raise NotAllowedError(401, "send the header Authorization: Bearer <cluster token>")
         if request.mimetype != "application/json":
             raise NotAllowedError(415, "send the header Content-Type: application/json")
 
@@ -259,7 +259,7 @@ def _finite(text: str) -> float:
 def _check_depth(value: object, left: int) -> None:
     """Reject a value that is nested so deeply that later responses might fail to serialize it."""
     if not left:
-        raise ValueError(f"lists and objects lie more than {_DEEPEST} deep in each other")
+        raise ValueError(f"arrays and objects are nested more than {_DEEPEST} levels deep")
     if isinstance(value, dict):
         value = list(value.values())
     if isinstance(value, list):
@@ -272,5 +272,5 @@ def fields(*names: str) -> list[str]:
     body = read_json()
     values = [body.get(name) for name in names] if isinstance(body, dict) else []
     if len(values) != len(names) or not all(isinstance(v, str) and v for v in values):
-        raise BadInputError(f"send a JSON object with the texts {', '.join(names)}")
+        raise BadInputError(f"send a JSON object with the string fields {', '.join(names)}")
     return [str(value) for value in values]

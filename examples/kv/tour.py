@@ -218,7 +218,7 @@ class Writer:
             if status in (NO_ANSWER, 504):
                 self.unknown[key] = number  # the write may or may not have been applied
             elif status not in (REFUSED, 421, 503):
-                self.failure = f"PUT {key} was answered {status}: {answer}"
+                self.failure = f"PUT {key} failed with status {status}: {answer}"
                 return
             target = self._next_target(status, answer)
 
@@ -265,7 +265,7 @@ class Tour:
             say(f"   {node.id}: raft {node.raft}, http {node.http}, pid {node.child_pid()}")
         wait_for("three members", lambda: self.count_members() == 3)
         leader = wait_for("a leader", self.leader)
-        say(f"   {leader.id} leads.")
+        say(f"   {leader.id} is the leader.")
 
     def count_members(self) -> int:
         """Return the number of voters with a known HTTP address, or 0 if the nodes disagree."""
@@ -277,7 +277,7 @@ class Tour:
         return counts.pop() if len(counts) == 1 else 0
 
     def write_some(self) -> None:
-        say("2. A client writes through the Flask views, all along from now on.")
+        say("2. A client starts writing continuously through the Flask views.")
         self.writer.start()
         wait_for("200 writes", lambda: len(self.writer.acknowledged) >= 200)
         say(f"   {len(self.writer.acknowledged)} writes acknowledged so far.")
@@ -289,13 +289,13 @@ class Tour:
         leader.kill()
         say(f"3. Killed {leader.id}, the leader, with SIGKILL.")
         successor = wait_for("a new leader", lambda: self.leader(other_than=leader))
-        wait_for("writes to go on", lambda: len(self.writer.acknowledged) > before + 50)
+        wait_for("writes to resume", lambda: len(self.writer.acknowledged) > before + 50)
         gap = self.writer.longest_gap(killed_at)
-        say(f"   {successor.id} leads now. No write was acknowledged for {gap:.2f} s.")
+        say(f"   {successor.id} is the new leader. No write was acknowledged for {gap:.2f} s.")
         return leader
 
     def bring_back(self, node: Process) -> None:
-        say(f"4. Starting {node.id} again over what it had on disk.")
+        say(f"4. Restarting {node.id} from its data on disk.")
         node.start()
         wait_for(f"{node.id} to catch up", lambda: self.has_caught_up(node))
         say(f"   {node.id} has caught up.")
@@ -325,7 +325,7 @@ class Tour:
         goal = wait_for("the leader's status", leader.status)["applied"]
         say("6. The client stopped. Reading every acknowledged write from every node.")
         for node in self.nodes:
-            wait_for(f"{node.id} to apply all", partial(node.has_applied, goal))
+            wait_for(f"{node.id} to apply all entries", partial(node.has_applied, goal))
             missing = [
                 key
                 for key, value in self.writer.acknowledged.items()
@@ -334,7 +334,7 @@ class Tour:
             if missing:
                 raise SystemExit(f"{node.id} lost {len(missing)} writes, such as {missing[:3]}")
             say(f"   {node.id}: all {len(self.writer.acknowledged)} acknowledged writes are there.")
-        say(f"   {len(self.writer.unknown)} writes had an unknown outcome: there, or not.")
+        say(f"   {len(self.writer.unknown)} writes had an unknown outcome.")
 
     def stop(self) -> None:
         """Stop the writer and all node processes."""
@@ -355,7 +355,7 @@ class Tour:
         say(f"   curl 'http://{node.http}/kv/greeting?consistent=1'")
         say(f"   curl -i -X DELETE http://{other.http}/kv/greeting")
         say(f"   kill -9 {node.child_pid()}      # the leader; then look at the others' /status")
-        say("Every node takes writes, and answers consistent reads.")
+        say("Every node accepts writes and serves consistent reads.")
         pids = " ".join(str(n.child_pid()) for n in self.nodes)
         say(f"Stop it with:  kill {pids}   (data and logs are in {self.folder})")
 

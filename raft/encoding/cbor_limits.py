@@ -9,7 +9,7 @@ from raft.errors import ProtocolError
 
 def refuse_tag(_value: Any, _immutable: bool) -> Any:
     """Raise `ValueError`. Installed as the cbor2 decoder for tags that are not allowed."""
-    raise ValueError("tags are not used here")
+    raise ValueError("this CBOR tag is not allowed")
 
 
 # Every tag that cbor2 decodes by default. They are unsafe for untrusted input: a decimal with a few

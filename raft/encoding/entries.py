@@ -57,14 +57,14 @@ def pack_entries(logs: Sequence[Log]) -> bytes:
         return packed
     indexes, terms, types, data, extensions, times, checksums = zip(*logs, strict=True)
     if indexes != tuple(range(indexes[0], indexes[0] + len(indexes))):
-        raise ValueError(f"the indexes of entries from {indexes[0]} on do not follow each other")
+        raise ValueError(f"the entries starting at index {indexes[0]} are not consecutive")
     pieces = data + extensions
     ends = accumulate(map(len, pieces))
     try:
         head = _HEAD.pack(indexes[0], len(indexes))
         columns = _columns(len(indexes)).pack(*terms, *types, *ends, *times, *checksums)
     except struct.error as exc:
-        raise ValueError(f"an entry from {indexes[0]} on has an impossible number: {exc}") from exc
+        raise ValueError(f"field out of range in the batch at index {indexes[0]}: {exc}") from exc
     packed = b"".join((head, columns, *pieces))
     if type(logs) is tuple:
         _latest[0] = logs, packed
@@ -79,10 +79,10 @@ def unpack_entries(packed: bytes) -> list[Log]:
     verified.
     """
     if len(packed) < _HEAD.size:
-        raise ProtocolError(f"{len(packed)} bytes are too few for entries")
+        raise ProtocolError(f"{len(packed)} bytes are too few for the header of an entry batch")
     first, count = _HEAD.unpack_from(packed)
     if count > MOST_ENTRIES:
-        raise ProtocolError(f"{count} entries are too many: at most {MOST_ENTRIES} go together")
+        raise ProtocolError(f"batch has {count} entries, but at most {MOST_ENTRIES} are allowed")
     columns = _columns(count)
     data = packed[_HEAD.size + columns.size :]
     try:
@@ -94,7 +94,7 @@ def unpack_entries(packed: bytes) -> list[Log]:
     times, checksums = numbers[4 * count : 5 * count], numbers[5 * count :]
     # Overlapping ranges could make every entry a copy of the same bytes and exhaust memory.
     if list(ends) != sorted(ends):
-        raise ProtocolError("the data of some entries overlap")
+        raise ProtocolError("the data ranges of some entries overlap")
     pieces = [data[begin:end] for begin, end in pairwise((0, *ends))]
     rows = zip(
         range(first, first + count),
@@ -141,12 +141,12 @@ def entries_of_rows(rows: list[Any]) -> list[Log]:
     logs = []
     for row in rows:
         if not isinstance(row, list) or list(map(type, row[:7])) != _ROW_TYPES:
-            raise ProtocolError("an entry does not have the fields of one")
+            raise ProtocolError("an entry has missing fields or fields of the wrong type")
         index, term, kind, data, extensions, time, checksum = row[:7]
         try:
             _ROW.pack(index, term, time, checksum)
             logs.append(Log(index, term, _TYPES[kind], data, extensions, time, checksum))
         # Do not chain the exception: it may contain an integer that is too large to print.
         except (struct.error, KeyError):
-            raise ProtocolError("an entry has an impossible number") from None
+            raise ProtocolError("an entry has a field that is out of range") from None
     return logs

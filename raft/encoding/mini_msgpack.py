@@ -54,9 +54,9 @@ def unpack(data: bytes) -> Any:
     try:
         value = reader.value()
     except (IndexError, struct.error) as exc:
-        raise ProtocolError("it ends early") from exc
+        raise ProtocolError("msgpack data is truncated") from exc
     if reader.at != len(data):
-        raise ProtocolError("something follows its end")
+        raise ProtocolError("unexpected bytes after the msgpack value")
     return value
 
 
@@ -70,7 +70,7 @@ class _Reader:
         """Decode the value at the current offset and advance past it."""
         self._values += 1
         if depth > _DEPTH or self._values > _MOST_VALUES:
-            raise ProtocolError("it is nested too deeply, or holds too much")
+            raise ProtocolError("msgpack data is nested too deeply or has too many values")
         code = self._data[self.at]
         self.at += 1
         if code <= 0x7F:
@@ -87,7 +87,7 @@ class _Reader:
             return [self.value(depth + 1) for _ in range(self._count(code, 0x0F, _ARRAYS))]
         if 0x80 <= code <= 0x8F or code in _MAPS:
             return self._map(self._count(code, 0x0F, _MAPS), depth)
-        raise ProtocolError(f"it holds the unexpected msgpack code {code:#x}")
+        raise ProtocolError(f"unsupported msgpack type code {code:#x}")
 
     def _count(self, code: int, mask: int, long_forms: dict[int, str]) -> int:
         """Return an item's length, which is embedded in its type code or follows the code."""

@@ -53,7 +53,7 @@ def _check_keys(data: bytes) -> None:
     containers = [(1, 0)]
     while at < len(data):
         if len(containers) > _DEEPEST:
-            raise ValueError("it is nested too deeply")
+            raise ValueError("the value is nested too deeply")
         while not containers[-1][0]:
             containers.pop()
         left, step = containers.pop()
@@ -77,7 +77,7 @@ def _head(data: bytes, at: int) -> tuple[int, int, int]:
     if info < 24:
         return kind, info, at
     if info == _PIECEMEAL:
-        raise ValueError("something comes in pieces")
+        raise ValueError("indefinite-length items are not supported")
     width = 1 << (info - 24)  # the argument follows in 1, 2, 4 or 8 bytes
     return kind, int.from_bytes(data[at : at + width], "big"), at + width
 
@@ -85,7 +85,7 @@ def _head(data: bytes, at: int) -> tuple[int, int, int]:
 def _load_number(digits: bytes, _immutable: bool) -> int:
     """Decode a CBOR bignum, rejecting one so large that converting it would stall other threads."""
     if len(digits) > _MOST_DIGITS:
-        raise ValueError(f"a number of more than {_MOST_DIGITS} bytes")
+        raise ValueError(f"an integer is larger than {_MOST_DIGITS} bytes")
     return int.from_bytes(digits, "big")
 
 

@@ -151,16 +151,16 @@ class FileSnapshotStore:
 
         Also raises if the file system is almost out of inodes.
         """
-        with _explained("cannot see how full the disk is"):
+        with _explained("cannot determine the free disk space"):
             found = os.statvfs(self._directory)
         free, files = found.f_bavail * found.f_frsize, found.f_favail
         if free < size + self._keep_free:
             raise SnapshotError(
                 f"no room for {size} bytes of a snapshot in {self._directory}: {free} bytes are"
-                f" free, of which {self._keep_free} are kept so. Make room"
+                f" free, of which {self._keep_free} are reserved. Free some disk space"
             )
         if found.f_files and files < _FILES_KEPT_FREE:
-            raise SnapshotError(f"no room in {self._directory}: only {files} more files fit")
+            raise SnapshotError(f"no room in {self._directory}: only {files} inodes are free")
 
     def scratch(self, size: int) -> BinaryIO:
         """Return an anonymous temporary file for receiving a snapshot of `size` bytes."""

@@ -85,8 +85,8 @@ def _check_seal(data: bytes) -> None:
     body, mark, _ = data.rpartition(_SEAL_MARK)
     if mark and data != seal_metadata(body + _END):
         raise ValueError(
-            "it was changed after it was written. If that was by hand and on purpose, remove the"
-            f" key {_SEAL_KEY}; else the snapshot is damaged"
+            "meta.json does not match its checksum. If you edited it on purpose, remove the"
+            f" key {_SEAL_KEY}; otherwise the snapshot is damaged"
         )
 
 

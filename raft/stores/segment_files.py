@@ -130,8 +130,8 @@ class SegmentFiles:
         except KeyNotFoundError:
             if found:
                 raise StoreError(
-                    f"{self._folder} has the log of another stable store than {self._stable!r}."
-                    f" Give it that one; if it is lost: {_REBUILD}"
+                    f"the log in {self._folder} does not belong to {self._stable!r}. Pass the"
+                    f" stable store that it was created with. If that store is lost: {_REBUILD}"
                 ) from None
             if not read_only:
                 self._note(0)
@@ -142,15 +142,15 @@ class SegmentFiles:
         # Reject a periodic key, such as all zeros, because it could match at many offsets of a
         # file.
         if len(self.key) != KEY_BYTES or self.key in (2 * self.key)[1:-1]:
-            raise StoreError(f"{self._folder} has a key that no log of ours has. {_REBUILD}")
+            raise StoreError(f"{self._folder} has an invalid frame key. {_REBUILD}")
         if moves:
             for segment in found:
                 os.unlink(segment.path)
             return ()
         if int(sequence) > (found[-1].sequence if found else 0):
             raise StoreError(
-                f"{self._folder} lacks its newest file, {int(sequence):08d}-*.log, and with it"
-                f" entries that were acknowledged. {_REBUILD}"
+                f"{self._folder} is missing its newest segment, {int(sequence):08d}-*.log, which"
+                f" held acknowledged entries. {_REBUILD}"
             )
         return tuple(found)
 
@@ -173,7 +173,7 @@ class SegmentFiles:
             written = newest.read(start)
         except OSError as error:
             raise StoreError(
-                f"{newest.path} cannot be read at its end: {error}. If that lasts: {_REBUILD}"
+                f"cannot read the end of {newest.path}: {error}. If this persists: {_REBUILD}"
             ) from error
         return frames, start, written[: frames[-1].content().stop - start]
 

@@ -242,7 +242,9 @@ class SegmentLog:
             elif last >= state.last:
                 self._put(first, (), state.lowest)
             else:
-                raise ValueError(f"without {first} to {last}, {self!r} would have a gap")
+                raise ValueError(
+                    f"deleting entries {first} to {last} would leave a gap in {self!r}"
+                )
 
     def _put(self, first: int, logs: Sequence[Log], lowest: int) -> None:
         """Durably replace all entries from `first` on with `logs`. The caller holds the lock.
@@ -260,7 +262,7 @@ class SegmentLog:
         if self._is_read_only:
             raise StoreReadOnlyError(f"{self.folder} was opened for reading only")
         if self._fault:
-            raise StoreError(f"{self.folder} takes no entries until reopen(): {self._fault}")
+            raise StoreError(f"{self.folder} rejects writes until reopen(): {self._fault}")
         # Cleared on success; an interrupted write has an unknown outcome.
         self._fault = _INTERRUPTED
         try:
@@ -333,7 +335,7 @@ class SegmentLog:
             try:
                 self._open()
             except BaseException as error:
-                self._fault = f"it could not be opened anew: {error}"
+                self._fault = f"reopening the log failed: {error}"
                 raise
             self._fault = ""
 
@@ -344,7 +346,7 @@ class SegmentLog:
             try:
                 self._confirm()
             except StoreError as error:  # no entry is lost if the confirmation frame is missing
-                _log.warning("the end of the log is not confirmed path=%s: %s", self.folder, error)
+                _log.warning("cannot confirm the last write path=%s cause=%s", self.folder, error)
             self._files.close()
             self._fault = _CLOSED
 

@@ -80,7 +80,7 @@ def wait_for(
     pause = threading.Event()
     while not (value := predicate()):
         if THREADS.monotonic() >= until:
-            raise AssertionError(f"waited {seconds:g} s in vain for {what}")
+            raise AssertionError(f"timed out after {seconds:g} s waiting for {what}")
         pause.wait(_POLL_PERIOD)
     return value
 
@@ -344,7 +344,7 @@ class Cluster:
 
     def followers(self, timeout: float | None = None) -> list[Member]:
         """Wait until all running members agree on a single leader, and return the followers."""
-        wait_for(self._all_follow, timeout, "all to follow one leader")
+        wait_for(self._all_follow, timeout, "all members to agree on one leader")
         return [member for member in self.running() if not member.is_leader()]
 
     def _all_follow(self) -> bool:

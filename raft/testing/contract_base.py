@@ -69,7 +69,7 @@ def not_needed(test: Callable[[Any, Any], None]) -> Callable[[Any, Any], None]:
         except Exception as error:
             if isinstance(self, StrictContract):
                 raise
-            raise SkipTest(f"no node needs this, so a store may fail it: {error!r}") from error
+            raise SkipTest(f"the store fails an optional contract test: {error!r}") from error
 
     return run
 

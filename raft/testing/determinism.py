@@ -121,7 +121,7 @@ def check_interpreters(
         pickle.dumps((make_fsm, commands, view))
     except (pickle.PicklingError, AttributeError, TypeError) as error:
         raise TypeError(
-            f"another interpreter cannot import what it is to run: {error}. Define make_fsm,"
+            f"cannot pickle the arguments for a subprocess: {error}. Define make_fsm,"
             " commands and view at the top level of a module"
         ) from error
     arguments = (make_fsm, commands, count, view)
@@ -142,8 +142,8 @@ def check_interpreters(
                     raise AssertionError(f"{said}. Correct the state machine")
                 if failures == count:
                     raise AssertionError(
-                        f"{said}. So did all before it: nothing was tested. Correct the state"
-                        " machine, or `commands`"
+                        f"{said}. All earlier commands also raised, so nothing was tested."
+                        " Correct the state machine or `commands`"
                     )
 
 
@@ -159,7 +159,7 @@ def _receive(pipe: Connection) -> tuple[Any, ...]:
     try:
         found: tuple[Any, ...] = pipe.recv()
     except EOFError:
-        raise RuntimeError("the interpreter of a replica died: see what it printed") from None
+        raise RuntimeError("a replica process exited unexpectedly: see its output") from None
     return found
 
 

@@ -134,7 +134,7 @@ class Invariants:
             acknowledged = self._acknowledged.get(node, {})
             most = max((acknowledged[t] for t in acknowledged if t < term), default=NO_ENTRY)
             if last < most:
-                self.fail(f"vote: {node} decides by {last}, but has acknowledged {most}")
+                self.fail(f"vote: {node} votes with last entry {last}, but acknowledged {most}")
 
     def recorded(self, node: ServerID, before: Vote, after: Vote) -> None:
         """Report a new vote record, which must not lower the term or change a vote in a term."""
@@ -248,7 +248,7 @@ class Invariants:
                 self._check_change(log)
             return
         if seen.checksum != log.checksum:
-            self.fail(f"log matching: {node} has another entry {log.index} of term {log.term}")
+            self.fail(f"log matching: {node} has a different entry {log.index} of term {log.term}")
         if prev_term is not None and seen.prev_term != prev_term:
             self.fail(
                 f"log matching: at {node} entry {log.index} of term {log.term} follows one of term"
@@ -263,8 +263,8 @@ class Invariants:
         """
         if self._sees_commits and log.term not in self._commits and log.index > 1:
             self.fail(
-                f"membership: entry {log.index} changes it, but nothing of term {log.term} was"
-                " committed before"
+                f"membership: entry {log.index} changes the configuration before any entry of"
+                f" term {log.term} was committed"
             )
 
     def _check_leader_completeness(self, first: Log) -> None:

@@ -94,7 +94,7 @@ def _describe(key: str, operations: Sequence[Operation], blamed: Operation) -> s
     place = ordered.index(blamed)
     near = ordered[max(0, place - _NEIGHBOURS) : place + _NEIGHBOURS // 2]
     lines = "\n".join(f"  {'>' if o is blamed else ' '} {o}" for o in near)
-    return f"key {key} is not linearizable: no order explains the marked answer\n{lines}"
+    return f"key {key} is not linearizable: no order explains the marked result\n{lines}"
 
 
 class _Event:
@@ -193,7 +193,7 @@ class _Search:
             self._put_back(event)
             event = event.after
         raise UndecidedError(
-            f"key {self._operations[0].key}: no answer after {_MOST_STEPS} steps,"
+            f"key {self._operations[0].key}: undecided after {_MOST_STEPS} steps,"
             f" {len(self._operations)} operations, {len(self._operations) - self._to_explain} open"
         )
 

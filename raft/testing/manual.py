@@ -151,7 +151,7 @@ class ManualRuntime:
                 return
             if not self._fire_next():
                 break
-        raise StuckError("the test waits for something that nobody is going to do")
+        raise StuckError("deadlock: no task or timer can wake the waiting test")
 
     def wake(self, waiter: _Waiter, *, notified: bool) -> None:
         """Wake a blocked task, unless it has already been woken."""
@@ -220,7 +220,7 @@ class ManualLock:
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if self._is_held:
             if blocking:
-                raise StuckError("a lock was taken by one who waits or has it already")
+                raise StuckError("deadlock: the lock is held by this task or by a blocked task")
             return False
         self._is_held = True
         return True

@@ -123,7 +123,7 @@ def raised_by(call: Callable[[], object]) -> BaseException:
         result = call()
     except Exception as exc:  # noqa: BLE001 - the test inspects the exception
         return exc
-    raise AssertionError(f"no error was raised, but this returned: {result!r}")
+    raise AssertionError(f"expected an exception, but the call returned {result!r}")
 
 
 def offers(transport: object, contract: type) -> bool:

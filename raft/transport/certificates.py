@@ -61,8 +61,9 @@ def doubt_of_name(certificate: Mapping[str, Any], server_id: ServerID) -> str:
     if server_uri(server_id) in (name for _, name in certificate["subjectAltName"]):
         return ""
     return (
-        f"The certificate of this server names it by the DNS name {server_id}, as one of a web"
-        f" server could. Issue it again with URI:{server_uri(server_id)} (`raft help transports`)."
+        f"This server's certificate identifies it only by the DNS name {server_id}, which a web"
+        " server's certificate could also contain. Reissue it with"
+        f" URI:{server_uri(server_id)} (`raft help transports`)."
     )
 
 
@@ -104,7 +105,7 @@ class MutualTLS:
                 raise InvalidConfigError(f"{side} must be an ssl.SSLContext for the {side}'s side")
             if context.verify_mode is not ssl.CERT_REQUIRED:
                 raise InvalidConfigError(
-                    f"the {side} context does not ask for a certificate, so anybody could join:"
+                    f"the {side} context does not require a certificate, so any peer could connect:"
                     " set verify_mode = ssl.CERT_REQUIRED"
                 )
             if context.check_hostname:
@@ -200,8 +201,8 @@ class MutualTLS:
                 # Any certificate in the CRL file would be trusted as a CA.
                 if context.cert_store_stats()["x509"] != trusted:
                     raise InvalidConfigError(
-                        f"list of revoked certificates {revoked} holds certificates: it must hold"
-                        " the list alone"
+                        f"list of revoked certificates {revoked} also contains certificates: the"
+                        " file must contain only the revocation list"
                     )
         return cls(server, client, None if revoked is None else end_of_list(revoked))
 
@@ -228,18 +229,18 @@ class MutualTLS:
             why = getattr(exc, "verify_message", None) or reason_of(exc)
             if _EARLY in why:
                 why += (
-                    f". The clock of this host says {datetime.now(UTC):{_MOMENT}}: correct it, or"
-                    " that of the machine with the authority"
+                    f". This host's clock reads {datetime.now(UTC):{_MOMENT}}: correct it, or"
+                    " the clock of the machine that issued the certificate"
                 )
             elif "CRL has expired" in why:
                 why += ". Renew the list of revoked certificates"
             elif "CRL" in why:
                 why += (
-                    ". The list of revoked certificates is of another authority: while you change"
-                    " the authority, join the lists of both in one file"
+                    ". The list of revoked certificates was issued by a different CA: while you"
+                    " rotate the CA, concatenate the lists of both CAs in one file"
                 )
             raise InvalidConfigError(
-                f"no peer with these files would accept this server's certificate: {why}"
+                f"peers that use these files would reject this server's certificate: {why}"
             ) from exc
 
 
@@ -249,10 +250,10 @@ def _why_not(certificate: _Path, key: _Path, password: str | None, error: OSErro
         return mistake
     if isinstance(error, ssl.SSLError) and is_encrypted(key):
         if password is None:
-            return f"{key} has a password: give password=..., or a key without one"
-        return f"the password is not that of {key}"
+            return f"{key} is encrypted: pass password=..., or use an unencrypted key"
+        return f"wrong password for {key}"
     if isinstance(error, ssl.SSLError) and "MISMATCH" in (error.reason or ""):
-        return f"{key} does not belong to the first certificate there: put this server's own first"
+        return f"{key} does not match the first certificate in the file: put this server's first"
     return reason_of(error)
 
 

@@ -279,15 +279,15 @@ class Connection:
             raise ProtocolError(f"{self.stream.peer} uses a secret, and this side does not")
         if magic != _MAGIC:
             raise ProtocolError(
-                f"{self.stream.peer} does not speak this protocol. Another program has that"
-                " address, or one side has other security settings"
+                f"{self.stream.peer} does not speak this protocol. Another program is using that"
+                " address, or the two sides have different security settings"
             )
         _, length, crc = _GREETING.unpack(self._take(_GREETING.size, deadline))
         if length > _MAX_GREETING:
             raise ProtocolError(f"the greeting of {self.stream.peer} is too long: {length} bytes")
         payload = self._take(length, deadline)
         if zlib.crc32(payload) != crc:
-            raise ProtocolError(f"the greeting of {self.stream.peer} is damaged")
+            raise ProtocolError(f"checksum mismatch in the greeting from {self.stream.peer}")
         return decode_greeting(payload)
 
     # ---- frames ----
@@ -302,7 +302,7 @@ class Connection:
             code, payload = encode_message(message, self.version)
         except UnsupportedProtocolError as exc:
             raise PeerUnreachableError(
-                f"server {self.peer.server_id} runs an earlier release, which cannot do this:"
+                f"server {self.peer.server_id} runs an older release that lacks this RPC:"
                 f" upgrade it ({exc})"
             ) from exc
         self.send(code, payload, timeout)
@@ -369,7 +369,7 @@ class Connection:
         length, code = _HEAD.unpack_from(self._buffer, self._start)
         if length > (_LARGEST_OTHER if is_answer else _LARGEST.get(code, _LARGEST_OTHER)):
             raise ProtocolError(
-                f"{self.stream.peer} announced a frame of type {code} and {length} bytes"
+                f"{self.stream.peer} announced a frame over the limit: type {code}, {length} bytes"
             )
         self._fill_frame(_PREFIX + length, timeout)
         begin = self._start + _PREFIX
@@ -379,7 +379,7 @@ class Connection:
             expected = _CRC.unpack_from(view, begin - _CRC.size)[0]
             payload = bytes(view[begin : begin + length])
         if crc != expected:
-            raise ProtocolError(f"a frame from {self.stream.peer} is damaged")
+            raise ProtocolError(f"checksum mismatch in a frame from {self.stream.peer}")
         self._taken = length
         self._drop(_PREFIX + length)
         return code, payload
@@ -388,7 +388,7 @@ class Connection:
         """Receive and decode the next request from the dialing peer."""
         command = decode_message(*self.receive(timeout))
         if type(command) not in RPC_TYPES:
-            raise ProtocolError(f"a {type(command).__name__} came as a request")
+            raise ProtocolError(f"expected a request, got {type(command).__name__}")
         return cast(Request, command)
 
     def check_caller(self, cluster_id: str | None) -> None:
@@ -400,7 +400,7 @@ class Connection:
         response = decode_message(*self.receive_answer(timeout))
         if not isinstance(response, kind):
             request = kind.__name__.removesuffix("Response")
-            raise ProtocolError(f"{request} was answered by a {type(response).__name__}")
+            raise ProtocolError(f"expected a response to {request}, got {type(response).__name__}")
         return response
 
     def receive_answer(self, timeout: float | None) -> tuple[int, bytes]:
@@ -468,7 +468,7 @@ class Connection:
         if size <= PART:
             return error
         return RPCTimeoutError(
-            f"{error}: {what} {count} of {size} bytes, then too little for {timeout:g} s (the"
+            f"{error}: {what} {count} of {size} bytes, then stalled for {timeout:g} s (the"
             " transport's `timeout`)"
         )
 

@@ -116,8 +116,8 @@ def check_cluster(ours: str | None, theirs: str | None, peer: str) -> None:
     if ours and theirs and ours != theirs:
         raise ClusterMismatchError(
             f"{peer} belongs to cluster {theirs}, this server to {ours}. Correct its address. Only"
-            " if it is to leave its cluster for this one, and nobody needs its data, start it over"
-            " an empty folder"
+            " if it should move to this cluster and its data is no longer needed, restart it with"
+            " an empty data directory"
         )
 
 
@@ -132,7 +132,7 @@ def check_caller(ours: str | None, theirs: str | None, peer: str) -> None:
     """
     check_cluster(ours, theirs, peer)
     if ours and not theirs:
-        raise BlankCallerError(f"{peer} names no cluster, and this server belongs to {ours}")
+        raise BlankCallerError(f"{peer} has no cluster id, and this server belongs to {ours}")
 
 
 # ---- error responses ----

@@ -150,7 +150,7 @@ class HashicorpConnection(Connection):
         """Receive and decode a response of type `kind`. Raise the peer's error, if any."""
         error, value = self._receive_value(timeout), self._receive_value(timeout)
         if not isinstance(error, bytes | None):
-            raise ProtocolError(f"{self.stream.peer} sends an error that is not a string")
+            raise ProtocolError(f"{self.stream.peer} sent an error that is not a string")
         if error:
             raise RemoteError(plain(error.decode(errors="replace")))
         response = decode_response(kind, value)
@@ -174,7 +174,7 @@ class HashicorpConnection(Connection):
                     deadline, begin = Deadline(self._runtime, timeout), self._fed
                 self._feed(deadline.remaining())
             except (UnpackException, ValueError) as error:
-                raise ProtocolError(f"{self.stream.peer} sends no msgpack: {error}") from error
+                raise ProtocolError(f"{self.stream.peer} sent invalid msgpack: {error}") from error
 
     # ---- raw bytes ----
 
@@ -207,7 +207,7 @@ class HashicorpConnection(Connection):
             try:
                 self._unpacker.feed(view[:count])
             except BufferFull as error:
-                raise ProtocolError(f"a message of {self.stream.peer} is too large") from error
+                raise ProtocolError(f"a message from {self.stream.peer} is too large") from error
         self._fed += count
         self.on_growth()
 
@@ -254,7 +254,7 @@ class _IncomingSnapshot:
     def read(self, size: int = -1, /) -> bytes:
         """Read `size` bytes, or fewer at the end. Raise `RPCTimeoutError` if the sender stalls."""
         if self._is_detached:
-            raise TransportError("the snapshot's request has been answered: its stream is over")
+            raise TransportError("cannot read the snapshot after its request has been answered")
         pieces = []
         left = self._size - self.progress if size < 0 else min(size, self._size - self.progress)
         while left:
@@ -301,7 +301,9 @@ def _send_snapshot(
             break
         connection.send_data(chunk, timeout=timeout)
     if left:
-        raise SnapshotError(f"the snapshot does not have its size of {request.size} bytes")
+        raise SnapshotError(
+            f"snapshot data does not match its declared size of {request.size} bytes"
+        )
     longest = timeout * max(1, request.size // _BYTES_A_TIMEOUT)
     return connection.receive_response(InstallSnapshotResponse, longest)
 

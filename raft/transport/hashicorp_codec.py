@@ -185,7 +185,9 @@ def encode_error(text: str) -> bytes:
 def _number(fields: Fields, name: bytes) -> int:
     value = fields.get(name) or 0
     if not isinstance(value, int) or not 0 <= value <= _MOST:
-        raise ProtocolError(f"{name.decode()} is not a number that can be: {str(value)[:40]}")
+        raise ProtocolError(
+            f"{name.decode()} is not an integer in the valid range: {str(value)[:40]}"
+        )
     return int(value)
 
 
@@ -207,7 +209,7 @@ def _text(fields: Fields, *names: bytes) -> str:
                 text = data.decode()
                 check_name(name.decode(), text)
             except ValueError as error:  # `UnicodeDecodeError` is one
-                raise ProtocolError(f"{name.decode()} is not a name: {error}") from None
+                raise ProtocolError(f"{name.decode()} is not a valid name: {error}") from None
             return text
     return ""
 
@@ -347,7 +349,7 @@ _RESPONSES: dict[type[Any], Callable[[Fields], Response]] = {
 
 def _check_map(value: Any) -> Fields:
     if not isinstance(value, dict | None):
-        raise ProtocolError(f"a message is a map, not {type(value).__name__}")
+        raise ProtocolError(f"a message must be a map, not {type(value).__name__}")
     return value or {}
 
 

@@ -230,7 +230,7 @@ class InmemTransport(Calls):
     def connect(self, address: ServerAddress, transport: Any) -> None:
         """Add a one-way route from this transport to `transport` at `address`."""
         if not isinstance(transport, InmemTransport):
-            raise TypeError("an InmemTransport connects to its own kind only")
+            raise TypeError("an InmemTransport can only connect to another InmemTransport")
         with self._lock:
             self._check_open()
             self._peers[address] = transport
@@ -313,7 +313,7 @@ class InmemTransport(Calls):
             with self._lock:
                 self._calls.pop(exchange, None)
         if not isinstance(response, kind):
-            raise ProtocolError(f"a {type(request).__name__} was answered by {response!r}")
+            raise ProtocolError(f"unexpected response to {type(request).__name__}: {response!r}")
         return response
 
     # ---- used by exchanges and pipelines ----
@@ -434,7 +434,7 @@ class _InmemPipeline:
             exchange = self._pending.popleft()
         response = exchange.outcome()
         if not isinstance(response, AppendEntriesResponse):
-            raise ProtocolError(f"AppendEntries was answered by {response!r}")
+            raise ProtocolError(f"unexpected response to AppendEntries: {response!r}")
         return response
 
     def close(self) -> None:

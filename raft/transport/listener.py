@@ -231,7 +231,7 @@ class _Inbound:
         progress = -1
         while not answer.wait(WORKING_INTERVAL):
             if self._connection.stream.is_hung_up():
-                raise ConnectionLostError("the peer has given up waiting")
+                raise ConnectionLostError("the peer disconnected while waiting for the response")
             if stream is not None and (stream.is_complete or stream.progress > progress):
                 progress = stream.progress
                 self._connection.show_life(self._server.timeout)
@@ -247,7 +247,7 @@ class _Inbound:
         elif error is not None:
             self._connection.send_error(error, timeout)
         else:
-            raise ConnectionLostError("the request was let go")
+            raise ConnectionLostError("the request was abandoned without a response")
 
     def _finish(self, stream: IncomingSnapshot) -> bool:
         """Clean up after a snapshot transfer. Return True if the connection can be reused."""
@@ -372,7 +372,7 @@ class Listener:
             victim.close()
         if victims:
             logger.warning(
-                "inbound requests hold too many bytes, closed some count=%d limit=%d",
+                "inbound memory limit exceeded, closed connections count=%d limit=%d",
                 len(victims),
                 self.max_inbound_bytes,
             )
@@ -425,7 +425,7 @@ class Listener:
             number, threads = self._count, self._threads
         if is_news:
             logger.warning(
-                "too many inbound connections, idle ones are closed and others refused"
+                "too many inbound connections, evicting idle ones or rejecting new ones"
                 " peer=%s limit=%d",
                 stream.peer,
                 self._max_inbound,

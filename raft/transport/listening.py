@@ -25,7 +25,7 @@ def split_address(address: ServerAddress) -> tuple[str, int]:
     if host.startswith("[") and host.endswith("]"):
         return host[1:-1], int(port)
     if ":" in host:
-        raise ValueError(f"{address!r} wants brackets round its IPv6 address, as in [::1]:7000")
+        raise ValueError(f"{address!r} needs brackets around its IPv6 address, as in [::1]:7000")
     return host, int(port)
 
 
@@ -41,7 +41,7 @@ def listen_in_time(bind: ServerAddress, timeout: float, runtime: Runtime) -> soc
     up.
     """
     if not 0.0 <= timeout <= _LONGEST_BIND:
-        raise InvalidConfigError(f"bind_timeout is from 0 to {_LONGEST_BIND:g} s, not {timeout}")
+        raise InvalidConfigError(f"bind_timeout must be 0 to {_LONGEST_BIND:g} s, not {timeout}")
     deadline, pause, is_told = Deadline(runtime, timeout), runtime.event(), False
     while True:
         try:
@@ -71,9 +71,9 @@ def _taken(bind: ServerAddress, timeout: float) -> OSError:
     return BindError(
         errno.EADDRINUSE,
         f"{bind} is in use: this process, or another one, still listens there after"
-        f" {timeout:g} s (bind_timeout). End it, or choose another port. A reloader"
-        " (flask --debug, runserver) runs a program twice: start the node in the child"
-        " alone",
+        f" {timeout:g} s (bind_timeout). Stop it, or choose another port. An auto-reloader"
+        " (flask --debug, runserver) runs the program twice: start the node only in the child"
+        " process",
     )
 
 
@@ -91,8 +91,8 @@ def _warn_of_own_name(bind: ServerAddress, sock: socket.socket) -> None:
     name, own = bind.rpartition(":")[0], sock.getsockname()[0]
     if own.startswith("127.") and own != "127.0.0.1" and name != own:
         logger.warning(
-            "no other machine can reach this server: on this one, %s means %s. Correct /etc/hosts,"
-            " or listen everywhere: TCPTransport('0.0.0.0:PORT', advertise=%r, ...)",
+            "no other machine can reach this server: %s resolves to %s here. Correct /etc/hosts,"
+            " or listen on all interfaces: TCPTransport('0.0.0.0:PORT', advertise=%r, ...)",
             name,
             own,
             bind,

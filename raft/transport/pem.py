@@ -32,13 +32,13 @@ def mistake_in(path: _Path, kind: str) -> str:
         command = "x509" if kind == "CERTIFICATE" else "pkey"
         return (
             f"{path} is in DER format, and must be in PEM format: `openssl {command} -inform der"
-            f" -in {path}` prints it so"
+            f" -in {path}` converts it"
         )
     if f"{kind}-----".encode() in data:
         return ""
     other = "a key" if b"KEY-----" in data else "a certificate" if b"CERTIFICATE" in data else ""
     hint = f", but {other}: are two files swapped?" if other else ""
-    return f"{path} holds no {kind.lower()}{hint}"
+    return f"{path} contains no {kind.lower()}{hint}"
 
 
 def is_encrypted(key: _Path) -> bool:

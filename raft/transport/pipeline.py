@@ -123,7 +123,7 @@ class StreamPipeline:
             raise
         self._answered += 1
         if self._answered > self._sent:
-            raise ProtocolError("an answer came to a request that was not sent")
+            raise ProtocolError("received more responses than requests were sent")
         return response
 
     def _failed(self, error: ConnectionLostError) -> TransportError:

@@ -57,12 +57,12 @@ def check_secrets(secret: bytes | Sequence[bytes]) -> tuple[bytes, ...]:
     for each in secrets:
         if type(each) is not bytes or len(each) < SHORTEST_SECRET:
             raise InvalidConfigError(
-                f"a secret is at least {SHORTEST_SECRET} random bytes: make one by"
+                f"a secret must be at least {SHORTEST_SECRET} random bytes: generate one with"
                 " secrets.token_bytes(32), and give each server the same file"
             )
     if not secrets:
         raise InvalidConfigError(
-            "secret is empty: give bytes, or several to replace one by another"
+            "secret is empty: pass bytes, or a list of secrets during a rotation"
         )
     texts = [each.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n") for each in secrets]
     variants = [head + text + end for text in texts for head in _HEADS for end in _ENDS]
@@ -135,7 +135,7 @@ class SecretStream(CodedStream):
             answer = _name(known[0], mine) if known else bytes(_NAME_BYTES)
             self._send_raw(_MARK + mine + answer, deadline)
         if not known:
-            raise ProtocolError(f"{self.peer} uses another secret: give all servers the same")
+            raise ProtocolError(f"{self.peer} uses another secret: all servers need the same one")
         nonces = theirs + mine if self._inbound else mine + theirs
         session = _digest(known[0], nonces)
         dialing, dialed = _digest(session, b"from who dials"), _digest(session, b"to who dials")
@@ -195,4 +195,4 @@ class SecretStream(CodedStream):
         return True
 
     def _changed(self) -> ConnectionLostError:
-        return ConnectionLostError(f"what {self.peer} sent was changed on its way")
+        return ConnectionLostError(f"data from {self.peer} was modified in transit")

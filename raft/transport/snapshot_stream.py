@@ -105,7 +105,7 @@ class SnapshotStream:
     def read(self, size: int = -1, /) -> bytes:
         """Read `size` bytes, or fewer at the end. Raise `RPCTimeoutError` if the sender stalls."""
         if self._detached:
-            raise TransportError("the snapshot's request has been answered: its stream is over")
+            raise TransportError("cannot read the snapshot after its request has been answered")
         if self.error is not None:
             raise self.error
         try:
@@ -141,7 +141,7 @@ class SnapshotStream:
             self._rest = self._receive(CHUNK_FRAME)
             self.progress += len(self._rest)
             if not self._rest or self.progress > self._size:
-                raise ProtocolError("a chunk of the snapshot is empty or beyond its size")
+                raise ProtocolError("a snapshot chunk is empty or exceeds the declared size")
         if self.progress == self._size:
             self._receive(END_FRAME)
             self.is_complete = True
@@ -155,7 +155,7 @@ class SnapshotStream:
             raise ProtocolError(f"snapshot ended at {self.progress} of {self._size} bytes")
         if code == CHUNK_FRAME:
             raise ProtocolError(f"snapshot is longer than its size of {self._size} bytes")
-        raise ProtocolError(f"a frame of type {code} within a snapshot")
+        raise ProtocolError(f"unexpected frame of type {code} during a snapshot transfer")
 
 
 # ---- wire protocol interface ----
@@ -193,7 +193,7 @@ def _send(
 ) -> InstallSnapshotResponse:
     response = decode_message(*send_snapshot(connection, request, reader, timeout, runtime))
     if not isinstance(response, InstallSnapshotResponse):
-        raise ProtocolError(f"InstallSnapshot was answered by a {type(response).__name__}")
+        raise ProtocolError(f"expected an InstallSnapshotResponse, got {type(response).__name__}")
     return response
 
 

@@ -158,8 +158,9 @@ class TCPStreamLayer:
         if not ipaddress.ip_address(host.partition("%")[0]).is_loopback:
             self.doubt = (
                 f"Any machine that reaches {self._local_addr} can read, change and erase all data,"
-                " since plain TCP asks for no proof. Use TLSTransport, or give all servers the same"
-                " secret=... If only the servers are on that network, say unprotected=True."
+                " because plain TCP does not authenticate peers. Use TLSTransport, or give all"
+                " servers the same secret=... If only the servers are on that network, pass"
+                " unprotected=True."
             )
             logger.warning("%s", self.doubt)
 
@@ -232,7 +233,7 @@ class TCPStreamLayer:
             if sock.getsockname() == sock.getpeername():
                 # TCP self-connect: if nothing listens on a local port in the ephemeral range, the
                 # socket can be assigned that port and connect to itself.
-                raise ConnectionRefusedError("nobody listens there")
+                raise ConnectionRefusedError("nothing is listening on that port")
         except BaseException:
             stream.close()
             raise

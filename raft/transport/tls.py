@@ -98,7 +98,7 @@ class TLSStream(CodedStream):
             except (ssl.SSLError, ValueError) as exc:
                 self._say_farewell()
                 reason = reason_of(exc) if isinstance(exc, ssl.SSLError) else str(exc)
-                raise ProtocolError(f"no TLS with {self.peer}: {reason}") from exc
+                raise ProtocolError(f"TLS handshake with {self.peer} failed: {reason}") from exc
             self._may_hold = True
             self._end = end_of(certificate)
             return self._authorized(certificate_ids(certificate))
@@ -131,7 +131,9 @@ class TLSStream(CodedStream):
 
     def _try_receive(self, buffer: memoryview) -> int | None:
         if self._end is not None and self._runtime.wall_time_ns() > self._end * 1e9:
-            raise ConnectionLostError(f"the certificate of {self.peer} has expired meanwhile")
+            raise ConnectionLostError(
+                f"the certificate of {self.peer} has expired since connecting"
+            )
         return super()._try_receive(buffer)
 
     def _read(self, raw: memoryview, buffer: memoryview) -> int | None:
@@ -145,7 +147,7 @@ class TLSStream(CodedStream):
                 self._may_hold = False
                 if self._outgoing.pending > _MOST_REPLIES:
                     raise ConnectionLostError(
-                        f"{self.peer} asks for new keys all the time"
+                        f"{self.peer} sent too many TLS key update requests"
                     ) from None
                 return None  # the record is incomplete or has no application data
             except ssl.SSLZeroReturnError:
@@ -225,7 +227,7 @@ class TLSStreamLayer(TCPStreamLayer):
         if local_id and local_id not in ids:
             raise InvalidConfigError(
                 f"the certificate names {', '.join(sorted(ids)) or 'no server'}, not {local_id}:"
-                " give this server its own files, or issue it again with"
+                " use this server's own certificate, or reissue it with"
                 f" URI:{server_uri(local_id)}"
             )
         self.doubt = doubt_of_name(certificate, local_id)
@@ -289,15 +291,15 @@ def _check_authorize(authorize: Authorize | None) -> None:
     if authorize is not None and not is_set and not callable(authorize):
         raise InvalidConfigError(
             "authorize must be a set of server ids, or a function that takes one and returns"
-            f" whether it may come in, not {authorize!r}"
+            f" whether it may connect, not {authorize!r}"
         )
 
 
 def _checked(contexts: MutualTLS) -> MutualTLS:
     if not isinstance(contexts, MutualTLS):
         raise InvalidConfigError(
-            "ssl_context must be a MutualTLS, as one ssl.SSLContext cannot both dial and be dialed:"
-            " see MutualTLS.from_files"
+            "ssl_context must be a MutualTLS, because one ssl.SSLContext cannot act as both client"
+            " and server: see MutualTLS.from_files"
         )
     return contexts
 

@@ -81,8 +81,9 @@ def check_holes(path: _Path, descriptor: int) -> None:
     os.lseek(descriptor, 0, os.SEEK_SET)
     if size - filled > max(_MOST_HOLES, filled):
         raise StoreError(
-            f"{os.fspath(path)} is mostly holes, {size - filled:,} of {size:,} bytes, so it was not"
-            " read. If you trust it, fill them: cp --sparse=never, to a disk without compression"
+            f"{os.fspath(path)} is mostly holes ({size - filled:,} of {size:,} bytes), so this"
+            " sparse file was not read. If you trust it, copy it with `cp --sparse=never` to a file"
+            " system without compression"
         )
 
 
@@ -91,7 +92,7 @@ def check_link(path: _Path) -> None:
     if os.path.islink(path):
         raise OSError(
             errno.ELOOP,
-            f"it is a link to {os.readlink(path)}: name that place itself, or remove the link",
+            f"it is a link to {os.readlink(path)}: use the target path, or remove the link",
             os.fspath(path),
         )
 
@@ -126,7 +127,7 @@ def check_directory(path: _Path) -> None:
     if found.st_mode & stat.S_ISVTX and found.st_mode & _OTHERS_MAY_WRITE:
         raise OSError(
             errno.EPERM,
-            "all users share this directory: use one of your own, as ~/raft/n1",
+            "all users share this directory: use a private one, such as ~/raft/n1",
             os.fspath(path),
         )
 
@@ -196,7 +197,7 @@ def warn_of_others(directory: _Path, *files: _Path) -> None:
         if stat.S_ISDIR(found.st_mode):
             if not _is_ours(found):
                 _log.warning(
-                    "others may replace what is here: the directory belongs to user %d. Give it to"
+                    "directory belongs to user %d, who can replace its files: change its owner to"
                     " this process's user %d path=%s",
                     found.st_uid,
                     os.geteuid(),
@@ -204,12 +205,12 @@ def warn_of_others(directory: _Path, *files: _Path) -> None:
                 )
             elif found.st_mode & _OTHERS_MAY_WRITE:
                 _log.warning(
-                    "others may replace what is here: anybody may write to the directory. Use one"
-                    " of its own, as ~/raft/n1, or chmod o-w path=%s",
+                    "directory is world-writable, so others may replace its files: use a private"
+                    " one, such as ~/raft/n1, or chmod o-w path=%s",
                     path,
                 )
         elif found.st_mode & _OTHERS_MAY_READ:
-            _log.warning("others may read the commands here: chmod 600 path=%s", path)
+            _log.warning("others may read this data file: chmod 600 path=%s", path)
 
 
 def warn_of_readers(path: _Path, what: str) -> None:

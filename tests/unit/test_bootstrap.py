@@ -205,9 +205,9 @@ def test_a_list_that_would_block_or_fill_the_memory_is_refused(tmp_path, read):
         (BOTH[:1], '[{"id": "a", "address": "a:1"}]', "an address must be a string"),
         (BOTH[:1], '["a:1", "a:1"]', "duplicate ID"),
         (BOTH[:1], '[""]', "empty ID"),
-        (BOTH[1:], '["a:1"]', "a server is an object"),
-        (BOTH[1:], '[{"address": "a:1"}]', "a server without id"),
-        (BOTH[1:], '[{"id": "a"}]', "a server without address"),
+        (BOTH[1:], '["a:1"]', "a server must be an object"),
+        (BOTH[1:], '[{"address": "a:1"}]', "a server has no id field"),
+        (BOTH[1:], '[{"id": "a"}]', "a server has no address field"),
         (BOTH[1:], '[{"id": "", "address": "a:1"}]', "empty ID"),
         (BOTH[1:], '[{"id": 5, "address": "a:1"}]', "id must be a string, not 5"),
         (
@@ -275,7 +275,7 @@ def given_offline(configuration, local_id="n1"):
         (
             Configuration([Server("n1", "h:1"), Server("n2", "h:1")]),
             "n1",
-            "h:1 of n2 is that of n1",
+            "h:1 is used by both n1 and n2",
         ),
     ],
 )

@@ -30,7 +30,7 @@ def test_entries_come_back_as_they_were(logs):
     [{"index": -1}, {"term": 2**64}, {"appended_at": 2**63}, {"checksum": 2**32}, {"type": 256}],
 )
 def test_a_number_that_does_not_fit_is_an_error(change):
-    with pytest.raises(ValueError, match="impossible number"):
+    with pytest.raises(ValueError, match="out of range"):
         pack_entries([SEVERAL[0]._replace(**change)])
 
 
@@ -54,7 +54,7 @@ def test_what_was_received_is_stored_without_being_packed_again(logs):
 
 
 def test_entries_with_a_gap_are_an_error():
-    with pytest.raises(ValueError, match="do not follow each other"):
+    with pytest.raises(ValueError, match="not consecutive"):
         pack_entries([SEVERAL[0], SEVERAL[2]])
 
 

@@ -103,4 +103,4 @@ print(no_thread("vote-n2", RuntimeError("can't start new thread")))
     first, second = run(script).splitlines()
     assert "container" in first
     assert "container" not in second
-    assert "The program is ending" in second
+    assert "The interpreter is exiting" in second

@@ -518,7 +518,7 @@ def test_a_disk_without_room_for_files_takes_no_snapshot(tmp_path, monkeypatch):
     store = FileSnapshotStore(tmp_path)
     disk_with(monkeypatch, 1 << 40, files=3)
 
-    with pytest.raises(SnapshotError, match="only 3 more files fit"):
+    with pytest.raises(SnapshotError, match="only 3 inodes are free"):
         store.check_room(1)
 
 

@@ -81,7 +81,7 @@ def test_what_others_could_read_before_is_warned_of(tmp_path, caplog):
     with SQLiteStore(tmp_path / "raft.db"):
         pass
 
-    assert f"others may read the commands here: chmod 600 path={tmp_path}/raft.db" in caplog.text
+    assert f"others may read this data file: chmod 600 path={tmp_path}/raft.db" in caplog.text
     assert mode(tmp_path / "raft.db.lock") == 0o600  # who reads it could lock it
 
 
@@ -93,7 +93,7 @@ def test_a_directory_that_anybody_may_write_to_is_warned_of(tmp_path, caplog, op
 
     store = open_store(tmp_path)
 
-    assert "anybody may write to the directory" in caplog.text
+    assert "directory is world-writable" in caplog.text
     if isinstance(store, SQLiteStore):
         store.close()
 
@@ -253,7 +253,7 @@ def test_links_among_snapshots_are_not_followed(tmp_path):
 
     (tmp_path / "linked").mkdir()
     (tmp_path / "linked" / "snapshots").symlink_to(others)
-    with pytest.raises(SnapshotError, match="name that place itself"):
+    with pytest.raises(SnapshotError, match="use the target path"):
         FileSnapshotStore(tmp_path / "linked")
 
 

@@ -104,7 +104,7 @@ def test_a_disabled_logger_says_nothing(handler, silence):
 
 
 def test_nobody_waits_for_a_handler_and_what_is_too_much_is_counted(handler, monkeypatch):
-    monkeypatch.setattr(logs, "_LIMIT", 10)
+    monkeypatch.setattr(logs, "_MAX_QUEUED_RECORDS", 10)
     handler.go_on.clear()
     log.info("held up")
     assert handler.entered.wait(SOON)

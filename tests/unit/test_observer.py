@@ -91,7 +91,7 @@ def test_emitting_never_waits_for_a_blocking_observer(runtime, events):
 
 
 def test_what_waits_for_a_blocking_observer_has_a_bound(runtime, events, monkeypatch):
-    monkeypatch.setattr(raft.observer, "_MOST_WAITING", 3)
+    monkeypatch.setattr(raft.observer, "_MAX_QUEUED_OBSERVATIONS", 3)
     observer = Observer(runtime.queue(1), blocking=True)
     events.register(observer)
 

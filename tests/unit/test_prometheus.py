@@ -121,7 +121,7 @@ def test_a_registry_takes_one_sink_and_says_what_to_do_about_a_second():
     registry = CollectorRegistry()
     PrometheusSink("n1", registry)
 
-    with pytest.raises(InvalidConfigError, match=r"take its `for_node\(node_id\)`"):
+    with pytest.raises(InvalidConfigError, match=r"call its `for_node\(node_id\)`"):
         PrometheusSink("n2", registry)
 
 

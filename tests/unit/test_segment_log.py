@@ -143,7 +143,7 @@ def test_what_would_leave_a_gap_is_refused_and_changes_nothing(log):
         lambda: log.replace_suffix(11, entries(11, 11)),
         lambda: log.delete_range(6, 7),
     ):
-        with pytest.raises(ValueError, match=r"missing|gap|do not follow"):
+        with pytest.raises(ValueError, match=r"missing|gap|do not follow|not consecutive"):
             refused()
 
     log.store_logs(entries(10, 10))
@@ -289,7 +289,7 @@ def test_a_log_whose_end_cannot_be_read_does_not_open(log, crashed, unreadable):
     store_with_gaps(log, 3)
     unreadable.append(b"entry 3")
 
-    with pytest.raises(StoreError, match=r"cannot be read at its end.*Rebuild"):
+    with pytest.raises(StoreError, match=r"cannot read the end of.*Rebuild"):
         crashed()
 
 
@@ -297,7 +297,7 @@ def test_without_its_newest_file_the_log_does_not_open(log, crashed, folder):
     log.store_logs(entries(1, 3))
     log.replace_suffix(2, entries(2, 4, term=2))
 
-    with pytest.raises(StoreError, match=r"lacks its newest file.*Rebuild"):
+    with pytest.raises(StoreError, match=r"missing its newest segment.*Rebuild"):
         crashed(lambda copy: (copy / files(copy)[-1]).unlink())
 
 
@@ -307,7 +307,7 @@ def test_an_older_copy_of_the_folder_does_not_open(log, folder, stable, tmp_path
     log.reopen()
     log.store_logs(entries(4, 5))
 
-    with pytest.raises(StoreError, match="lacks its newest file"):
+    with pytest.raises(StoreError, match="missing its newest segment"):
         SegmentLog(tmp_path / "yesterday", stable)
 
 
@@ -324,9 +324,9 @@ def test_a_log_that_was_removed_while_it_is_open_takes_no_more(log, folder):
 
     with pytest.raises(StoreError, match="removed while the log is open"):
         log.maintain()
-    with pytest.raises(StoreError, match="takes no entries until reopen"):
+    with pytest.raises(StoreError, match="rejects writes until reopen"):
         log.store_logs(entries(2, 2))
-    with pytest.raises(StoreError, match="lacks its newest file"):
+    with pytest.raises(StoreError, match="missing its newest segment"):
         log.reopen()
 
 
@@ -451,7 +451,7 @@ def test_a_reading_waits_until_there_is_a_free_descriptor(log, monkeypatch):
 def test_the_log_of_another_stable_store_is_refused(log, folder):
     log.store_logs(entries(1, 3))
 
-    with pytest.raises(StoreError, match="the log of another stable store"):
+    with pytest.raises(StoreError, match="does not belong to"):
         SegmentLog(folder, InmemStore())
 
 
@@ -474,7 +474,7 @@ def test_the_log_of_an_sqlite_store_moves_and_is_missed_there(tmp_path, folder):
     with SQLiteStore(tmp_path / "raft.db") as stable:
         assert stable.get(b"key") == b"value"
         for ask in (stable.first_index, stable.last_index):
-            with pytest.raises(LogMovedError, match="give the node that one"):
+            with pytest.raises(LogMovedError, match="pass that SegmentLog to the node"):
                 ask()
         with SegmentLog(folder, stable) as log:
             assert (log.first_index(), log.last_index()) == (3, 402)
@@ -597,5 +597,5 @@ def test_a_folder_that_holds_up_the_start_is_refused(log, crashed, stable, folde
     known = InmemStore()
     known.set(SEGMENT_LOG_KEY, b" ".join((version, b"00" * 16, sequence)))
     shutil.copytree(folder, tmp_path / "copy")
-    with pytest.raises(StoreError, match="has a key that no log of ours has"):
+    with pytest.raises(StoreError, match="has an invalid frame key"):
         SegmentLog(tmp_path / "copy", known)

@@ -228,7 +228,7 @@ def test_an_operation_id_is_forgotten_after_the_lifetime():
 
 
 def test_a_session_keeps_a_bounded_number_of_answers(replica, monkeypatch):
-    monkeypatch.setattr("raft.sessions._MOST_ANSWERS", 3)
+    monkeypatch.setattr("raft.sessions._MAX_RESULTS_PER_SESSION", 3)
 
     for number in range(1, 8):
         replica.do(b"1", number)

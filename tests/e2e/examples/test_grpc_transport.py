@@ -98,7 +98,7 @@ def test_a_stranger_is_not_answered(tmp_path: Path) -> None:
 
         with pytest.raises(TransportError, match="it was let in"):
             member.append_entries("", transport.local_addr(), APPEND)
-        with pytest.raises(TransportError, match="gave no answer"):
+        with pytest.raises(TransportError, match="no response from"):
             stranger.append_entries("", transport.local_addr(), APPEND)
 
 
@@ -120,6 +120,6 @@ def test_a_closed_transport_leaves_its_port() -> None:
 def test_a_port_in_use_is_an_error() -> None:
     with (
         closing(GRPCTransport("127.0.0.1:0")) as transport,
-        pytest.raises(TransportError, match="another process may listen"),
+        pytest.raises(TransportError, match="the port may be in use"),
     ):
         GRPCTransport(transport.local_addr())

@@ -34,7 +34,7 @@ VALUE_BYTES = MIB // 2
 LONGEST_GAP = 30.0  # seconds: three times as long as a leader with a full disk waits to hand over
 LOOK_SECONDS = 0.1
 EVENTS = {  # in the logs of the nodes
-    "full": "disk is almost full, client entries are refused",
+    "full": "disk is almost full, rejecting client entries",
     "failed-writes": "write failed",
     "snapshots": "snapshot taken",
     "installs": "installed snapshot",

@@ -41,4 +41,4 @@ def test_a_program_ends_that_closes_its_node_too_late(do: str, tmp_path: Path) -
         check=True,
     )
 
-    assert "Python is ending, and runs no other thread any more" in done.stderr
+    assert "cannot wait for a result while the interpreter is exiting" in done.stderr

@@ -67,7 +67,7 @@ def test_a_store_is_opened_once_its_former_owner_has_closed_it(path, holder):
 def test_a_store_that_stays_open_is_refused_in_time(path, holder):
     began = time.monotonic()
 
-    with pytest.raises(StoreLockedError, match="stayed so for"):
+    with pytest.raises(StoreLockedError, match=r"waited 0\.2 s"):
         SQLiteStore(path, lock_timeout=0.2)
 
     assert 0.2 <= time.monotonic() - began < 5
@@ -83,7 +83,7 @@ def test_a_reloader_s_child_is_told_of_reloaders(path):
 
 
 def test_a_second_store_in_one_process_is_called_that(path):
-    with SQLiteStore(path), pytest.raises(StoreLockedError, match="This very process has it"):
+    with SQLiteStore(path), pytest.raises(StoreLockedError, match="is open in this process"):
         SQLiteStore(path)
 
 
@@ -105,7 +105,7 @@ def test_an_address_is_bound_once_its_former_owner_has_left(listener):
 def test_an_address_that_stays_in_use_is_refused_in_time(listener, caplog):
     host, port = listener.getsockname()
 
-    with pytest.raises(OSError, match=rf"{port} is in use.*End it, or choose another port"):
+    with pytest.raises(OSError, match=rf"{port} is in use.*Stop it, or choose another port"):
         TCPTransport(f"{host}:{port}", bind_timeout=0.2)
     assert f"cannot listen at {host}:{port} yet, trying for 0.2 s: another process" in caplog.text
 
@@ -136,9 +136,7 @@ def test_a_name_that_means_this_machine_alone_is_said(monkeypatch, caplog):
 
     TCPTransport("shop1:0", "shop1:7000").close()
 
-    assert (
-        "no other machine can reach this server: on this one, shop1 means 127.0.1.1" in caplog.text
-    )
+    assert "no other machine can reach this server: shop1 resolves to 127.0.1.1 here" in caplog.text
 
 
 def test_waits_without_sense_are_refused(path):

@@ -155,7 +155,10 @@ class PickyTags(Tags):
     ("machine", "said"),
     [
         (MisspeltTags, "raised AttributeError: .*tgas.*. Correct the state machine"),
-        (PickyTags, "command 200, .* raised ValueError: not today. So did all before it"),
+        (
+            PickyTags,
+            "command 200, .* raised ValueError: not today. All earlier commands also raised",
+        ),
     ],
 )
 def test_a_machine_that_never_works_does_not_pass(machine: Any, said: str) -> None:

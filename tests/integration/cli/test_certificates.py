@@ -129,7 +129,7 @@ def test_one_authority_takes_the_place_of_another(folder, tmp_path):
             tmp_path / "authority.crt",
             revoked=tmp_path / "revoked.crl",
         )
-    with pytest.raises(InvalidConfigError, match="join the lists of both"):
+    with pytest.raises(InvalidConfigError, match="concatenate the lists of both"):
         MutualTLS.from_files(
             files / "server.crt",
             files / "server.key",

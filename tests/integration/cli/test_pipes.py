@@ -142,7 +142,7 @@ def test_a_backup_that_nobody_reads_has_failed(
 
 @pytest.mark.parametrize(
     ("data", "told"),
-    [(b"", "nothing comes in"), (b"\x1f\x8b\x08", "unpack it"), (b"PK\3\4", "not a whole backup")],
+    [(b"", "nothing comes in"), (b"\x1f\x8b\x08", "unpack it"), (b"PK\3\4", "not a valid backup")],
 )
 def test_what_is_no_whole_backup_restores_nothing(
     cluster: Cluster, inherit: Inherit, capsys: pytest.CaptureFixture[str], data: bytes, told: str

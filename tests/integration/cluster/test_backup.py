@@ -54,7 +54,7 @@ def test_what_a_failed_backup_has_put_into_an_open_file_is_no_backup(backup: Pat
     with open_backup(backup) as (meta, reader), pytest.raises(SnapshotCorruptError):
         write_backup(meta, io.BytesIO(reader.read()[:-1]), file)
 
-    with pytest.raises(SnapshotCorruptError, match="not a whole backup"):
+    with pytest.raises(SnapshotCorruptError, match="not a valid backup"):
         open_backup(file).__enter__()
 
 
@@ -103,7 +103,7 @@ def test_one_changed_byte_is_found(backup: Path) -> None:
 def test_a_backup_that_was_cut_off_is_refused(backup: Path, rest: int) -> None:
     backup.write_bytes(backup.read_bytes()[:rest])
 
-    with pytest.raises(SnapshotCorruptError, match="is not a whole backup"), open_backup(backup):
+    with pytest.raises(SnapshotCorruptError, match="is not a valid backup"), open_backup(backup):
         raise AssertionError("it was opened")
 
 

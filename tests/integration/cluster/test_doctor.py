@@ -115,7 +115,9 @@ def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
 
     assert says(leader, "stopped").endswith("Nothing listens there: start its service.")
     assert says(leader, "misspelt.*(not known|resolution)").endswith("or correct the address.")
-    assert says(leader, "m1 .*belongs to cluster").endswith("start it over an empty folder.")
+    assert says(leader, "m1 .*belongs to cluster").endswith(
+        "restart it with an empty data directory."
+    )
     assert says(leader, "mistaken.*was expected").endswith("Correct the address.")
     assert f"say `raft remove {empty}`" in says(leader, f"{empty} has lost")
     assert says(leader, "If one more server fails, no command works.")

@@ -203,7 +203,7 @@ def test_a_host_that_goes_back_too_late_waits_votes_and_goes_on_later(has_snapsh
         deploy(cluster, late, old)
 
         says(late, "needs version 1 of the state machine. It applies nothing from there on")
-        says(leader, f"{late.id} says: The program of this server is too old")
+        says(leader, f"{late.id} says: This server's software is too old")
         assert not late.node.is_ready()
         with pytest.raises(NotAppliedError, match="too old"):
             call(late)

@@ -149,7 +149,7 @@ def test_a_certificate_that_names_a_server_as_a_host_is_told_to_be_issued_again(
     trio.wait_until_applied("n1", "n2", "n3", commands=[b"first"])
     said = {i: [s for s in node.explain() if "DNS" in s] for i, node in trio.nodes.items()}
     assert said["n1"] == said["n2"] == []
-    assert "Issue it again with URI:raft:server:n3" in said["n3"][0]
+    assert "Reissue it with URI:raft:server:n3" in said["n3"][0]
 
     trio.transports["n3"].reload(authority.contexts("n3"))
     assert not [s for s in trio.nodes["n3"].explain() if "DNS" in s]

@@ -74,7 +74,7 @@ def refuses(path, message):
     ("spoil_log", "message"),
     [
         # As SQLite takes it when the second frame is bad.
-        (lambda wal: os.truncate(wal, HEADER + FRAME), r"ends at entry 5 .* to entry 7.*rebuild"),
+        (lambda wal: os.truncate(wal, HEADER + FRAME), r"ends at entry 5 .* entry 7.*rebuild"),
         (os.unlink, "has lost acknowledged entries or votes"),
     ],
 )
@@ -94,7 +94,7 @@ def test_what_has_forgotten_something_must_be_removed_before_it_starts_empty(sto
     path.unlink()
 
     assert refuses(path, "has lost acknowledged entries or votes")
-    assert refuses(path, "First have the leader remove the server, then empty its directory")
+    assert refuses(path, "First remove the server from the cluster, then empty its directory")
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,7 @@ def test_a_mark_that_cannot_be_written_stops_no_commit(store, path, monkeypatch,
         store.store_logs(entries(1, 5))
         store.store_logs(entries(6, 7))
 
-    assert [record.message[:20] for record in caplog.records] == ["cannot keep the mark"]
+    assert [record.message[:29] for record in caplog.records] == ["cannot update high-water mark"]
     store.close()
     with SQLiteStore(path, low_water_bytes=0) as again:
         assert again.last_index() == 7
@@ -367,7 +367,7 @@ def test_a_damaged_schema_is_an_error_of_ours(store, path):
     at = content.index(b"tablebatches") + len(b"table")
     path.write_bytes(content[:at] + b"\xac" + content[at + 1 :])
 
-    assert refuses(path, "damaged or no database: rebuild this node from its peers")
+    assert refuses(path, "damaged or is not a database: rebuild this node from its peers")
 
 
 def test_a_page_that_hides_its_rows_is_noticed(store, path):

@@ -55,7 +55,7 @@ CHANGES = {
 def test_a_file_with_another_schema_is_refused_before_it_is_used(path, what, read_only):
     change(path, *CHANGES[what])
 
-    with pytest.raises(StoreError, match="another schema than this library makes"):
+    with pytest.raises(StoreError, match="has an unexpected schema"):
         SQLiteStore(path, read_only=read_only)
 
 
@@ -159,7 +159,7 @@ def circle(path):
 def test_a_schema_without_an_end_is_refused(path, read_only):
     circle(path)
 
-    with pytest.raises(StoreError, match="never ends"):
+    with pytest.raises(StoreError, match="exceeded the step limit"):
         SQLiteStore(path, read_only=read_only)
 
 
@@ -168,5 +168,5 @@ def test_a_link_to_another_store_is_not_followed(path, tmp_path):
     link = tmp_path / "copy" / "raft.db"
     link.symlink_to(path)
 
-    with pytest.raises(OSError, match="name that place itself"):
+    with pytest.raises(OSError, match="use the target path"):
         SQLiteStore(link)

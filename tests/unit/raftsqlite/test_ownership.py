@@ -53,7 +53,7 @@ def _is_told_of(path, name):
     user, group = _somebody_else()
     os.setgid(group)
     os.setuid(user)
-    with pytest.raises(StoreError, match=f"may not read .*{name.name}: give the directory"):
+    with pytest.raises(StoreError, match=f"may not read .*{name.name}: make the node's user"):
         SQLiteStore(path)
     return 0
 
@@ -96,7 +96,7 @@ def test_copying_the_live_file_does_not_let_a_second_process_in(store, path, tmp
 
 def test_a_failed_start_leaves_the_file_unlocked(path):
     path.write_bytes(b"no database" * 100)
-    with pytest.raises(Exception, match="no database"):
+    with pytest.raises(Exception, match="damaged or is not a database"):
         SQLiteStore(path)
     path.unlink()
 

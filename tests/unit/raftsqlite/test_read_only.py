@@ -76,7 +76,7 @@ def test_nothing_can_be_written(filled):
 
 
 def warnings_of_losses(caplog):
-    return [r for r in caplog.records if "may lack entries" in r.getMessage()]
+    return [r for r in caplog.records if "may have lost entries" in r.getMessage()]
 
 
 def test_who_reads_a_log_that_was_longer_is_told_so(crashed, caplog):
@@ -92,7 +92,7 @@ def test_who_reads_a_log_that_was_longer_is_told_so(crashed, caplog):
         assert store.last_index() == 0
 
     (warning,) = warnings_of_losses(caplog)
-    assert "had come to entry 100" in warning.getMessage()
+    assert "had reached entry 100" in warning.getMessage()
     assert contents(crashed) == before
 
 

@@ -81,7 +81,7 @@ def test_a_file_that_cannot_be_made_is_reported_and_does_without(path, monkeypat
 
     assert not reserve.is_full()
     assert not path.exists()
-    assert "cannot keep space back" in caplog.text
+    assert "cannot reserve disk space" in caplog.text
 
 
 def test_it_can_be_turned_off(tmp_path):
@@ -124,7 +124,7 @@ def test_what_is_in_the_reserve_s_way_is_reported_and_the_store_does_without(tmp
 
     with SQLiteStore(tmp_path / "raft.db") as store:
         assert not store.is_full()
-    assert "cannot keep space back" in caplog.text
+    assert "cannot reserve disk space" in caplog.text
 
 
 def test_a_lock_file_that_cannot_say_who_has_it_locks_all_the_same(tmp_path, monkeypatch):

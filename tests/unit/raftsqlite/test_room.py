@@ -24,7 +24,7 @@ def test_without_room_an_older_store_stays_as_it_is(
 
     with monkeypatch.context() as patch:
         patch.setattr(schema, "free_bytes", lambda _: 1 << 20)
-        with pytest.raises(DiskFullError, match=r"takes 2 MB for a while, and 1 MB are free"):
+        with pytest.raises(DiskFullError, match=r"needs 2 MB, but only 1 MB are free"):
             SQLiteStore(path)
 
     assert path.read_bytes() == before

@@ -282,7 +282,7 @@ def test_a_migration_that_fails_changes_nothing(path, monkeypatch):
 
 def test_a_file_that_is_no_store_is_refused(path):
     path.write_bytes(b"something else entirely" * 100)
-    with pytest.raises(StoreError, match="no database"):
+    with pytest.raises(StoreError, match="damaged or is not a database"):
         SQLiteStore(path)
 
     path.unlink()

@@ -440,7 +440,10 @@ def test_a_lost_round_says_what_became_of_each_request(caplog):
     node.play(Candidate, answers(node, **results), DEADLINE)
 
     (said,) = lost_rounds(caplog)
-    why = "1 of 5 votes: n2 connection refused, n3 log is damaged, n4 refused, n5 no answer in time"
+    why = (
+        "1 of 5 votes: n2 connection refused, n3 log is damaged, n4 refused,"
+        " n5 timed out waiting for a response"
+    )
     assert said.endswith(why)
     assert str(node.core.elections.last) == why
 

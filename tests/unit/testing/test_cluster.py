@@ -166,7 +166,7 @@ def test_a_broken_invariant_fails_the_test_that_leaves():
 
 
 def test_waiting_in_vain_says_for_what():
-    with pytest.raises(AssertionError, match="in vain for a miracle"):
+    with pytest.raises(AssertionError, match="waiting for a miracle"):
         wait_for(lambda: False, 0.01, "a miracle")
 
 

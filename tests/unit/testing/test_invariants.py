@@ -84,14 +84,16 @@ def test_a_change_of_members_before_a_commit_of_the_term_is_found():
     invariants.stored("b", 2, [change])
 
     (found,) = invariants.violations
-    assert found.startswith("membership: entry 5 changes it, but nothing of term 3 was committed")
+    assert found.startswith(
+        "membership: entry 5 changes the configuration before any entry of term 3"
+    )
 
 
 def test_another_entry_of_the_same_index_and_term_is_found(invariants):
     invariants.stored("a", 0, [entry(1, 1, b"x")])
     invariants.stored("b", 0, [entry(1, 1, b"y")])
 
-    assert invariants.violations == ["log matching: b has another entry 1 of term 1"]
+    assert invariants.violations == ["log matching: b has a different entry 1 of term 1"]
 
 
 def test_another_entry_before_the_same_is_found(invariants):
@@ -188,7 +190,7 @@ def test_a_vote_by_a_log_that_lacks_what_was_acknowledged_is_found(invariants):
     invariants.decided("a", 3, EntryID(2, 8))
 
     (found,) = invariants.violations
-    assert found.startswith("vote: a decides by ")
+    assert found.startswith("vote: a votes with last entry ")
 
 
 def test_what_a_later_leader_hears_of_is_not_all_that_was_acknowledged_before(invariants):

@@ -97,7 +97,7 @@ def test_an_id_that_is_not_known_matches_all(wanted, actual):
     ("ours", "theirs", "said"),
     [
         pytest.param("c1", "c2", "c1", id="two clusters"),
-        pytest.param(None, "c", "names no cluster", id="a stranger that says nothing"),
+        pytest.param(None, "c", "has no cluster id", id="a stranger that says nothing"),
         pytest.param("c", None, None, id="a blank server takes anybody"),
         pytest.param(None, None, None, id="two blank ones"),
         pytest.param("c", "c", None, id="one cluster"),

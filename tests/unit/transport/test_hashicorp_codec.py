@@ -76,7 +76,7 @@ RECORDED = cases(
 REFUSED = {
     "nil_entry_pointer": "an entry is not a map",
     "all_log_types": "type 200, which is not known",
-    "int_widths": "Term is not a number that can be",  # SQLite has 63 bits
+    "int_widths": "Term is not an integer in the valid range",  # SQLite has 63 bits
 }
 # No server sends these: they have no term, empty names, or another snapshot version.
 UNREAL = {"all_zero", "empty_not_nil_bytes", "version0_peers_only", "error_with_response"}

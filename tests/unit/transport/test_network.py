@@ -336,7 +336,7 @@ def test_a_server_that_waits_for_its_cluster_is_no_trouble(make, caplog):
     a, b = make("a"), make("b", "one")
     b.consumer()
 
-    with pytest.raises(ClusterMismatchError, match="names no cluster"):
+    with pytest.raises(ClusterMismatchError, match="has no cluster id"):
         a.append_entries("b", b.local_addr(), REQUEST)
 
     b.close()
@@ -477,7 +477,7 @@ def test_a_message_that_is_no_request_ends_the_connection(pair, caplog):
         link.close()
     b.close()
 
-    assert ["came as a request" in line for line in complaints(caplog)] == [True]
+    assert ["expected a request" in line for line in complaints(caplog)] == [True]
 
 
 def test_timeouts_above_a_minute_are_doubted(make, caplog):
@@ -905,7 +905,7 @@ def test_an_answer_nobody_asked_for_ends_a_pipeline(make):
     with FakePeer(overeager) as peer:
         pipeline = make("a").append_entries_pipeline("b", peer.address)
 
-        with pytest.raises(TransportError, match="not sent"):
+        with pytest.raises(TransportError, match="more responses than requests"):
             pipeline.receive(PATIENCE)
 
 
@@ -995,7 +995,7 @@ def test_a_snapshot_at_fault_is_logged_by_the_receiver(make, caplog):
         link.close()
     b.close()
 
-    assert "beyond its size" in str(error)
+    assert "exceeds the declared size" in str(error)
     assert len(complaints(caplog)) == 1
 
 

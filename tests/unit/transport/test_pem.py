@@ -66,11 +66,11 @@ def no_authority(_, key, authority):
     [
         (certificate_in_der, r"own\.crt is in DER format.*openssl x509 -inform der"),
         (key_in_der, r"own\.key is in DER format.*openssl pkey -inform der"),
-        (key_with_a_password, r"own\.key has a password: give password="),
-        (swapped, r"own\.crt holds no certificate, but a key: are two files swapped"),
+        (key_with_a_password, r"own\.key is encrypted: pass password="),
+        (swapped, r"own\.crt contains no certificate, but a key: are two files swapped"),
         (empty, r"own\.key is empty"),
-        (authority_first, r"own\.key does not belong to the first certificate"),
-        (no_authority, r"authority\.crt holds no certificate, but a key"),
+        (authority_first, r"own\.key does not match the first certificate"),
+        (no_authority, r"authority\.crt contains no certificate, but a key"),
     ],
 )
 def test_a_mistake_with_the_files_is_named(files, mistake, told):
@@ -83,6 +83,6 @@ def test_a_mistake_with_the_files_is_named(files, mistake, told):
 def test_a_wrong_password_is_named(files):
     key_with_a_password(*files)
 
-    with pytest.raises(InvalidConfigError, match="the password is not that of"):
+    with pytest.raises(InvalidConfigError, match="wrong password for"):
         MutualTLS.from_files(*files, password="ABC")
     assert MutualTLS.from_files(*files, password="abc")

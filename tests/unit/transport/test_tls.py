@@ -605,7 +605,7 @@ def test_a_list_of_revoked_certificates_that_does_not_serve_is_named(authority, 
 
     for revoked, told in [
         (ended, r"expired\. Renew the list of revoked"),
-        (tmp_path / "both.crl", "holds certificates"),
+        (tmp_path / "both.crl", "also contains certificates"),
         (tmp_path / "fifo", "not a regular file"),
         (tmp_path / "gone", r"list of revoked certificates .*gone"),
     ]:
@@ -622,10 +622,10 @@ def test_files_that_are_not_valid_yet_name_both_times(authority, early):
     with pytest.raises(InvalidConfigError, match="not yet valid") as raised:
         MutualTLS.from_files(*files, authority.file, revoked=revoked)
 
-    said = re.search(r"this host says (.*?) UTC.* valid from (.*?) UTC$", str(raised.value))
+    said = re.search(r"clock reads (.*?) UTC.* valid from (.*?) UTC$", str(raised.value))
     now, start = map(datetime.fromisoformat, said.groups())
     assert round((start - now) / timedelta(days=1)) == 1
-    assert "another authority" not in str(raised.value)
+    assert "different CA" not in str(raised.value)
 
 
 def test_a_server_that_was_revoked_gets_no_more_by_a_pipeline_that_was_open(make, inbox):
@@ -699,7 +699,7 @@ def test_who_asks_for_new_keys_all_the_time_is_let_go(make, authority, inbox, ca
         client.kill()
     b.close()
 
-    assert "asks for new keys all the time" in caplog.text
+    assert "sent too many TLS key update requests" in caplog.text
 
 
 def test_a_context_that_was_weakened_afterwards_is_noticed(make, authority, inbox):
@@ -756,7 +756,9 @@ def test_idle_connections_outlive_a_reload_until_they_are_closed(make, stranger,
 def test_the_certificate_of_another_server_is_refused_when_a_node_takes_it(make, authority):
     transport = make("b", authority.contexts("a"))
 
-    with pytest.raises(InvalidConfigError, match="names a, not b: give this server its own files"):
+    with pytest.raises(
+        InvalidConfigError, match="names a, not b: use this server's own certificate"
+    ):
         transport.identify("b", lambda: "cluster")
 
 

@@ -111,7 +111,7 @@ def test_bytes_changed_on_the_way_end_the_connection(streams):
     error = raised_by(lambda: near.receive_into(memoryview(bytearray(1)), PATIENCE))
 
     assert isinstance(error, ConnectionLostError)
-    reasons = ("bad record mac", "record layer failure", "changed on its way")
+    reasons = ("bad record mac", "record layer failure", "modified in transit")
     assert any(reason in str(error) for reason in reasons)
 
 
