@@ -1,1 +1,1 @@
-"""The log of a node: its end and newest entries in memory, the disk thread, damaged entries."""
+"""A node's Raft log: the in-memory cache, the disk writer and corruption tracking."""

@@ -1,9 +1,10 @@
-"""What the disk has spoiled, or lost, until it is covered again (departure 16, checksums).
+"""Tracking of log entries that were corrupted or lost on disk, until a leader has replaced them.
 
-No entry is deleted because another one is spoiled. The log *ends* before the spoiled one, and what
-is behind it stays on the disk until a leader's entries take its place. Until the log reaches again
-as far as it once did, this node does not lead, and it votes by where its log once ended. That place
-is in the stable store before anything is replaced.
+An intact entry is never deleted because another entry is corrupt. Instead, the log is treated as
+ending before the corrupt entry, and the later entries stay on disk until a leader's entries replace
+them. Until the log reaches its former end again, this node does not become leader, and it compares
+candidates with the former end when it votes. The former end is saved in the stable store before any
+entry is replaced.
 """
 
 from __future__ import annotations
@@ -20,21 +21,21 @@ REPLACED_KEY = b"LogReplacedBy"
 
 
 def note_replaced(stable: StableStore, snapshot: EntryID) -> None:
-    """Remember, before the log is emptied, which durable snapshot stands for it; the disk thread.
+    """Record which durable snapshot replaces the log. Call before the log is emptied.
 
-    Should it be gone at a start (a volume that is not mounted, a directory removed by hand), that
-    is a loss, and not a blank server.
+    If the snapshot is missing at startup (say, a volume is not mounted or a directory was deleted),
+    this record shows that the server has lost data and is not a new one. Runs on the disk thread.
     """
     stable.set(REPLACED_KEY, encode_entry_id(snapshot))
 
 
 def replaced_by(stable: StableStore) -> EntryID:
-    """Return which snapshot stood for the log when it was last emptied, or `NO_ENTRY`."""
+    """Return the last entry of the snapshot that last replaced the whole log, or `NO_ENTRY`."""
     return read_value(stable, REPLACED_KEY, decode_entry_id, NO_ENTRY)
 
 
 def read_damage(stable: StableStore) -> EntryID:
-    """Return where a damaged log once ended, as it was last stored; `NO_ENTRY` for a whole one."""
+    """Return the saved former end of a corrupt log, or `NO_ENTRY` if the log is intact."""
     none: list[int] = []
     numbers = read_value(
         stable, DAMAGE_KEY, lambda data: [int(part) for part in data.split()], none
@@ -42,11 +43,15 @@ def read_damage(stable: StableStore) -> EntryID:
     index, term, *_ = *numbers, NO_INDEX, NO_TERM
     if index == NO_INDEX:
         return NO_ENTRY
-    return EntryID(term or HardState.load(stable).term, index)  # early versions stored no term
+    # Older versions stored no term, so fall back to the current term.
+    return EntryID(term or HardState.load(stable).term, index)
 
 
 class Damage:
-    """Where the log of this node once ended. Main thread only, but `note`."""
+    """Tracks where this node's log ended before corruption cut it short.
+
+    Main thread only, except for `note`.
+    """
 
     def __init__(self, disk: Disk, stable: StableStore, raft_log: RaftLog, logger: Logger) -> None:
         self._disk = disk
@@ -56,32 +61,36 @@ class Damage:
         self.end = NO_ENTRY
 
     def is_whole(self) -> bool:
-        """Tell whether this node has everything that it has ever acknowledged."""
+        """Return True if corruption has not cost this node any entry that it acknowledged."""
         return self.end == NO_ENTRY
 
     def load(self) -> None:
-        """Read where the log once ended; before the node runs."""
+        """Load the log's former end from the stable store. Call before the node starts."""
         self.end = read_damage(self._stable)
 
     def note(self, end: EntryID) -> None:
-        """Remember that the log has reached so far; on the disk thread, or before the node runs.
+        """Durably record that the log once reached `end`.
 
-        Durably first, and only then anything may be let go of.
+        Must complete before any entry is discarded. Runs on the disk thread, or before the node
+        starts.
         """
         if end > self.end:
             self._stable.set(DAMAGE_KEY, b"%d %d" % (end.index, end.term))
             self.end = end
 
     def last(self) -> EntryID:
-        """Return the end of the log by which this node votes (§5.4.1)."""
+        """Return the last entry to compare with a candidate's log when voting (§5.4.1).
+
+        This is the later of the log's current end and its end before the corruption.
+        """
         return max(self._raft_log.last(), self.end)
 
     def clear_if_covered(self) -> None:
-        """See whether the log reaches far enough by now.
+        """Clear the corruption record if the log has caught up with its former end.
 
-        What was sent since comes from leaders, and each had all that was committed before (§5.4).
-        So the index is enough, whatever the terms are. An entry of a later term is, too, however
-        short the log is.
+        All entries received since the corruption came from leaders, and a leader has every
+        committed entry (§5.4). So reaching the former index is sufficient, whatever the terms are.
+        An entry of a later term is also sufficient, however short the log is.
         """
         last = self._raft_log.last()
         if not self.is_whole() and (last.index >= self.end.index or last.term > self.end.term):

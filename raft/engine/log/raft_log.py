@@ -1,9 +1,11 @@
-"""The log as the engine sees it: a durable store, and before it the newest entries in memory.
+"""The engine's view of the Raft log: a durable store with an in-memory cache of recent entries.
 
-Entries are immutable and pass through here in order. What a leader has appended but its disk has
-not stored yet is the *tail*: readable at once for sending, terms and applying (laws of the parallel
-write, docs/architecture.md). The store knows only what is durable. The log has no holes: it begins
-at index 1, or at most right behind the newest snapshot, the *boundary*.
+Entries are immutable and are appended in order. The *tail* consists of the entries that a leader
+has appended but not yet written to its disk. They can be sent, applied and looked up at once, while
+the store holds only durable entries (see the write invariants in docs/architecture.md).
+
+The *boundary* is the last entry that the newest snapshot covers. The log has no gaps: it starts at
+index 1, or no later than the entry after the boundary.
 """
 
 from __future__ import annotations
@@ -38,18 +40,25 @@ from raft.types import (
     total_size,
 )
 
-_DELETE_STEP = 256  # entries deleted at once at least: fewer may never catch up on a slow disk
-_DELETE_STEP_SECONDS = 0.004  # the step grows and shrinks towards this
+# Minimum entries deleted per compaction step. With fewer, compaction may never catch up on a slow
+# disk.
+_DELETE_STEP = 256
+_DELETE_STEP_SECONDS = 0.004  # target duration of one compaction step
+# Maximum entries deleted per compaction step.
 _MOST_DELETE_STEP = 65_536
-_MOST_KEPT = 64 * 1024 * 1024  # bytes of entries that are written again in one transaction
-_SCAN_BYTES = 4 * 1024 * 1024  # read at once when the whole log is looked at
+# Maximum bytes of intact entries that are rewritten in one transaction to repair a corrupt log.
+_MOST_KEPT = 64 * 1024 * 1024
+_SCAN_BYTES = 4 * 1024 * 1024  # bytes per read when scanning the whole log
 
 
 class RaftLog:
-    """Reads from any thread; `append` on the main thread, what writes on the disk thread.
+    """A Raft log that combines the log store with a cache of the newest entries.
 
-    Invariants: `durable_index <= last().index`; memory holds one unbroken run of entries that ends
-    with the last one; the tail is never dropped from memory to save room.
+    Any thread may read. `append` runs on the main thread, and methods that write to the store run
+    on the disk thread.
+
+    Invariants: `durable_index <= last().index`; the cache holds consecutive entries that end with
+    the last entry; entries that are not yet durable are never evicted.
     """
 
     def __init__(
@@ -61,30 +70,34 @@ class RaftLog:
     ) -> None:
         self._runtime = runtime
         self._store = store
-        # Told which snapshot is to stand for the whole log, before its last entry is deleted.
+        # Called before the store's last entry is deleted, with the snapshot that replaces the log.
         self._before_empty = before_empty
         self._replacing = store if isinstance(store, SuffixReplacingLogStore) else None
         self._ranged = store if isinstance(store, RangeLogStore) else None
         self._tracking: CommitTrackingLogStore | None = None
         self._memory_bytes = memory_bytes
         self._delete_step = _DELETE_STEP
-        self._lock = runtime.lock()  # guards all below
-        self._recent = RecentEntries()  # the newest entries, with those not durable yet: the tail
-        self._first_index = NO_INDEX  # of the store, 0 when it is empty; the disk thread moves it
-        self._durable_index = NO_INDEX  # the store has everything up to here; the disk thread says
-        # The last entry of the newest snapshot that is in force: the log may begin after it.
+        self._lock = runtime.lock()  # guards the attributes below
+        # Cache of the newest entries, including those that are not yet durable.
+        self._recent = RecentEntries()
+        # First index in the store, or 0 if the store is empty. Updated by the disk thread.
+        self._first_index = NO_INDEX
+        # Last index that has been written to the store. Updated by the disk thread.
+        self._durable_index = NO_INDEX
+        # The last entry covered by the current snapshot. The log may start right after this entry.
         self._boundary = NO_ENTRY
-        # The last entry that was deleted from the front: a request may name it.
+        # The last entry deleted by compaction. An AppendEntries request may still need its term.
         self._compacted = NO_ENTRY
-        # May the disk thread store the tail? Not after the end of a leadership (law 5).
+        # True while the disk thread may write the tail. Cleared when the leader steps down.
         self._tail_open = False
-        # Where the log ends because this entry is spoiled; it and what is behind stay in the store.
+        # Index of the corrupt entry before which the log is cut off, or 0. That entry and all later
+        # ones remain in the store.
         self._spoiled = NO_INDEX
 
-    # ---- how far it was committed, as far as the store was told ----
+    # ---- commit index tracking ----
 
     def track_commits(self) -> None:
-        """Have the store keep a commit index beside the entries; before the node runs."""
+        """Store the commit index with every write of entries. Call before the node starts."""
         if not isinstance(self._store, CommitTrackingLogStore):
             raise IncompatibleLogStoreError(
                 f"restore_committed_logs needs a log store that tracks commits, which"
@@ -93,30 +106,30 @@ class RaftLog:
         self._tracking = self._store
 
     def tracked_commit_index(self) -> int:
-        """Return how far the log was committed at least when it was last written; 0 if unknown."""
+        """Return the stored commit index, a lower bound on the real one, or 0 if it is unknown."""
         if self._tracking is None:
             return NO_INDEX
         return min(self._tracking.get_commit_index(), self._durable_index)
 
     def _stage(self, commit_index: int, logs: Sequence[Log]) -> None:
-        """Have the transaction that comes now write the commit index, too."""
+        """Include the commit index, capped at the last of `logs`, in the next transaction."""
         if self._tracking is not None and commit_index:
             self._tracking.stage_commit_index(min(commit_index, logs[-1].index))
 
-    # ---- what is where ----
+    # ---- reading ----
 
     def boundary(self) -> EntryID:
-        """Return what the newest snapshot covers."""
+        """Return the term and index of the last entry that the newest snapshot covers."""
         return self._boundary
 
     def last(self) -> EntryID:
-        """Return the last entry, or the boundary when the log ends before it."""
+        """Return the ID of the last entry, or of the snapshot's last entry if that is later."""
         with self._lock:
             last = self._recent.last
             return last if last.index > self._boundary.index else self._boundary
 
     def last_index(self) -> int:
-        """Return the index of the last entry or of the boundary, whichever is higher."""
+        """Return the last index of the log or of the newest snapshot, whichever is higher."""
         with self._lock:
             last, boundary = self._recent.last.index, self._boundary.index
         return last if last > boundary else boundary
@@ -126,23 +139,26 @@ class RaftLog:
         return self._durable_index
 
     def first_index(self) -> int:
-        """Return the first index in the store, 0 when it is empty."""
+        """Return the first index in the store, or 0 if the store is empty."""
         return self._first_index
 
     def surplus(self) -> int:
-        """Return the bytes in memory beyond its bound, which only the tail can exceed."""
+        """Return the cache size minus its limit, in bytes.
+
+        The result is positive only if entries that are not yet durable exceed the limit.
+        """
         return self._recent.bytes - self._memory_bytes
 
     def holds(self, index: int) -> bool:
-        """Tell whether all from an entry on is in memory: to read it waits for no disk."""
+        """Return True if the entries from `index` on are cached, so reading them needs no I/O."""
         return self._recent.get(index) is not None
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry; that of index 0 is 0.
+        """Return the term of the entry at `index`, or 0 for index 0.
 
         Raises:
-            LogCompactedError: a snapshot took its place.
-            LogNotFoundError: the log ends before it.
+            LogCompactedError: the entry was replaced by a snapshot.
+            LogNotFoundError: `index` is past the end of the log.
         """
         if index == NO_INDEX:
             return NO_TERM
@@ -154,10 +170,15 @@ class RaftLog:
         return log.term if log is not None else self._read(index, 1, 1)[0].term
 
     def entries(self, first: int, count: int, max_bytes: int) -> tuple[Log, ...]:
-        """Return up to `count` entries from `first` on, cut at `max_bytes` but at least one.
+        """Return up to `count` entries starting at `first`, limited to `max_bytes`.
 
-        Stops before an entry that the disk has spoiled, or raises `LogCorruptError` if that is
-        the first. Else raises as `term_at`.
+        At least one entry is returned, even if it is larger. The result stops before a corrupt
+        entry.
+
+        Raises:
+            LogCorruptError: the first entry is corrupt.
+            LogCompactedError: the first entry was replaced by a snapshot.
+            LogNotFoundError: `first` is past the end of the log.
         """
         with self._lock:
             if self._recent.get(first) is not None:
@@ -165,7 +186,7 @@ class RaftLog:
         return tuple(self._read(first, count, max_bytes))
 
     def _read(self, first: int, count: int, max_bytes: int) -> list[Log]:
-        """Read from the store, without our lock: a store may be slow."""
+        """Read and verify entries from the store. The lock is not held during the slow read."""
         with self._lock:
             last = min(first + count - 1, self._durable_index)
             store_first = self._first_index
@@ -184,9 +205,9 @@ class RaftLog:
         return logs
 
     def on_disk(self, first: int) -> Iterator[Log]:
-        """Yield all entries in the store from one on, also spoiled ones, and what is behind them.
+        """Yield every stored entry from index `first` on, including corrupt entries.
 
-        Not while the store is written to.
+        The store must not be written to during the iteration.
         """
         first, last = max(first, self._store.first_index()), self._store.last_index()
         while NO_INDEX < first <= last:
@@ -212,10 +233,13 @@ class RaftLog:
                 raise LogCompactedError(f"entry {first} was compacted meanwhile") from None
             raise
 
-    # ---- the leader's parallel write ----
+    # ---- leader writes, which run in parallel with replication ----
 
     def append(self, logs: Sequence[Log]) -> None:
-        """Append to the tail; main thread of a leader. `store_tail` makes it durable."""
+        """Append entries in memory only. Called on the leader's main thread.
+
+        The entries become durable with the next `store_tail`.
+        """
         with self._lock:
             last_index = max(self._recent.last.index, self._boundary.index)
             if logs[0].index != last_index + 1:
@@ -226,9 +250,10 @@ class RaftLog:
             self._recent.append(logs)
 
     def store_tail(self, commit_index: int = NO_INDEX) -> int:
-        """Store the tail in one transaction; disk thread. Return the last durable index.
+        """Write all pending entries in one transaction, and return the last durable index.
 
-        `commit_index` is what a quorum is known to have; it may be beyond the tail.
+        Runs on the disk thread. `commit_index` is the leader's commit index, which may be higher
+        than the last entry written.
         """
         with self._lock:
             if not self._tail_open:
@@ -245,16 +270,19 @@ class RaftLog:
         return self._durable_index
 
     def drop_tail(self) -> None:
-        """Begin no further write of the tail; leadership is over. `reload` then forgets it."""
+        """Prevent further writes of pending entries, because the leader has stepped down.
+
+        The entries stay in memory until `reload` is called.
+        """
         with self._lock:
             self._tail_open = False
 
-    # ---- the follower's write, compaction, snapshots: disk thread ----
+    # ---- follower writes, compaction and snapshots (disk thread) ----
 
     def replace_suffix(self, first: int, logs: Sequence[Log], commit_index: int = NO_INDEX) -> None:
-        """Store entries from `first` on in place of all that was there; returns when durable.
+        """Replace all entries from index `first` on with `logs`. Blocks until they are durable.
 
-        `commit_index` as for `store_tail`.
+        `commit_index` has the same meaning as in `store_tail`.
         """
         last_index = self._recent.last.index
         if first > self.last_index() + 1:
@@ -280,13 +308,16 @@ class RaftLog:
             self._recent.shrink(self._memory_bytes, self._durable_index)
 
     def set_boundary(self, snapshot: EntryID) -> None:
-        """Note a durable snapshot; an older one changes nothing. Before anything is deleted."""
+        """Record the last entry of a durable snapshot, unless a newer snapshot is already known.
+
+        Must be called before any entry that the snapshot covers is deleted.
+        """
         with self._lock:
             if snapshot.index > self._boundary.index:
                 self._boundary = snapshot
 
     def compact_step(self, upto: int) -> bool:
-        """Delete some of the entries up to `upto`, from the front; True when more remain."""
+        """Delete one batch of the oldest entries, up to `upto`. Return True if more remain."""
         first = self._first_index
         upto = min(upto, self._boundary.index)
         if first == NO_INDEX or first > upto:
@@ -295,7 +326,7 @@ class RaftLog:
         if last >= self._durable_index:
             self._before_empty(self._boundary)
         compacted = NO_ENTRY
-        with suppress(RaftError):  # it may be spoiled
+        with suppress(RaftError):  # the entry may be corrupt
             compacted = EntryID(self.term_at(last), last)
         begun = self._runtime.monotonic()
         self._store.delete_range(first, last)
@@ -308,17 +339,19 @@ class RaftLog:
         return last < upto
 
     def end_before(self, spoiled: int) -> None:
-        """Let the log end before a spoiled entry, which stays in the store with all behind it.
+        """Treat the log as ending just before the corrupt entry at the given index.
 
-        The next entries that are stored take their place. `reload` makes it so; 0 takes it back.
+        That entry and all later ones stay in the store until the next write replaces them. The
+        change takes effect at the next `reload`. Index 0 cancels it.
         """
         self._spoiled = spoiled
 
     def kept_behind(self, last: Log | EntryID) -> list[Log]:
-        """Return the whole entries behind a spoiled one that go on where a leader's entries end.
+        """Return the intact stored entries after the corruption that continue a leader's log.
 
-        They do if the last of those is here, too (§5.3), or if the next one is of its term: then
-        one leader has made both. So nothing is lost that others may lack.
+        `last` is the last entry received from the leader. The stored entries continue it if the
+        store also contains `last` (§5.3), or if the next entry has the same term, which means that
+        one leader created both. They are kept because no other server may have them.
         """
         if self._spoiled == NO_INDEX:
             return []
@@ -336,17 +369,20 @@ class RaftLog:
         return kept
 
     def is_spoiled(self, index: int) -> bool:
-        """Tell whether an entry is spoiled, or missing before others."""
+        """Return True if the entry at `index` is corrupt, or is missing while later ones exist."""
         if index > self._store.last_index():
             return False
         return index < self._store.first_index() or not next(self.on_disk(index)).is_intact()
 
     def last_on_disk(self) -> int:
-        """Return the last index in the store, whether it counts or not."""
+        """Return the last index in the store, including entries after a corrupt one."""
         return self._store.last_index()
 
     def drop_upto(self, last: int) -> None:
-        """Delete everything up to an entry that a durable snapshot covers; before `reload`."""
+        """Delete the entries up to `last`, which a durable snapshot must cover.
+
+        Call `reload` afterwards.
+        """
         if last >= self._store.last_index():
             self._before_empty(self._boundary)
         self._store.delete_range(self._store.first_index(), last)
@@ -358,12 +394,13 @@ class RaftLog:
             self._delete_step = min(_MOST_DELETE_STEP, self._delete_step * 2)
 
     def drop_all(self, boundary: EntryID) -> None:
-        """Delete the whole log, which a durable snapshot at `boundary` replaces (Figure 5.3).
+        """Delete the whole log, because a durable snapshot at `boundary` replaces it (Figure 5.3).
 
-        Only a snapshot that takes the place of an unsettled one may be older than that.
+        The boundary may move backwards only if the snapshot replaces an uncommitted user restore.
         """
         first, last = self._store.first_index(), self._store.last_index()
-        self._before_empty(boundary)  # also where another one stood for it
+        # Needed even if the log is already empty, to replace the record of the previous snapshot.
+        self._before_empty(boundary)
         if last:
             self._store.delete_range(first, last)
         with self._lock:
@@ -375,7 +412,7 @@ class RaftLog:
             self._recent.reset(NO_ENTRY, self._boundary.index + 1)
 
     def reload(self) -> None:
-        """Read the end of the log anew from the store; whatever is not durable is forgotten."""
+        """Reread the log's bounds from the store, and discard entries that are not durable."""
         first, last = self._store.first_index(), self._store.last_index()
         if self._spoiled != NO_INDEX:
             last = self._spoiled - 1
@@ -393,22 +430,28 @@ class RaftLog:
                 self._recent.reset(EntryID(last_log.term, last), last + 1)
 
     def goes_on_behind(self, index: int) -> bool:
-        """Tell whether a snapshot at an index and the log together leave no entry out."""
+        """Return True if there is no gap between a snapshot at `index` and the start of the log."""
         with self._lock:
             if self._first_index == NO_INDEX:
                 return index >= self._boundary.index
             return index + 1 >= self._first_index
 
     def ends_before_boundary(self) -> bool:
-        """Tell whether there are entries, tail included, but none at the boundary or behind it."""
+        """Return True if the log is not empty and ends before the snapshot's last entry.
+
+        Entries that are not yet durable count as part of the log.
+        """
         with self._lock:
             return self._first_index != NO_INDEX and self._recent.last.index < self._boundary.index
 
     def must_drop(self) -> bool:
-        """Tell whether a newer snapshot has made the log useless (departure 4); at start.
+        """Return True if the log must be discarded in favor of the newest snapshot.
 
-        Keep the log if its entry at the boundary has the boundary's term, or if it begins right
-        behind; a gap above the boundary raises `LogGapError`.
+        Called at startup. The log is kept if it contains the snapshot's last entry with the same
+        term, or if it starts right after that entry.
+
+        Raises:
+            LogGapError: entries are missing between the snapshot and the log.
         """
         if self._first_index == NO_INDEX:
             return False
@@ -430,10 +473,10 @@ class RaftLog:
 
 
 def is_usable(snapshot: SnapshotMeta, log: RaftLog) -> bool:
-    """Tell whether a running node may go on from a stored snapshot.
+    """Return True if a running node can resume from a stored snapshot.
 
-    It may not if the log does not go on behind it, or if it is a user's restore that another
-    snapshot has replaced.
+    A snapshot is unusable if there is a gap between it and the log, or if it is an uncommitted user
+    restore that another snapshot has replaced.
     """
     end = log.boundary()
     is_replaced = snapshot.unsettled and (snapshot.term, snapshot.index) != (end.term, end.index)
@@ -441,7 +484,7 @@ def is_usable(snapshot: SnapshotMeta, log: RaftLog) -> bool:
 
 
 class _Run(NamedTuple):
-    """Entries that follow each other, and about how many bytes they take."""
+    """A range of consecutive log entries, with their approximate size in bytes."""
 
     first: int = NO_INDEX
     last: int = NO_INDEX
@@ -450,21 +493,26 @@ class _Run(NamedTuple):
 
 
 class RecentEntries:
-    """The newest entries in memory: one unbroken run that ends with the last one. Not locked."""
+    """A cache of the newest log entries. Not thread-safe.
+
+    The cached entries are consecutive and end with the last entry of the log.
+    """
 
     def __init__(self) -> None:
         self._logs: dict[int, Log] = {}
-        self._latest = _Run()  # added or asked for last: the disk, the peers and the FSM want it
-        self.bytes = 0  # of all that is in memory; any thread may look
-        self.first = 1  # of the run, or where it will begin
-        self.last = NO_ENTRY  # of the log, in memory or not
+        # The range that was most recently appended or read. It is kept because the disk thread, the
+        # replicators and the FSM usually ask for the same range.
+        self._latest = _Run()
+        self.bytes = 0  # total size of the cached entries; any thread may read it
+        self.first = 1  # first cached index, or the next index if the cache is empty
+        self.last = NO_ENTRY  # last entry of the log, even if it is not cached
 
     def get(self, index: int) -> Log | None:
-        """Return an entry, None when it is not in memory."""
+        """Return the entry at `index`, or None if it is not cached."""
         return self._logs.get(index)
 
     def run(self, first: int, count: int) -> _Run:
-        """Return up to `count` entries from `first` on, which is in memory or behind the end."""
+        """Return up to `count` entries from `first`, which must be cached or past the log's end."""
         last = min(first + count - 1, self.last.index)
         if (first, last) != (self._latest.first, self._latest.last):
             logs = tuple([self._logs[index] for index in range(first, last + 1)])
@@ -472,7 +520,7 @@ class RecentEntries:
         return self._latest
 
     def append(self, logs: Sequence[Log]) -> None:
-        """Add entries at the end."""
+        """Add entries to the end of the cache."""
         first, last = logs[0].index, logs[-1].index
         if not self._logs:
             self.first = first
@@ -483,26 +531,26 @@ class RecentEntries:
         self.bytes += self._latest.size
 
     def shrink(self, max_bytes: int, durable_index: int) -> None:
-        """Drop the oldest entries above the byte bound, durable ones only."""
+        """Evict the oldest durable entries until the cache fits in `max_bytes`."""
         while self.bytes > max_bytes and self.first <= durable_index:
             self.bytes -= self._logs.pop(self.first).size()
             self.first += 1
 
     def drop_from(self, first: int) -> None:
-        """Forget the entries from `first` to the end."""
+        """Remove the entries from index `first` on from the cache."""
         for index in range(max(first, self.first), self.last.index + 1):
             self.bytes -= self._logs.pop(index).size()
         self.first = min(self.first, first)
         self._latest = _Run()
 
     def drop_upto(self, last: int) -> None:
-        """Forget the entries up to `last`."""
+        """Remove the entries up to and including index `last` from the cache."""
         for index in range(self.first, min(last, self.last.index) + 1):
             self.bytes -= self._logs.pop(index).size()
         self.first = max(self.first, last + 1)
 
     def reset(self, last: EntryID, first: int) -> None:
-        """Hold nothing; the log ends with `last`, the run will begin at `first`."""
+        """Empty the cache. `last` is the log's last entry, and `first` the next index to cache."""
         self._logs.clear()
         self._latest = _Run()
         self.bytes = 0
@@ -511,14 +559,14 @@ class RecentEntries:
 
 
 def spoiled_entry(index: int) -> LogCorruptError:
-    """Return the error that names an entry which the disk has changed."""
+    """Return the error for an entry that does not match its checksum."""
     return LogCorruptError(
         f"entry {index} does not match its checksum: the disk has changed it", index
     )
 
 
 def _cut(run: _Run, max_bytes: int) -> tuple[Log, ...]:
-    """Return the first entries that fit into `max_bytes`, at least one."""
+    """Return the longest prefix of entries that fits in `max_bytes`, but at least one entry."""
     if run.size > max_bytes:
         size = 0
         for position, log in enumerate(run.logs):

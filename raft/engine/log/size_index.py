@@ -1,7 +1,7 @@
-"""Where in the log each further MiB of it ended.
+"""A coarse index from byte offsets in the log to entry indexes, with one point per MiB.
 
-What a log keeps is bounded in entries and in bytes. The log itself knows the sizes of its newest
-entries alone.
+Log retention is limited both in entries and in bytes. `RaftLog` knows only the sizes of its cached
+entries, so snapshotting and compaction use this index for the byte limit.
 """
 
 from __future__ import annotations
@@ -11,22 +11,26 @@ from collections import deque
 from raft.types import NO_INDEX
 
 MIB = 1 << 20
+# Maximum number of indexes kept, at one per MiB of log.
 _MOST = 1 << 16
 
 
 class Marks:
-    """Those of what was applied since the start, which begins behind the newest snapshot."""
+    """Records the log index at which each further MiB of applied entries was reached.
+
+    Covers only the entries applied since startup, which follow the snapshot that was restored.
+    """
 
     def __init__(self) -> None:
         self._ends: deque[int] = deque(maxlen=_MOST)
         self._bytes = 0
 
     def add(self, size: int, index: int) -> None:
-        """Note that so many bytes were applied, up to an entry."""
+        """Record that another `size` bytes were applied, ending with the entry at `index`."""
         before, self._bytes = self._bytes, self._bytes + size
         if passed := self._bytes // MIB - before // MIB:
             self._ends.extend([index] * passed)
 
     def before(self, mib: int) -> int:
-        """Return the entry behind which there are about so many MiB; 0 if there are fewer."""
+        """Return the index that about `mib` MiB of entries follow, or 0 if fewer were applied."""
         return self._ends[-mib] if len(self._ends) >= mib else NO_INDEX

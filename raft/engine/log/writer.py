@@ -1,8 +1,9 @@
-"""Every write to log and stable store, one after the other, mostly on the disk thread.
+"""The disk writer, which serializes all writes to the log store and the stable store.
 
-Law (docs/architecture.md, parallel write): once the node runs, all writes to the stores go through
-`Disk`, in order. A write that fails or overruns makes the disk unfit: the node neither votes nor
-leads until the write has ended and a probe is durable.
+Once the node is running, every write goes through `Disk`, in order, and most run on the disk thread
+(see the write invariants in docs/architecture.md). A write that fails or stalls marks the disk as
+unhealthy. The node then neither votes nor leads until that write has ended and a probe write is
+durable.
 """
 
 from __future__ import annotations
@@ -17,17 +18,20 @@ from raft.logs import Logger
 from raft.runtime import Runtime
 
 PROBE_KEY = b"DiskProbe"
-_LATELY = 8  # writes, about, that `Disk.pace` is the mean of
+_LATELY = 8  # approximate number of recent writes that `Disk.pace` averages over
 
 T = TypeVar("T")
 
-_MAINTENANCE_DELAY = (
-    0.05  # seconds after a write; looking after a store takes as long as a small write
-)
+# Seconds from a write until store maintenance runs. Maintenance costs as much as a small write, so
+# it does not run after every write.
+_MAINTENANCE_DELAY = 0.05
 
 
 class Write:
-    """One job of the disk thread: `begun` turns True before it starts, `done` at its very end."""
+    """A write operation for the disk thread, and its outcome.
+
+    `begun` is set just before the action runs, and `done` after it has finished or failed.
+    """
 
     __slots__ = ("action", "begun", "done", "error", "heals", "name", "on_done")
 
@@ -38,16 +42,17 @@ class Write:
         self.action = action
         self.on_done = on_done
         self.error: BaseException | None = None
-        self.heals = False  # only such a write is tried after one that failed
+        self.heals = False  # True for a probe, the only write attempted after a failure
         self.begun = False
         self.done = False
 
 
 class Disk:
-    """Runs writes in order; knows how long the current one takes. Any thread submits.
+    """Runs store writes one at a time, in order, and detects failed or stalled writes.
 
-    Background jobs (compaction) are done in small steps, when there is no write to do and at each
-    upkeep: each call of such a job returns whether it has more to do.
+    Any thread may submit a write. Background jobs such as compaction run in small steps: while no
+    write is waiting, and whenever store maintenance is due. Each step returns True if the job has
+    more work to do.
     """
 
     def __init__(
@@ -58,21 +63,24 @@ class Disk:
         self._logger = logger
         self._reopenable = unique(s for s in stores if isinstance(s, ReopenableStore))
         self._thread: object = None  # the disk thread
-        self._lock = runtime.lock()  # guards all below
+        self._lock = runtime.lock()  # guards the attributes below
         self._changed = runtime.condition(self._lock)
         self._writes: deque[Write] = deque()
         self._background: deque[Callable[[], bool]] = deque()
-        self._begun: float | None = None  # since when a write is under way
-        self._busy = False  # a thread writes, or looks after the stores
-        self._guests = 0  # threads that wait in `do`
-        self._waits_for_guest = False  # the disk thread found one writing, and sleeps until it ends
+        self._begun: float | None = None  # start time of the operation in progress, or None
+        self._busy = False  # True while a thread is writing or running maintenance
+        self._guests = 0  # number of threads waiting in `do` to write inline
+        # True if the disk thread went to sleep because another thread was writing inline.
+        self._waits_for_guest = False
         self._upkeep = Upkeep(runtime, stores, logger)
         self._stopped = False
-        # Only who is busy changes these two:
-        self._failure: Exception | None = None  # of a write
-        self._owed: list[Callable[[], None]] = []  # failed writes that nobody waited for, in order
-        self.pace = 0.0  # seconds that a write took lately
-        self.is_unfit = False  # a write failed or overran, and no probe has succeeded since
+        # Only the thread that set `_busy` may change the next two attributes.
+        # Error of the last failed write, until a probe succeeds.
+        self._failure: Exception | None = None
+        # Failed writes that had no callback, in order. The next probe retries them.
+        self._owed: list[Callable[[], None]] = []
+        self.pace = 0.0  # moving average of the write duration, in seconds
+        self.is_unfit = False  # True from a failed or stalled write until a probe succeeds
 
     def submit(
         self,
@@ -82,7 +90,8 @@ class Disk:
     ) -> Write:
         """Queue a write. `on_done` runs on the disk thread and must not block.
 
-        Without it nobody hears of a failure. So the write is repeated before the disk is fit again.
+        Without `on_done`, no caller learns of a failure, so a failed write is retried before the
+        disk counts as healthy again.
         """
         return self._enqueue(Write(name, action, on_done))
 
@@ -93,9 +102,10 @@ class Disk:
         return write
 
     def do(self, name: str, action: Callable[[], None]) -> Write:
-        """Run a write on the calling thread, after all that were submitted before it.
+        """Run a write on the calling thread, after all writes that were submitted earlier.
 
-        For a thread that would only wait for the disk thread: that takes two hand-overs.
+        Blocks until the write ends, and reports a failure in the `error` of the result. This saves
+        two thread switches for a caller that would otherwise just wait for the disk thread.
         """
         if self._runtime.current() is self._thread:
             raise RaftInternalError(f"the disk thread would wait for itself: {name}")
@@ -106,7 +116,8 @@ class Disk:
                 self._changed.wait()
             self._guests -= 1
             if self._stopped:
-                self._changed.notify_all()  # the disk thread has let us go first
+                # The disk thread waits for inline writers before it exits.
+                self._changed.notify_all()
                 write.error = StorageFailedError("not written: the node is shut down")
                 return write
             self._busy = True
@@ -115,7 +126,7 @@ class Disk:
         return write
 
     def _leave(self, write: Write | None = None) -> None:
-        """Let the next one write, and plan the upkeep after a write."""
+        """Release the disk to the next writer, and schedule maintenance if `write` is given."""
         with self._lock:
             self._busy = False
             is_news = write is not None and self._upkeep.plan(has_failed=write.error is not None)
@@ -123,40 +134,43 @@ class Disk:
                 self._changed.notify_all()
 
     def _has_work(self) -> bool:
-        """Tell whether it is the disk thread's turn; holding the lock.
+        """Return True if the disk thread has work to do. The caller must hold the lock.
 
-        Guests go before what nobody waits for.
+        Threads waiting to write inline take priority over background jobs and shutdown.
         """
         if self._writes or self._upkeep.is_due():
             return True
         return not self._guests and bool(self._background or self._stopped)
 
     def submit_background(self, step: Callable[[], bool]) -> None:
-        """Queue a job whose `step` is called between writes for as long as it returns True."""
+        """Queue a background job. `step` is called between writes until it returns False."""
         with self._lock:
             self._background.append(step)
             self._changed.notify()
 
     def is_fit(self) -> bool:
-        """Tell whether this node may vote, campaign and lead as far as its disk goes."""
+        """Return True if the disk is healthy enough for this node to vote, campaign and lead."""
         return not self.is_unfit and not self.is_stalled()
 
     def is_stalled(self) -> bool:
-        """Tell whether the write under way takes longer than `disk_stall_timeout`."""
+        """Return True if the current write has been running longer than `disk_stall_timeout`."""
         begun = self._begun
         return begun is not None and self._runtime.monotonic() - begun > self._stall_timeout
 
     @property
     def is_full(self) -> bool:
-        """Whether client entries are refused; what must go on has space kept back."""
+        """True if the disk is too full for client entries. Essential writes use reserved space."""
         return self._upkeep.is_full
 
     def probe(self, stable: StableStore, on_done: Callable[[Write], None]) -> Write:
-        """Queue the write that makes an unfit disk fit again, over freshly opened files."""
+        """Queue a probe write, which marks the disk as healthy again if it succeeds.
+
+        The probe first reopens the stores and retries the failed writes that had no callback.
+        """
 
         def action() -> None:
-            # After a failed fsync the kernel may hold clean pages that never reached the disk:
-            # only files opened anew tell the truth.
+            # After a failed fsync, the kernel may cache pages as clean although they never reached
+            # the disk. Reopen the files so that the stores do not rely on that state.
             for store in self._reopenable:
                 store.reopen()
             for repeat in self._owed:
@@ -175,13 +189,13 @@ class Disk:
         return self._enqueue(write)
 
     def stop(self) -> None:
-        """Let the thread end once all writes are done; background work is dropped."""
+        """Tell the disk thread to exit after the queued writes. Background jobs are dropped."""
         with self._lock:
             self._stopped = True
             self._changed.notify_all()
 
     def run(self) -> None:
-        """Run the loop of the disk thread."""
+        """Run the disk thread's main loop until `stop` is called."""
         self._thread = self._runtime.current()
         while True:
             write: Write | None = None
@@ -189,7 +203,7 @@ class Disk:
                 while self._busy or not self._has_work():
                     self._waits_for_guest = self._busy
                     self._changed.wait(None if self._busy else self._upkeep.remaining())
-                # First, or constant writes would keep the stores from it.
+                # Maintenance goes first, or a steady stream of writes would starve it.
                 is_upkeep = self._upkeep.is_due() and not self._stopped
                 if self._writes and not is_upkeep:
                     write = self._writes.popleft()
@@ -198,7 +212,9 @@ class Disk:
                 self._busy = True
             if write is not None:
                 self._perform(write)
-            elif self._background:  # with the upkeep: constant writes would keep it waiting, too
+            # Background jobs also get a step whenever maintenance is due, so that writes cannot
+            # starve them.
+            elif self._background:
                 self._do_background_step()
             else:
                 self._maintain()
@@ -211,11 +227,11 @@ class Disk:
         if self._failure is None or write.heals:
             try:
                 write.action()
-            except Exception as error:  # noqa: BLE001 - a store is foreign code; for the waiter
+            except Exception as error:  # noqa: BLE001 - a store may raise anything
                 write.error = self._failure = failed = error
                 self.is_unfit = True
         else:
-            # Law 4: what stands in the queue behind a failed write is not stored without it.
+            # Skip the writes queued after a failed one: they must not become durable without it.
             write.error = StorageFailedError(f"not written after a failure: {self._failure}")
         self.pace += (self._runtime.monotonic() - began - self.pace) / _LATELY
         self._ended(write.name)
@@ -228,11 +244,12 @@ class Disk:
             self._logger.error("write failed name=%s", write.name, exc_info=failed)
 
     def _do_background_step(self) -> None:
-        step = self._background[0]  # only this thread removes
+        step = self._background[0]  # safe without the lock: only this thread removes jobs
         self._begun = self._runtime.monotonic()
         try:
             more = step()
-        except Exception:  # a store is foreign code; what remains is tried later
+        # A third-party store may raise anything. The remaining work is retried later.
+        except Exception:
             self.is_unfit = True
             more = False
             self._logger.exception("background write failed")
@@ -250,11 +267,11 @@ class Disk:
         self._ended("maintenance")
 
     def look_for_room(self) -> None:
-        """See soon whether a full disk has room again; nothing is written."""
+        """Schedule a check for free disk space, without writing anything."""
         self.submit_background(lambda: False)
 
     def _ended(self, name: str) -> None:
-        """Note the end of what was under way; a disk that took too long is not to be trusted."""
+        """Stop timing the current operation, and mark the disk as unhealthy if it stalled."""
         if self.is_stalled() and self._begun is not None:
             self.is_unfit = True
             seconds = self._runtime.monotonic() - self._begun
@@ -264,47 +281,58 @@ class Disk:
 
 
 class Upkeep:
-    """Plans and does the upkeep of a node's stores; used by who has the disk (`Disk`)."""
+    """Schedules and runs store maintenance and free-space checks for `Disk`."""
 
     def __init__(self, runtime: Runtime, stores: Sequence[object], logger: Logger) -> None:
         self._runtime = runtime
         self._logger = logger
         self._maintained = unique(s for s in stores if isinstance(s, MaintainedStore))
         self._reserving = unique(s for s in stores if isinstance(s, ReservingStore))
-        self._at: float | None = None  # when it is due; None if nothing was written since the last
-        self.is_full = False  # client entries are refused; what must go on has space kept back
+        # When maintenance is next due, or None if nothing was written since it last ran.
+        self._at: float | None = None
+        # True if the disk is too full for client entries. Essential writes use reserved space.
+        self.is_full = False
 
     def plan(self, *, has_failed: bool) -> bool:
-        """Plan it after a write, at once after one that failed; tell whether that is news."""
+        """Schedule maintenance after a write, and return True if the schedule changed.
+
+        After a failed write, maintenance is due immediately.
+        """
         if self._at is not None and not has_failed:
             return False
         self._at = self._runtime.monotonic() + (0.0 if has_failed else _MAINTENANCE_DELAY)
         return True
 
     def is_due(self) -> bool:
-        """Tell whether it must be done before anything else."""
+        """Return True if maintenance is due, in which case it runs before any further write."""
         return self._at is not None and self._runtime.monotonic() >= self._at
 
     def remaining(self) -> float | None:
-        """Return the seconds until it is due, None if it is not planned."""
+        """Return the seconds until maintenance is due, or None if it is not scheduled."""
         return None if self._at is None else max(0.0, self._at - self._runtime.monotonic())
 
     def perform(self, *, maintains: bool) -> None:
-        """Look after all stores, or only see how full they are: one that failed takes nothing."""
+        """Run maintenance on the stores, and check whether their disk is full.
+
+        With `maintains=False`, only check the free space. A store whose write has failed must not
+        be written to.
+        """
         self._at = None
         for store in self._maintained if maintains else ():
             try:
                 store.maintain()
-            except Exception:  # a store is foreign code; the next write will tell
+            # A third-party store may raise anything. A lasting fault will also fail the next write.
+            except Exception:
                 self._logger.exception("store maintenance failed")
         try:
             self.is_full = any(store.is_full() for store in self._reserving)
-        except Exception:  # a store is foreign code; the next write will tell
+        # A third-party store may raise anything. A lasting fault will also fail the next write.
+        except Exception:
             self._logger.exception("cannot see how full the disk is")
 
 
 def unique(stores: Iterable[T]) -> list[T]:
-    """Return the stores without repeats: log and stable store are often one object."""
+    """Return the stores without duplicates. The log and stable store are often the same object."""
     found: list[T] = []
     for store in stores:
         if all(store is not other for other in found):
