@@ -1,1 +1,1 @@
-"""What a leader sends to each peer: entries, snapshots and heartbeats. The commit index."""
+"""Leader-side replication: sending entries, snapshots and heartbeats, and computing commits."""

@@ -1,4 +1,4 @@
-"""Replication to one peer: how far its log matches (§5.3), and the requests in flight (10.2.1)."""
+"""Per-peer replication state: log progress (§5.3) and in-flight requests (thesis 10.2.1)."""
 
 from __future__ import annotations
 
@@ -11,39 +11,42 @@ from raft.interfaces import AppendPipeline, PromptPipeline, WithProgress
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from raft.types import NO_INDEX, Server
 
-_SPACING = 0.005  # seconds; on a long way a request need not wait longer for the answer to another
-_MOST = 128  # requests on the longest way
+# The window allows one in-flight request per this many seconds of round-trip time.
+_SPACING = 0.005
+_MOST = 128  # limit on the window's growth on high-latency links, in requests
 
 
 class Progress:
-    """The next and the match index of one peer. Guarded by the lock of its `PeerReplicator`.
+    """The next index and match index of one peer. Guarded by the lock of its `PeerReplicator`.
 
     Invariant: `match_index < next_index`.
     """
 
     def __init__(self, next_index: int) -> None:
-        # The next entry to send. It moves forward as entries are sent, and back by `resume` and
-        # `refused`.
+        # Index of the next entry to send. It advances as entries are sent, and is moved back by
+        # `resume` and `refused`.
         self.next_index = next_index
-        # The peer has said that everything up to here is durable. It falls only if the peer denies
-        # that later, as one that was wiped does.
+        # Highest index that the peer has acknowledged as durable. It decreases only if the peer
+        # later rejects those entries, for example after its disk was wiped.
         self.match_index = NO_INDEX
-        self.told_commit = NO_INDEX  # the highest commit index in a request that was accepted
-        # How often it did so: the leader waits longer each time before it sends everything again.
+        self.told_commit = NO_INDEX  # highest commit index in a request that the peer accepted
+        # How often the peer has rejected entries that it had acknowledged. The leader backs off
+        # longer each time before it resends the log.
         self.denials = 0
-        self._back_step = 1  # entries that the next refusal goes back; doubles with each
+        self._back_step = 1  # entries to step back on the next rejection; doubles each time
 
     def accepted(self, last_index: int, leader_commit: int = NO_INDEX) -> None:
-        """Note that the logs agree up to an index, and what else the request has told the peer."""
+        """Record that the peer's log matches up to `last_index` and it has seen `leader_commit`."""
         self.match_index = max(self.match_index, last_index)
         self.next_index = max(self.next_index, self.match_index + 1)
         self.told_commit = max(self.told_commit, leader_commit)
         self._back_step = 1
 
     def refused(self, last_log: int) -> bool:
-        """Go back, by the peer's hint or in doubling steps, but not below the match index.
+        """Move `next_index` back after a rejection, using the peer's hint or doubling steps.
 
-        True if the peer denies what it had acknowledged: it was wiped, or has lost its disk.
+        `next_index` stays above the match index. Return True if the peer rejected entries that it
+        had acknowledged, which means that it has lost data. The match index is then reset.
         """
         back = min(self.next_index - self._back_step, last_log + 1)
         self._back_step *= 2
@@ -55,21 +58,21 @@ class Progress:
         return denies
 
     def knows_committed(self, index: int) -> bool:
-        """Tell whether the peer has an entry, and knows that it is committed."""
+        """Return True if the peer has the entry at `index` and knows that it is committed."""
         return self.told_commit >= index <= self.match_index
 
     def resume(self) -> None:
-        """Send again what was sent and not acknowledged."""
+        """Rewind `next_index` so that all unacknowledged entries are sent again."""
         self.next_index = self.match_index + 1
 
     def restart_at(self, snapshot_index: int) -> None:
-        """Go on behind a snapshot that the peer has taken."""
+        """Continue replication after the snapshot that the peer has installed."""
         self.next_index = snapshot_index + 1
         self._back_step = 1
 
 
 class Sent(NamedTuple):
-    """A request without an answer: the last entry that the peer has then, and when it left."""
+    """An in-flight AppendEntries request, with the last index that it covers and its send time."""
 
     last: int
     at: float
@@ -77,40 +80,43 @@ class Sent(NamedTuple):
 
 
 class Window:
-    """One pipeline, and what has no answer there. Guarded by the lock of its `PeerReplicator`.
+    """The in-flight requests on one pipeline. Guarded by the lock of its `PeerReplicator`.
 
-    One thread sends at a time: `is_sending` is True from when it takes on a request until that has
-    left. The others do not send meanwhile. The sender looks for new entries before it stops.
+    Only one thread sends at a time. `is_sending` is True from when a thread claims the next request
+    until it has sent it. Other threads skip sending meanwhile, so the sender must check for new
+    entries before it stops.
     """
 
     def __init__(self, pipeline: AppendPipeline, size: int, now: float) -> None:
         self.pipeline = pipeline
         self.unanswered: deque[Sent] = deque()
         self.is_sending = False
-        self.sent_at = now  # when the latest request was taken on
-        self._least = self._size = size  # requests without an answer that there may be
-        self._is_prompt = isinstance(pipeline, PromptPipeline)  # looked at once: it takes long
+        self.sent_at = now  # when a thread last claimed a request to send
+        self._least = self._size = size  # minimum and current limit on in-flight requests
+        # Cached because `isinstance` is slow for protocols.
+        self._is_prompt = isinstance(pipeline, PromptPipeline)
         self.acknowledged = pipeline.acknowledged if isinstance(pipeline, WithProgress) else int
 
     def has_room(self) -> bool:
-        """Tell whether the next request may leave."""
+        """Return True if no thread is sending and the window has room for another request."""
         return not self.is_sending and len(self.unanswered) < self._size
 
     def answered(self, round_trip: float) -> Sent:
-        """Take out the oldest request, and fit the size to the way to the peer.
+        """Remove and return the oldest in-flight request, and adapt the window to the latency.
 
-        A far one gets more requests at a time. A near one gets few, because what waits meanwhile
-        goes together, in one write to its disk. `round_trip` is that of heartbeats, which no disk
-        holds up.
+        A distant peer gets a larger window. A nearby peer gets a small one, so that waiting entries
+        are batched into a single write to its disk. `round_trip` is measured by heartbeats, and so
+        excludes disk time.
         """
         if self._least > 1:
             self._size = max(self._least, min(int(round_trip / _SPACING), _MOST))
         return self.unanswered.popleft()
 
     def patience(self, now: float, limit: float) -> float:
-        """Return how long the oldest request may still wait for its answer, or the next one.
+        """Return the seconds until the oldest request times out, or `limit` if none is in flight.
 
-        Called without the lock: others send meanwhile. So this is one look, and no iteration.
+        Called without the lock while other threads send, so it reads the deque exactly once and
+        does not iterate over it.
         """
         try:
             return max(0.0, self.unanswered[0].at + limit - now)
@@ -118,12 +124,15 @@ class Window:
             return limit
 
     def takes_at_once(self, request: AppendEntriesRequest) -> bool:
-        """Tell whether a request surely leaves without waiting; who sends it asks, unlocked."""
+        """Return True if `request` can be sent without blocking.
+
+        Called by the sending thread, without the lock.
+        """
         return self._is_prompt and cast(PromptPipeline, self.pipeline).has_room(request.size())
 
 
 def open_pipeline(links: Links, server: Server) -> AppendPipeline:
-    """Connect; a transport without pipelines gets a stand-in."""
+    """Open a pipeline to `server`, or emulate one if the transport does not support pipelines."""
     try:
         return links.transport.append_entries_pipeline(server.id, server.address)
     except PipelineNotSupportedError:
@@ -131,7 +140,7 @@ def open_pipeline(links: Links, server: Server) -> AppendPipeline:
 
 
 class _CallPipeline:
-    """Stands in for a pipeline where the transport has none: one plain call at a time."""
+    """Emulates a pipeline with one blocking RPC at a time, for transports without pipelining."""
 
     def __init__(self, links: Links, server: Server) -> None:
         self._links = links
@@ -141,13 +150,13 @@ class _CallPipeline:
         self._closed = False
 
     def append_entries(self, request: AppendEntriesRequest) -> None:
-        """Leave a request for the receiving thread."""
+        """Queue a request. The thread that calls `receive` sends it."""
         with self._changed:
             self._requests.append(request)
             self._changed.notify_all()
 
     def receive(self, timeout: float | None = None) -> AppendEntriesResponse:
-        """Make the oldest call and return its answer."""
+        """Send the oldest queued request and return its response. Blocks while none is queued."""
         with self._changed:
             while not self._requests and not self._closed:
                 self._changed.wait(timeout)
@@ -158,7 +167,7 @@ class _CallPipeline:
         return self._links.transport.append_entries(server.id, server.address, request, timeout)
 
     def close(self) -> None:
-        """Make no further call."""
+        """Close the pipeline, so that no further request is sent."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()

@@ -1,25 +1,26 @@
-"""One leader's work for one peer in one term: entries and snapshots (§5.3, §7).
+"""Replicates the leader's log entries and snapshots to one peer during one term (§5.3, §7).
 
-Two threads: *repl* finds where the logs agree and sends what is missing; *pipe* takes the answers
-of the requests that are on the way. What they learn goes to `Commitment` and, by message, to the
-main thread. Heartbeats have a thread of their own (`heartbeat.py`).
+Each peer has two threads here. The replication thread (`repl`) finds the last matching entry and
+sends what the peer is missing. The receiver thread (`pipe`) handles the responses to in-flight
+requests. Both report to `Commitment`, and by message to the main thread. Heartbeats have their own
+thread (`heartbeat.py`).
 
-To wake repl takes longer than to send a small request. So the leader's main thread sends new
-entries itself, and pipe sends those that came while the window was full. If that might have to
-wait, repl sends them.
+Waking the replication thread takes longer than sending a small request. So the leader's main thread
+sends new entries itself, and the receiver thread sends those that arrived while the window was
+full. The replication thread takes over whenever sending might block.
 
 A peer is in one of three states (`PeerState`):
 
-            accepts an empty request: the logs agree
+            empty request accepted: the logs match
            ┌─────────────────────────────────────────┐
            │                                         ▼
         PROBING ◄──────────────────────────────── PIPELINING
-         ▲   │    refuses one, a call fails, its     │
-         │   │    address changes, or it is back     │
+         ▲   │    request rejected or failed, new    │
+         │   │    address, or peer reconnected       │
          │   └──────────────────┬────────────────────┘
-         │                      ▼   the entries that it needs are compacted
+         │                      ▼   the required entries were compacted
          └────────────────── SNAPSHOT
-           has taken it, or that failed
+           snapshot installed, or transfer failed
 """
 
 from __future__ import annotations
@@ -52,21 +53,27 @@ from raft.metrics import count
 from raft.runtime import Deadline, backoff, random_timeout
 from raft.types import NO_INDEX, NO_TERM, Log, Server
 
-_BACKOFF_BASE = 0.01  # seconds after the first failure, doubling
-_BACKOFF_CAP = 10.0  # a heartbeat that is answered ends it earlier (departure 12, returning peers)
+_BACKOFF_BASE = 0.01  # retry delay in seconds after the first failure; doubles each time
+_BACKOFF_CAP = 10.0  # Maximum retry delay in seconds. A successful heartbeat ends the delay early.
 
 
 class PeerState(Enum):
-    """What is done for a peer, as `Raft.peers` shows it. The module's docstring has the changes."""
+    """A peer's replication state, as shown by `Raft.peers`.
 
-    PROBING = "probing"  # one request at a time asks where the logs agree
-    PIPELINING = "pipelining"  # what is new is sent before the answers to the last are here
-    SNAPSHOT = "snapshot"  # the newest snapshot is on its way, with how much of it
+    The module docstring has a diagram of the transitions.
+    """
+
+    PROBING = "probing"  # searching for the last matching entry, one request at a time
+    PIPELINING = "pipelining"  # sending new entries without waiting for earlier responses
+    SNAPSHOT = "snapshot"  # sending the newest snapshot
 
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """What is known about a peer, as a copy. `failures` are those in a row, of whatever is sent."""
+    """A point-in-time copy of a peer's replication status.
+
+    `failures` counts consecutive failures of replication or of heartbeats, whichever is higher.
+    """
 
     server: Server
     match_index: int
@@ -75,15 +82,16 @@ class PeerStatus:
     failures: int
     last_error: str
     activity: str
-    header: RPCHeader  # of its latest answer
+    header: RPCHeader  # header of the peer's latest response
     round_trip: float
 
 
 class Reach(NamedTuple):
-    """How far a peer has got, for `CommitWatch` alone.
+    """How much data a peer has received. `CommitWatch` uses this to detect a commit stall.
 
-    Its match is durable there. What of its next message has `arrived` by some way is not: that is
-    in bytes, or in seconds that a snapshot is sent for, and begins anew on another way.
+    `match_index` is durable on the peer. `arrived` measures the transfer in progress, which is not
+    durable: in bytes for a pipeline, or in seconds for a snapshot. `way` identifies that pipeline
+    or snapshot transfer, and `arrived` starts over when it changes.
     """
 
     match_index: int
@@ -92,31 +100,36 @@ class Reach(NamedTuple):
 
 
 class PeerReplicator:
-    """Replicates to one peer until stopped. Each thread's own state is marked as such.
+    """Replicates the leader's log to one peer until it is stopped.
 
-    Invariants: no more requests are unanswered than the `Window` allows;
-    no entry of a later term than this leadership's is ever sent.
+    Invariants: the number of in-flight requests never exceeds what the `Window` allows, and no
+    entry of a term later than the leader's is ever sent.
     """
 
     def __init__(self, links: Links, server: Server, next_index: int) -> None:
         self._links = links
-        self.is_retired = False  # see `Source`
-        self._stopped = links.runtime.event()  # set once, by any thread: all threads here end
-        self._lock = links.runtime.lock()  # guards all below
-        self._changed = links.runtime.condition(self._lock)  # wakes repl
-        self._server = server  # the main thread changes it when the address does
+        self.is_retired = False  # set by `Commitment.retire` when the peer is removed
+        # Any thread may set this event to stop all threads of this replicator.
+        self._stopped = links.runtime.event()
+        self._lock = links.runtime.lock()  # guards the attributes below
+        self._changed = links.runtime.condition(self._lock)  # wakes the replication thread
+        self._server = server  # replaced by the main thread when the peer's address changes
         self._progress = Progress(next_index)
-        self._failures = 0  # in a row: the pause before the next try grows with them
-        self._kicked = True  # something is new since the last request: entries, or the commit index
-        self._farewell: tuple[int, Deadline] | None = None  # a removed peer's last chance
-        self._window: Window | None = None  # the pipeline in use
-        self._broken = False  # the pipeline has failed: repl leaves it, and probes
-        self._is_idle = False  # repl waits for long: the peer knows all that we do
-        self.sender = SnapshotSender(links)  # repl only
+        self._failures = 0  # consecutive failures, which determine the backoff
+        self._kicked = True  # True if there are new entries or a new commit index to send
+        # For a removed peer: the index of the entry that removes it, and the deadline for
+        # delivering that entry.
+        self._farewell: tuple[int, Deadline] | None = None
+        self._window: Window | None = None  # the current pipeline, or None
+        # True if the replication thread must close the pipeline and probe again.
+        self._broken = False
+        # True if the peer is up to date, in which case the replication thread sleeps longer.
+        self._is_idle = False
+        self.sender = SnapshotSender(links)  # used by the replication thread
         self.heart = Heartbeats(links, server, self._stopped, self._peer_is_back)
 
     def start(self) -> None:
-        """Start the threads."""
+        """Start the replication thread and the heartbeat thread."""
         peer = self._server.id
         self._links.threads.spawn(f"repl-{peer}", self._run)
         self._links.threads.spawn(f"beat-{peer}", self.heart.run)
@@ -124,19 +137,23 @@ class PeerReplicator:
     # ---- main thread ----
 
     def kick(self) -> None:
-        """Say that there is something new to send; it leaves at once if it can."""
+        """Signal that there are new entries or a new commit index, and send now if possible."""
         self._kicked = True
         self._send_here()
 
     def move(self, server: Server) -> None:
-        """Use another address from now on."""
+        """Switch replication and heartbeats to the peer's new address."""
         with self._lock:
             self._server = server
         self.probe_again()
         self.heart.move(server)
 
     def finish(self, upto: int, seconds: float) -> None:
-        """Let a removed peer learn of its removal at `upto` in so many seconds, and not count."""
+        """Stop counting a removed peer toward quorums, and wind down replication to it.
+
+        Replication continues for at most `seconds`, until the peer knows that its removal at index
+        `upto` is committed.
+        """
         self.heart.discount()
         self._links.commitment.retire(self)
         with self._lock:
@@ -144,14 +161,14 @@ class PeerReplicator:
             self._changed.notify_all()
 
     def probe_again(self) -> None:
-        """Ask where the logs agree, as at the start: the peer is told all that it is told then."""
+        """Return to the probing state. The probe also resends the incarnation records."""
         with self._lock:
             self._failures = 0
             self._broken = True
             self._changed.notify_all()
 
     def stop(self) -> None:
-        """End all threads soon; does not wait for them."""
+        """Signal all threads of this replicator to exit, without waiting for them."""
         self._stopped.set()
         with self._lock:
             self._changed.notify_all()
@@ -160,7 +177,7 @@ class PeerReplicator:
         self.heart.wake()
 
     def status(self) -> PeerStatus:
-        """Return what is known about the peer; any thread, as it takes no lock."""
+        """Return the peer's replication status. Takes no lock, so any thread may call it."""
         heart, progress = self.heart, self._progress
         doing = self.sender.transfer or self._state().value
         match, failures = progress.match_index, max(self._failures, heart.failures)
@@ -169,7 +186,7 @@ class PeerReplicator:
         return PeerStatus(self._server, match, after, *told, heart.peer, heart.round_trip)
 
     def reach(self) -> Reach:
-        """Return how far the peer has got, a large message that is on its way included."""
+        """Return how much the peer has received, including part of a message still in flight."""
         match, sending, window = self._progress.match_index, self.sender.transfer, self._window
         if sending is not None:
             return Reach(match, sending.since, self._links.runtime.monotonic() - sending.since)
@@ -181,7 +198,7 @@ class PeerReplicator:
             return PeerState.SNAPSHOT
         return PeerState.PIPELINING if self._window and not self._broken else PeerState.PROBING
 
-    # ---- repl thread ----
+    # ---- replication thread ----
 
     def _run(self) -> None:
         try:
@@ -194,7 +211,7 @@ class PeerReplicator:
             self._leave_pipeline()
 
     def _wait(self) -> bool:
-        """Wait until there is something to send, or to tell; False to end."""
+        """Wait until a request should be sent. Return False if the thread should exit."""
         links = self._links
         pause = random_timeout(links.runtime, links.config.commit_timeout)
         with self._lock:
@@ -203,9 +220,11 @@ class PeerReplicator:
                     return False
                 window = self._window
                 if window is None or self._broken:
-                    # The first break costs no wait.
+                    # Retry immediately after the first pipeline failure, and back off after further
+                    # ones.
                     return self._failures <= self._broken or self._wait_backoff()
-                # A peer that knows everything is told now and then: it may have restarted since.
+                # Even an up-to-date peer gets the commit index periodically, because it may have
+                # restarted.
                 self._is_idle = self._progress.knows_committed(links.log.last_index())
                 period = max(pause, links.config.heartbeat_timeout) if self._is_idle else pause
                 remaining = window.sent_at + period - links.runtime.monotonic()
@@ -218,7 +237,10 @@ class PeerReplicator:
             return False
 
     def _wait_backoff(self) -> bool:
-        """Wait after failures; an answered heartbeat sets `_failures` to 0 and ends it."""
+        """Wait out the backoff delay. Return False if the replicator was stopped.
+
+        A successful heartbeat resets `_failures`, which ends the wait early.
+        """
         delay = backoff(_BACKOFF_BASE, self._failures, _BACKOFF_CAP)
         deadline = Deadline(self._links.runtime, delay)
         while not self._stopped.is_set() and self._failures and not deadline.is_over():
@@ -232,7 +254,7 @@ class PeerReplicator:
         return self._progress.knows_committed(upto) or deadline.is_over()
 
     def _advance(self) -> None:
-        """Do one step; what goes wrong is counted, and the next step waits longer."""
+        """Send the next request, probe or snapshot. A failure increases the backoff."""
         try:
             if self._state() is PeerState.PIPELINING:
                 self._send_next()
@@ -242,7 +264,7 @@ class PeerReplicator:
         except LogCompactedError:
             self._try_snapshot()
         except RaftInternalError:
-            raise  # of this node, not of the peer: it must stop
+            raise  # a fault of this node, not of the peer, so the node must halt
         except (RaftError, OSError) as error:
             if isinstance(error, LogCorruptError):
                 self._links.post(LogCorrupted(error))
@@ -258,10 +280,10 @@ class PeerReplicator:
                 "replication failed peer=%s failures=%d error=%s", self._server.id, failures, error
             )
 
-    # ---- finding where the logs agree ----
+    # ---- probing for the last matching entry ----
 
     def _probe(self) -> None:
-        """Ask with an empty request whether the logs agree up to next_index - 1 (§5.3)."""
+        """Send an empty request to check whether the logs match at `next_index - 1` (§5.3)."""
         links = self._links
         with self._lock:
             self._broken = False
@@ -276,9 +298,11 @@ class PeerReplicator:
             return
         self.heart.touch(answer.header, began)
         if not answer.success:
-            # Without entries before: it holds a restore that was lost (departure 19).
+            # A peer that rejects a probe at index 0 holds a user restore that was never committed.
+            # Only a snapshot can replace that.
             return self._refused(answer) if request.prev_log_index else self._try_snapshot()
-        # Failures count until entries are accepted: a peer may fail on these alone.
+        # Do not reset `_failures` yet: a peer may accept empty probes but fail on requests with
+        # entries.
         self._matched(request.prev_log_index, answer.header, request.leader_commit)
         self.heart.end_backoff()
         self._enter_pipeline(server)
@@ -303,7 +327,7 @@ class PeerReplicator:
         self._stopped.set()
         return True
 
-    # ---- the pipeline: repl sends, pipe receives ----
+    # ---- pipelining ----
 
     def _enter_pipeline(self, server: Server) -> None:
         links = self._links
@@ -315,11 +339,11 @@ class PeerReplicator:
         try:
             links.threads.spawn(f"pipe-{server.id}", lambda: self._receive(window))
         except NoThreadError:
-            self._break(window)  # nobody would hear its answers
+            self._break(window)  # without a receiver thread, responses would never be read
             raise
 
     def _leave_pipeline(self) -> None:
-        """Tear the window down; what was not acknowledged will be sent again."""
+        """Close the pipeline. Unacknowledged entries will be sent again."""
         with self._lock:
             window, self._window = self._window, None
             if window is not None:
@@ -328,9 +352,10 @@ class PeerReplicator:
             window.pipeline.close()
 
     def _claim(self) -> Window | None:
-        """Take on the next request. None if another thread sends, or the window is full.
+        """Claim the right to send the next request, and return the window to send it on.
 
-        Either that thread or `pipe` sends what is new, for `_kicked` stays True.
+        Return None if there is no usable pipeline, another thread is sending, or the window is
+        full. `_kicked` then stays set, so another thread sends the new entries later.
         """
         with self._lock:
             window = self._window
@@ -342,7 +367,7 @@ class PeerReplicator:
             return window
 
     def _release(self, window: Window, *, is_sent: bool) -> None:
-        """Let others send; wake repl if it has to send this one."""
+        """Release the right to send. If nothing was sent, wake the replication thread to send."""
         with self._lock:
             window.is_sending = False
             if not is_sent:
@@ -350,7 +375,10 @@ class PeerReplicator:
                 self._changed.notify_all()
 
     def _send_next(self) -> None:
-        """Send what comes next, or an empty request that tells the commit index; repl."""
+        """Send the next entries, or an empty request that carries the commit index.
+
+        Runs on the replication thread, and may block.
+        """
         if window := self._claim():
             try:
                 self._send(window, _request(self._links, self._progress.next_index))
@@ -358,7 +386,10 @@ class PeerReplicator:
                 self._release(window, is_sent=True)
 
     def _send_here(self) -> None:
-        """Send what is new on the calling thread if that takes no waiting; else repl does."""
+        """Send new entries on the calling thread if that cannot block.
+
+        Otherwise, leave them to the replication thread.
+        """
         is_sent = True
         while is_sent and self._kicked and (window := self._claim()):
             is_sent = False
@@ -369,7 +400,7 @@ class PeerReplicator:
                         self._send(window, request)
                         is_sent = True
             except SupersededError:
-                pass  # repl finds the same, and ends
+                pass  # the replication thread will get the same error and exit
             except (RaftError, OSError) as error:
                 self._failed(error)
             finally:
@@ -381,7 +412,9 @@ class PeerReplicator:
             if window is not self._window or self._broken:
                 return
             if self._is_idle:
-                self._changed.notify_all()  # repl has to tell the peer when this is committed
+                # Wake the idle replication thread, which must send the commit index once these
+                # entries commit.
+                self._changed.notify_all()
             window.unanswered.append(Sent(last, window.sent_at, request))
             self._progress.next_index = last + 1
             if last < self._links.log.last_index():
@@ -393,7 +426,7 @@ class PeerReplicator:
             raise
 
     def _receive(self, window: Window) -> None:
-        """Run the loop of the pipe thread: take answers in order until the pipeline is left."""
+        """Run the receiver thread: handle responses in order until the pipeline is closed."""
         now, limit = self._links.runtime.monotonic, self._links.config.disk_stall_timeout
         while self._window is window:
             try:
@@ -402,14 +435,14 @@ class PeerReplicator:
                     return
             except (RaftError, OSError) as error:
                 if isinstance(error, RPCTimeoutError) and window.patience(now(), limit) > 0.0:
-                    continue  # the wait began before the oldest request left
+                    continue  # the oldest request was sent during the wait, and has time left
                 if self._break(window):
                     self._failed(error)
                 return
             self._send_here()
 
     def _take_answer(self, window: Window, answer: AppendEntriesResponse) -> bool:
-        """Note an answer; False when it ends the pipeline."""
+        """Handle one pipelined response. Return False if the pipeline must be closed."""
         if self._is_newer_term(answer.term, answer.header):
             self._break(window)
             return False
@@ -433,14 +466,17 @@ class PeerReplicator:
         return answer.success
 
     def _peer_is_back(self) -> None:
-        """Departure 12: what waits, or hangs on an old connection, starts over at once."""
+        """Restart replication immediately, because heartbeats to the peer succeed again.
+
+        This ends the backoff, and aborts any request that is stuck on the old connection.
+        """
         window = self._window
         self.probe_again()
         if window is not None:
             window.pipeline.close()
 
     def _break(self, window: Window) -> bool:
-        """Mark a pipeline as useless; True if it was the one in use."""
+        """Mark a pipeline as broken. Return True if it is current and the replicator is running."""
         with self._lock:
             if self._window is not window:
                 return False
@@ -451,7 +487,7 @@ class PeerReplicator:
     # ---- snapshots ----
 
     def _try_snapshot(self) -> None:
-        """Send the newest snapshot; the peer goes on behind it."""
+        """Send the newest snapshot, and on success continue with the entries after it."""
         self._leave_pipeline()
         began = self._links.runtime.monotonic()
         try:
@@ -475,14 +511,16 @@ def _measure(links: Links, server: Server, began: float, count: int) -> None:
 
 
 def _is_told(count: int) -> bool:
-    """Tell whether the log mentions a fault that has come so often."""
+    """Return True if the `count`th occurrence of a failure should be logged."""
     return count in (1, 10, 100) or count % 1000 == 0
 
 
 def _request(links: Links, next_index: int, *, is_empty: bool = False) -> AppendEntriesRequest:
-    """Build a request with what comes next, as much as one may have.
+    """Build an AppendEntries request starting at `next_index`, as large as the limits allow.
 
-    An entry of a later term ends this replicator (law 4).
+    Raises:
+        SupersededError: the log has an entry of a later term, so this leadership has ended and the
+            replicator must stop.
     """
     config, log = links.config, links.log
     prev_index = next_index - 1

@@ -1,4 +1,4 @@
-"""The newest snapshot on its way to one peer (§7), and how far it has got."""
+"""Sends the leader's newest snapshot to one peer (§7), and tracks the transfer's progress."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from raft.types import NO_INDEX, Server, SnapshotMeta
 
 
 class SupersededError(Exception):
-    """Log or snapshot hold what is of a later term: this leadership is over (law 4)."""
+    """The log or the snapshot has an entry of a later term, so this leadership has ended."""
 
 
 class Transfer(NamedTuple):
-    """A snapshot on its way."""
+    """A snapshot transfer in progress."""
 
     since: float
-    end: int = NO_INDEX  # the last entry that it covers
+    end: int = NO_INDEX  # index of the last entry that the snapshot covers
     size: int = 0
-    reader: CountingReader | None = None  # once it is open
+    reader: CountingReader | None = None  # None until the snapshot has been opened
 
     def __str__(self) -> str:
         sent = self.reader.count() if self.reader is not None else 0
@@ -33,14 +33,18 @@ class Transfer(NamedTuple):
 
 
 class SnapshotSender:
-    """Sends snapshots to one peer on its repl thread; any thread may look at `transfer`."""
+    """Sends snapshots to one peer on its replication thread. Any thread may read `transfer`."""
 
     def __init__(self, links: Links) -> None:
         self._links = links
         self.transfer: Transfer | None = None
 
     def send(self, server: Server, stopped: Event) -> tuple[SnapshotMeta, InstallSnapshotResponse]:
-        """Send the newest snapshot, at the configured rate, until `stopped` is set."""
+        """Send the newest snapshot, and return its metadata and the peer's response.
+
+        Blocks for the whole transfer, which is limited to `snapshot_send_rate`. Setting `stopped`
+        aborts it.
+        """
         self.transfer = Transfer(self._links.runtime.monotonic())
         try:
             return self._send(server, stopped, self.transfer.since)
@@ -86,9 +90,10 @@ class SnapshotSender:
 
 
 def _open_newest_snapshot(links: Links) -> tuple[SnapshotMeta, SnapshotReader]:
-    """Open the newest snapshot that can be read, and that this node has gone on from itself.
+    """Open the newest readable snapshot that this node has itself adopted.
 
-    One that was only just stored may be refused yet.
+    A snapshot that is stored but not yet adopted is skipped, because this node may still reject it.
+    If none can be opened, request a new snapshot and raise `SnapshotError`.
     """
     for meta in links.snapshots.list():
         if meta.index > links.log.boundary().index or not is_usable(meta, links.log):
