@@ -1,13 +1,15 @@
-"""The thread that sends commands to the leader for callers on a server that does not lead.
+"""Forwards commands from a follower's callers to the leader, on a dedicated thread.
 
-It sends what waits in one request, and the next one after the answer. The leader answers as soon as
-it has put the commands into its log. The rest is up to `engine/fsm/forwarded_calls.py`.
+The thread sends the waiting commands in one request, and waits for the response before it sends the
+next. The leader responds as soon as it has appended the commands. `engine/fsm/forwarded_calls.py`
+delivers the results.
 
-If the state machine applies each command once (`raft.sessions`), a command is sent again until it
-has an answer. Otherwise only if it certainly has no effect.
+If the state machine applies commands exactly once (`raft.sessions`), a command is resent until it
+has a result. Otherwise it is resent only if it certainly had no effect.
 
-With such a state machine the leader's own callers take this way, too, so that there is only one.
-So do clients of other processes, always. On the leader their commands need no thread to get there.
+With an exactly-once state machine, the leader's own callers also use the forwarder, so that there
+is a single code path. Clients in other processes always use it. On the leader, their commands
+bypass the forwarder thread.
 """
 
 from __future__ import annotations
@@ -35,42 +37,49 @@ from raft.messages import ForwardRequest, ForwardResponse, Response
 from raft.sessions import extend, name_in_log
 from raft.util.lockfree import take_out
 
-MOST_COMMANDS = 512  # in one request
-_ID_BYTES = 8  # of chance, for all calls of one node; a number follows
-_PAUSE = 0.02  # seconds before a command that was not taken is sent again,
-_ASIDE = 0.1  # and before one that was refused by its own fault
+MOST_COMMANDS = 512  # maximum commands per forwarding request
+# Random bytes in the prefix that all call IDs of this node share. A counter follows the prefix.
+_ID_BYTES = 8
+_PAUSE = 0.02  # seconds before resending a command that the leader did not accept
+_ASIDE = 0.1  # seconds before resending a command that itself caused a rejection
 _NO_SESSIONS = "the state machine of the node is not in raft.sessions.ExactlyOnce"
-_DOUBT = 5  # election timeouts; until then a command shows up, or its outcome stays unknown
+# Election timeouts to wait for a possibly delivered command to appear in the log, before its
+# outcome is reported as unknown.
+_DOUBT = 5
 
 
 class Numbered(NamedTuple):
-    """Where in a session a client has put its command; see `raft.sessions`."""
+    """The session and sequence number that a client assigned to a command (see `raft.sessions`)."""
 
     text: bytes
     is_in_doubt: bool = False
-    """May it have taken effect, by a process of this node that has gone?"""
+    """True if the command may have taken effect already, through an earlier process of this node.
+    """
     is_told: bool = False
-    """Does the client want to hear when its session is forgotten?"""
+    """True if the client wants to be notified when the state machine has dropped its session."""
 
 
 class Forwarder:
-    """Sends the calls of one node, on a thread of its own. Any thread calls."""
+    """Forwards one node's commands to the leader from a dedicated thread. Thread-safe."""
 
     def __init__(self, world: World, line: Line, lifetime: float | None = None) -> None:
-        """Take the lifetime of sessions, None if commands are not applied exactly once."""
+        """`lifetime` is the session lifetime, or None if commands are not applied exactly once."""
         self._runtime, self._config = runtime, config = world.runtime, world.config
         self._line = line
-        name = name_in_log(config.local_id)  # the leader looks at it
+        name = name_in_log(config.local_id)  # the leader checks this name against the sender
         self._prefix = b"call/" + name + b"/" + runtime.random_bytes(_ID_BYTES)
         self._numbers = count(1)
         self._queue: deque[Call] = deque()
-        # Refused by their own fault, which may end: a setting, a program that is too old somewhere.
+        # Commands that themselves caused a rejection. They are retried later, because the cause may
+        # be temporary, such as a setting or a server that needs an upgrade.
         self._aside: deque[Call] = deque()
         self._aside_until = 0.0
-        self._doubts: deque[tuple[float, Call]] = deque()  # sent, perhaps taken
+        # Commands that the leader may or may not have received, each with the time at which to give
+        # up.
+        self._doubts: deque[tuple[float, Call]] = deque()
         self._news = runtime.gate()
-        self._has_returned = False  # has a command come back that a leader had taken?
-        self._pause = runtime.gate()  # opened at the end alone
+        self._has_returned = False  # True if a command that a leader had accepted was queued again
+        self._pause = runtime.gate()  # an interruptible sleep: only `stop` opens this gate
         self._stopped = False
         self.calls = ForwardedCalls(self._send_again)
         self._session = (
@@ -80,7 +89,7 @@ class Forwarder:
         )
 
     def is_exactly_once(self) -> bool:
-        """Tell whether a command may be sent again although it may have taken effect."""
+        """Return True if it is safe to resend a command that may already have taken effect."""
         return self._session is not None
 
     def begin(
@@ -92,10 +101,11 @@ class Forwarder:
         place: Numbered | None = None,
         together: deque[Call] | None = None,
     ) -> Call:
-        """Have a command sent to the leader; the future gets what this node's FSM answers.
+        """Queue a command for the leader. `future` gets the result from this node's FSM.
 
-        Who waits for it must end the call by `give_up` or `calls.drop`. If there is a queue of what
-        leaves `together`, it may stand there, for `send`.
+        A caller that stops waiting must end the call with `give_up` or `calls.drop`. If `together`
+        is given, the call may be added to that batch instead of the queue, and the caller must then
+        pass the batch to `send`.
         """
         if place is not None and self._session is None:
             raise InvalidConfigError(_NO_SESSIONS)
@@ -117,12 +127,12 @@ class Forwarder:
         return call
 
     def send(self, together: deque[Call]) -> None:
-        """Send commands that were begun together: without the thread if this node leads.
+        """Send a batch of calls collected by `begin`, on the calling thread if this node leads.
 
-        Never waits. The calling thread is one of the node's, and holds no lock.
+        Never blocks. Must be called on one of the node's threads, with no lock held.
         """
         while together:
-            # Who came first is sent first.
+            # Preserve the order of commands: send inline only if none are queued already.
             may_go = not self._queue and self._line.is_here()
             if may_go and (batch := self._claim(together)):
                 self._line.ask_here(self._request(batch), partial(self._answered_here, batch))
@@ -135,16 +145,16 @@ class Forwarder:
     ) -> None:
         is_taken = self._settle(batch, cast(ForwardResponse, answer) if error is None else error)
         if self._doubts or not is_taken:
-            self._news.open()  # the thread looks after them
+            self._news.open()  # the forwarder thread handles retries and unknown outcomes
 
     def place_of_opening(self) -> Numbered:
-        """Return the place of a command that opens a session for a client."""
+        """Return the session header for a command that opens a new session for a client."""
         if self._session is None:
             raise InvalidConfigError(_NO_SESSIONS)
         return Numbered(self._session.new_place())
 
     def give_up(self, call: Call) -> None:
-        """Answer a call whose time is over, unless it has an answer."""
+        """Fail a call that has timed out, unless it already has a result."""
         if call.withdraw():
             refusal = call.refusal if self._session is None else self._session.refusal_of(call)
             error: RaftError = EnqueueTimeoutError(
@@ -156,31 +166,34 @@ class Forwarder:
         self.calls.drop(call)
 
     def _send_again(self, call: Call, refusal: str, is_in_doubt: bool) -> bool:
-        """Send a command again; return False if that might apply it twice."""
+        """Queue a command to be resent. Return False instead if it might be applied twice."""
         if is_in_doubt and self._session is None:
             return False
         if self._session is not None and not call.is_numbered:
             self._session.lose(call)
-        call.is_in_doubt |= is_in_doubt  # first: its caller may withdraw it at once
+        # Set this before the call is queued, because its caller may withdraw it immediately
+        # afterwards.
+        call.is_in_doubt |= is_in_doubt
         self._put_back(call, refusal, self._queue)
         self._has_returned = True
         self._news.open()
         return True
 
     def stop(self) -> None:
-        """End the thread soon; `calls.abandon` then answers those who wait."""
+        """Signal the forwarder thread to exit. `calls.abandon` then fails the pending calls."""
         self._stopped = True
         self._pause.open()
         self._news.open()
 
-    # ---- the thread ----
+    # ---- forwarder thread ----
 
     def run(self) -> None:
-        """Run the loop of the thread."""
+        """Run the forwarder thread's main loop until `stop` is called."""
         while not self._stopped:
             left = self._look_at_doubts()
             if self._has_returned:
-                # The same one may still be thought to lead, and would take it again and again.
+                # Pause to avoid a busy loop: the same server may still be considered the leader,
+                # and would accept the command again and again.
                 self._has_returned = False
                 self._pause.wait(_PAUSE)
             batch = self._take()
@@ -190,7 +203,7 @@ class Forwarder:
                 self._news.wait(_PAUSE)
 
     def _take(self) -> list[Call]:
-        """Claim what waits, or the command that must come first."""
+        """Claim the next batch of calls, or the session-opening command if that must go first."""
         if self._session is not None and self._is_wanted():
             opening = self._session.opening()
             if opening is not None:
@@ -200,37 +213,38 @@ class Forwarder:
         return self._claim(self._queue)
 
     def _claim(self, queue: deque[Call]) -> list[Call]:
-        """Claim as much as one request may have."""
+        """Claim as many calls from `queue` as fit in one request."""
         batch: list[Call] = []
         size = 0
         while queue and len(batch) < MOST_COMMANDS and size < self._config.max_append_bytes:
             call = queue.popleft()
             if not (call.claim() and self.calls.has(call)):
-                continue  # the caller has left
+                continue  # the caller has given up
             if self._session is not None and not self._session.admit(call):
                 call.release(call.refusal)
                 queue.appendleft(call)
-                break  # until there is a session
+                break  # the call must wait until a session is open
             batch.append(call)
             size += len(call.command)
         return batch
 
     def _is_wanted(self) -> bool:
-        """Tell whether a caller waits for a command to be sent."""
+        """Return True if a queued command still has a waiting caller. Discards abandoned calls."""
         while self._queue:
-            call = self._queue.popleft()  # first: the FSM thread may put another one before it
+            # Pop instead of peeking, because the FSM thread may insert another call at the front.
+            call = self._queue.popleft()
             if self.calls.has(call):
                 self._queue.appendleft(call)
                 return True
         return False
 
     def _put_back(self, call: Call, refusal: str, queue: deque[Call]) -> None:
-        """Have a command that was sent wait again, before all others of a queue."""
+        """Return a command that was sent to the front of `queue`, to be sent again."""
         if call.release(refusal) and not (self._session and self._session.is_opening(call)):
             queue.appendleft(call)
 
     def _forward(self, batch: list[Call]) -> bool:
-        """Send commands to the leader; False if they were not taken, and wait again."""
+        """Send a batch to the leader. Return False if the commands were requeued for a retry."""
         try:
             return self._settle(batch, self._line.forward(self._request(batch)))
         except (RaftError, OSError) as error:
@@ -240,8 +254,13 @@ class Forwarder:
         return ForwardRequest(self._line.header, tuple((call.id, call.command) for call in batch))
 
     def _settle(self, batch: list[Call], answer: ForwardResponse | Exception) -> bool:
-        """Do as the leader says; False if commands were not taken, and wait again. Any thread."""
-        at_fault: set[Call] = set()  # nobody else waits for these
+        """Handle the leader's response to a batch, or the error from sending it. Thread-safe.
+
+        Return False if the commands were requeued for a retry.
+        """
+        # Commands that caused the rejection. They are deferred so that they do not hold up the
+        # others.
+        at_fault: set[Call] = set()
         if isinstance(answer, ForwardResponse):
             if answer.first_index:
                 for index, call in enumerate(batch, answer.first_index):
@@ -251,7 +270,8 @@ class Forwarder:
             at_fault = {batch[place] for place in answer.refused if place < len(batch)}
         else:
             refusal = describe_error(answer)
-            if not isinstance(answer, PeerUnreachableError):  # else nothing was sent
+            # After any other error, the leader may have received the request.
+            if not isinstance(answer, PeerUnreachableError):
                 if self._session is None:
                     self._doubt(batch, refusal)
                     return True
@@ -262,20 +282,23 @@ class Forwarder:
         if at_fault:
             self._aside_until = self._runtime.monotonic() + _ASIDE
             if len(at_fault) < len(batch):
-                self._news.open()  # the others go at once
+                self._news.open()  # resend the rest of the batch immediately
         return False
 
-    # ---- commands of which nobody knows whether the leader has them ----
+    # ---- commands with an unknown outcome ----
 
     def _doubt(self, batch: list[Call], refusal: str) -> None:
-        """Wait for commands to show up in the log, for a while."""
+        """Give commands that the leader may have received a limited time to appear in the log."""
         until = self._runtime.monotonic() + _DOUBT * self._config.election_timeout
         for call in batch:
             call.refusal = refusal
             self._doubts.append((until, call))
 
     def _look_at_doubts(self) -> float | None:
-        """Give up those that did not show up; return the seconds until the next is due."""
+        """Fail the in-doubt commands that did not appear in the log in time.
+
+        Return the seconds until the next one expires, or None if there are no more.
+        """
         while self._doubts:
             until, call = self._doubts[0]
             if not call.future.done() and (left := until - self._runtime.monotonic()) > 0.0:

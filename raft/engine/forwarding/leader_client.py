@@ -1,4 +1,4 @@
-"""How a server that does not lead asks the one that does."""
+"""The client through which a node sends forwarded commands and read requests to the leader."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ Answer: TypeAlias = Callable[[Response | None, Exception | None], None]
 
 
 class Line:
-    """The way to the leader; it may be this node itself by now. Any thread.
+    """Sends requests to the current leader, which may be this node. Thread-safe.
 
-    Its methods raise `PeerUnreachableError` if nothing was sent, and other errors if the leader may
-    have got the question.
+    Methods raise `PeerUnreachableError` if nothing was sent. After any other error, the leader may
+    have received the request.
     """
 
     def __init__(
@@ -42,28 +42,32 @@ class Line:
         program: Program,
     ) -> None:
         self._runtime, self._config = world.runtime, world.config
-        # Looked at once: to ask a protocol takes as long as a fifth of a command.
+        # Check once: `isinstance` on a protocol costs about a fifth as much as a whole command.
         self._transport = transport if isinstance(transport, WithForwarding) else None
         self.header = header
         self._state = state
         self._deliver = deliver
         self._program = program
-        self.leader_said = RPCHeader()  # of itself, the latest one that this server has followed
+        # Header of the leader that this server most recently followed.
+        self.leader_said = RPCHeader()
 
     def is_possible(self) -> bool:
-        """Tell whether the transport can do this."""
+        """Return True if the transport supports forwarding."""
         return self._transport is not None
 
     def is_here(self) -> bool:
-        """Tell whether this node itself leads, as far as it knows."""
+        """Return True if this node believes that it is the leader."""
         return self._state.leader()[1] == self.header.id
 
     def ask_here(self, request: Request, answer: Answer) -> None:
-        """Have this node answer a request, perhaps on this thread; never waits for the answer."""
+        """Deliver a request to this node, without waiting for the response.
+
+        The request may be handled, and `answer` called, on the calling thread.
+        """
         self._deliver(RPC(request, answer, is_awaited=True))
 
     def forward(self, request: ForwardRequest) -> ForwardResponse:
-        """Have the leader take commands; never sent twice."""
+        """Send commands to the leader and return its response. Blocks, and never retries."""
         address, leader_id = self._leader()
         if leader_id == self.header.id:
             return cast(ForwardResponse, self._ask_here(request))
@@ -72,7 +76,11 @@ class Line:
         return self._way().forward(leader_id, address, request, self._config.election_timeout)
 
     def _refuse_for(self, leader_id: str, request: ForwardRequest) -> ForwardResponse | None:
-        """Refuse what is new of the shared parts for a leader of an early release: it takes all."""
+        """Reject commands locally if they need a `raft.shared` version that the leader may lack.
+
+        A leader from an old release reports no versions and accepts every command, so the follower
+        must check on its behalf. Return None if the request may be sent.
+        """
         said, program = self.leader_said, self._program
         if program.parts is None or (said.id == leader_id and said.versions):
             return None
@@ -86,7 +94,7 @@ class Line:
         return ForwardResponse(said, 0, 0, reason, places)
 
     def read_index(self) -> ReadIndexResponse:
-        """Ask how far this server must have applied to be read as of now."""
+        """Ask the leader for the index that this server must apply before a linearizable read."""
         address, leader_id = self._leader()
         request = ReadIndexRequest(self.header)
         if leader_id == self.header.id:

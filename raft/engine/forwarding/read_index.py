@@ -1,7 +1,7 @@
-"""Reads on a server that does not lead (thesis 6.4): nothing older than the question is shown.
+"""Linearizable reads on followers, using the read index protocol (thesis 6.4).
 
-The leader says how far it has committed, once a quorum has confirmed that it leads. When this
-server's own state machine has come that far, it may be read.
+The leader returns its commit index once a quorum has confirmed its leadership. The local state
+machine may be read as soon as it has applied that index.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from raft.futures import IndexFuture
 from raft.runtime import Deadline
 from raft.util.lockfree import take_out
 
-_PATIENCE = 5  # election timeouts, of readers that have no timeout of their own
-_PAUSE = 0.02  # seconds before the leader is asked again
+_PATIENCE = 5  # timeout for reads that have no deadline, in election timeouts
+_PAUSE = 0.02  # seconds between attempts to get a read index from the leader
 
 
 class FollowerReads:
-    """Asks the leader for all readers of one node that wait, on a thread of its own."""
+    """Requests one read index from the leader for all waiting readers, on a dedicated thread."""
 
     def __init__(self, world: World, line: Line, tell: Callable[[ReadConfirmed], None]) -> None:
         self._runtime = runtime = world.runtime
@@ -34,7 +34,10 @@ class FollowerReads:
         self._stopped = False
 
     def add(self, future: IndexFuture[int], deadline: Deadline) -> None:
-        """Answer once the state machine may be read, or fail at the deadline; any thread."""
+        """Complete `future` once the state machine is safe to read. Thread-safe.
+
+        The future fails if no leader has provided a read index by `deadline`.
+        """
         if deadline.at is None:
             deadline = Deadline(self._runtime, self._patience)
         self._readers.append((deadline, future))
@@ -43,14 +46,16 @@ class FollowerReads:
             self._end()
 
     def stop(self) -> None:
-        """End the thread soon."""
+        """Signal the read thread to exit, without waiting for it."""
         self._stopped = True
         self._news.open()
 
     def run(self) -> None:
-        """Run the loop of the thread."""
+        """Run the read thread's main loop until `stop` is called."""
         while not self._stopped:
-            readers = take_out(self._readers)  # first: who comes later is not confirmed by this
+            # Collect the readers before sending the request: it does not confirm readers that
+            # arrive later.
+            readers = take_out(self._readers)
             if not readers:
                 self._news.wait()
             elif not self._ask(readers):
@@ -58,7 +63,10 @@ class FollowerReads:
         self._end()
 
     def _ask(self, readers: list[tuple[Deadline, IndexFuture[int]]]) -> bool:
-        """Ask the leader; False if it has no answer, and some readers wait for the next try."""
+        """Request a read index for `readers`, and return True on success.
+
+        On failure, fail the readers whose deadline has passed and requeue the others.
+        """
         try:
             answer = self._line.read_index()
             index, refusal = answer.index, answer.reason
