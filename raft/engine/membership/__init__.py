@@ -1,1 +1,1 @@
-"""The members of the cluster, and which servers this one believes."""
+"""Cluster membership: the latest and the committed configuration, and changes to them."""

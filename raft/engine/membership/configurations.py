@@ -1,4 +1,8 @@
-"""Who belongs to the cluster: one change at a time (§4.1), in force as soon as it is appended."""
+"""Cluster configurations and single-server membership changes (thesis 4.1).
+
+Only one change may be in progress at a time. A configuration takes effect as soon as its entry is
+appended.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +35,14 @@ STAGING = ServerSuffrage.STAGING
 
 
 def configuration_of(log: Log) -> Configuration | None:
-    """Return the configuration that an entry holds, None for any other entry.
+    """Return the configuration in a log entry, or None if it is not a configuration entry.
 
-    Raises `UnsupportedProtocolError` for the lists of addresses that protocol versions below 3
-    wrote instead: they name no ids.
+    Raises:
+        UnsupportedProtocolError: the entry is a peer list from a protocol version below 3. Such
+            lists contain addresses but no server IDs.
     """
     if log.type is LogType.COMMAND:
-        return None  # as almost all: comparing enums takes long
+        return None  # fast path for the common case, because comparing enums is slow
     if log.type in (LogType.ADD_PEER_DEPRECATED, LogType.REMOVE_PEER_DEPRECATED):
         raise UnsupportedProtocolError(
             f"entry {log.index} lists peers as protocol versions below 3 did. Upgrade the"
@@ -54,11 +59,13 @@ def next_configuration(
     address: ServerAddress = "",
     prev_index: int = NO_INDEX,
 ) -> Configuration:
-    """Return the configuration after one change; a change without effect returns an equal one.
+    """Return the configuration that results from applying one change to `current`.
+
+    A change that has no effect returns an equal configuration.
 
     Raises:
-        ConfigurationChangedError: `prev_index` is given and not the current one.
-        InvalidConfigurationError: the result could not work, as without any voter.
+        ConfigurationChangedError: `prev_index` is given and differs from `current_index`.
+        InvalidConfigurationError: the result is invalid, for example because it has no voter.
     """
     if prev_index > NO_INDEX and prev_index != current_index:
         raise ConfigurationChangedError(
@@ -69,7 +76,8 @@ def next_configuration(
     try:
         check_configuration(changed)
         if kind in (ChangeKind.ADD_VOTER, ChangeKind.ADD_NONVOTER):
-            check_address(address)  # of the others it is too late to complain
+            # Check only the new address: it is too late to reject those of existing members.
+            check_address(address)
     except ValueError as exc:
         raise InvalidConfigurationError(str(exc)) from exc
     return changed
@@ -98,7 +106,8 @@ def _changed_server(server: Server, kind: ChangeKind, address: ServerAddress) ->
     if kind is ChangeKind.ADD_VOTER:
         return Server(server.id, address, VOTER)
     if kind is ChangeKind.ADD_NONVOTER:
-        return replace(server, address=address)  # a voter stays one: demoting is another change
+        # An existing voter keeps its vote. Demotion is a separate kind of change.
+        return replace(server, address=address)
     if kind is ChangeKind.DEMOTE_VOTER:
         return replace(server, suffrage=NONVOTER)
     if server.suffrage is STAGING:  # PROMOTE
@@ -107,7 +116,7 @@ def _changed_server(server: Server, kind: ChangeKind, address: ServerAddress) ->
 
 
 class Membership:
-    """The committed and the latest configuration. Owned by the main thread.
+    """The committed and the latest cluster configuration. Owned by the main thread.
 
     Invariants: `committed_index <= latest_index`, and at most one configuration is uncommitted.
     """
@@ -117,10 +126,11 @@ class Membership:
         self.committed_index = NO_INDEX
         self.latest = EMPTY_CONFIGURATION
         self.latest_index = NO_INDEX
-        self._voting_since: dict[ServerID, int] = {}  # which configuration gave a member its vote
+        # For each server, the index of the configuration that last made it a voter.
+        self._voting_since: dict[ServerID, int] = {}
 
     def voting_since(self, server_id: ServerID) -> int:
-        """Return the configuration that gave a member its vote last; 0 if that is compacted."""
+        """Return the index of the entry that last made a server a voter, or 0 if compacted."""
         return self._voting_since.get(server_id, NO_INDEX)
 
     def _take(self, index: int, configuration: Configuration) -> None:
@@ -130,49 +140,52 @@ class Membership:
         self.latest, self.latest_index = configuration, index
 
     def is_stable(self) -> bool:
-        """Tell whether the latest configuration is committed."""
+        """Return True if the latest configuration is committed."""
         return self.latest_index == self.committed_index
 
     def may_lead(self, server_id: ServerID) -> bool:
-        """Tell whether a server may campaign: as long as its removal is not committed, too.
+        """Return True if a server is a voter in the latest or the committed configuration.
 
-        It may be the only one left that has the entry and can bring it about (thesis 4.2.2).
+        A server may campaign until its removal is committed, because it may be the only one left
+        that has the entry and can commit it (thesis 4.2.2).
         """
         return self.latest.has_vote(server_id) or self.committed.has_vote(server_id)
 
     def leaders(self) -> tuple[ServerID, ...]:
-        """Return all servers that may lead."""
+        """Return the IDs of all servers that are eligible to become leader."""
         voters = (*self.latest.voters(), *self.committed.voters())
         return tuple(dict.fromkeys([server.id for server in voters]))
 
     def append(self, index: int, configuration: Configuration) -> None:
-        """Take over a configuration just stored; the one before it must have been committed.
+        """Adopt a configuration that was just stored, and mark the previous one as committed.
 
-        A leader writes the next one only after the one before is committed.
+        This is safe because a leader appends a configuration only after the previous one is
+        committed.
         """
         self.committed, self.committed_index = self.latest, self.latest_index
         self._take(index, configuration)
 
     def append_own(self, index: int, configuration: Configuration) -> None:
-        """Take over a configuration that this leader appended."""
+        """Adopt a configuration that this node has appended as leader."""
         self._take(index, configuration)
 
     def commit(self, commit_index: int) -> bool:
-        """Note how far the log is committed; True when the latest configuration became so."""
+        """Apply a new commit index. Return True if it commits the latest configuration."""
         if self.is_stable() or commit_index < self.latest_index:
             return False
         self.committed, self.committed_index = self.latest, self.latest_index
         return True
 
     def truncate(self, first: int) -> None:
-        """Forget configurations of entries from `first` on; back to the committed one."""
+        """Revert to the committed configuration if truncating at `first` removes the latest one."""
         if first <= self.latest_index:
             self.latest, self.latest_index = self.committed, self.committed_index
 
     def restore(self, index: int, configuration: Configuration) -> None:
-        """Start from a snapshot's configuration; a later one in the log stays the latest.
+        """Adopt a snapshot's configuration as committed. A later one in the log stays the latest.
 
-        What is known to be committed later stays so: a new leader may send an old snapshot.
+        Do nothing if a later configuration is already committed, because a new leader may send an
+        old snapshot.
         """
         if index < self.committed_index:
             return
@@ -181,7 +194,7 @@ class Membership:
             self.latest, self.latest_index = configuration, index
 
     def reset(self, index: int, configuration: Configuration) -> None:
-        """Know nothing but a snapshot's configuration: the log was dropped."""
+        """Replace all state with a snapshot's configuration, after the log was discarded."""
         self._voting_since.clear()
         self.committed, self.committed_index = configuration, index
         self.latest, self.latest_index = configuration, index
