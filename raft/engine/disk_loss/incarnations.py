@@ -1,8 +1,8 @@
-"""What a server stores in order to detect lost and rolled-back disks.
+"""The state that a server stores in order to detect lost and rolled-back disks.
 
-- `Incarnations`: which data directory of each voter this server has counted on.
-- `Runs`: the epochs of its own data directory, which reveal a rollback.
-- `Told`: the commit floor, below which an emptied server grants no vote.
+`Incarnations` records which data directory of each voter this server has counted toward a quorum.
+`Runs` holds the epochs of the server's own data directory, which reveal a rollback. `Told` is the
+commit floor: a wiped server does not vote for a candidate whose log ends below it.
 """
 
 from __future__ import annotations
@@ -28,37 +28,42 @@ from raft.types import NO_ENTRY, NO_INDEX, NO_TERM, Configuration, EntryID, Log,
 INCARNATION_KEY = b"Incarnation"
 NOTES_KEY = b"Incarnations"
 
-_DISOWNED = "disowned"  # stands in a note instead of an incarnation
-_BYTES = 8  # of chance in an incarnation: two directories of one id never share one
-_PERIOD = 60.0  # seconds between two log records about one voter
+# Stored in place of the incarnation of a leader that contradicted this server's committed entries.
+_DISOWNED = "disowned"
+# Random bytes in an incarnation, enough that two data directories of one server never collide.
+_BYTES = 8
+_PERIOD = 60.0  # minimum seconds between log messages about the same replaced voter
 
 RUNS_KEY = b"Runs"
 COPY_KEY = b"IsCopy"
 
+# Random bytes in an epoch, below its sequence number.
 _CHANCE_BYTES = 4
-_EPOCHS_KEPT = 100  # runs; an older one is taken for ours
-_EPOCH_TIMEOUTS = 600  # election timeouts
+_EPOCHS_KEPT = 100  # number of epochs stored; an older epoch is assumed to be this server's own
+_EPOCH_TIMEOUTS = 600  # election timeouts after which a new epoch begins, if commands arrive
 
 TOLD_KEY = b"CommittedAsTold"
 
 
 def draw_incarnation(runtime: Runtime) -> str:
-    """Return an incarnation that no directory has had."""
+    """Return a new random incarnation."""
     return runtime.random_bytes(_BYTES).hex()
 
 
 def load_incarnation(stable: StableStore, runtime: Runtime) -> str:
-    """Return the incarnation of a data directory, drawn for a blank one: see `keep_incarnation`.
+    """Return the data directory's stored incarnation, or a new one if it has none.
 
-    A store that was written by an older version has none: it gets one now, and keeps its data.
+    `keep_incarnation` saves a new one. A store written by an older version has no incarnation
+    either. It gets one and keeps its data.
     """
     return read_value(stable, INCARNATION_KEY, bytes.decode, "") or draw_incarnation(runtime)
 
 
 def keep_incarnation(stable: StableStore, incarnation: str) -> None:
-    """Make an incarnation durable if it was drawn just now; before the node runs.
+    """Save the incarnation unless one is already stored. Call before the node starts.
 
-    Not before all else could be read: what a newer version has written stays as it is.
+    Call only after all other state has been read successfully, so that a store written by a newer
+    version is left unchanged.
     """
     try:
         stable.get(INCARNATION_KEY)
@@ -67,7 +72,7 @@ def keep_incarnation(stable: StableStore, incarnation: str) -> None:
 
 
 def forget_incarnations(stable: StableStore) -> None:
-    """Count on nobody any more: a recovery by hand has given the cluster new members."""
+    """Delete all incarnation records, after a manual recovery has replaced the membership."""
     stable.set(NOTES_KEY, dumps([]))
 
 
@@ -76,7 +81,7 @@ def _not_after(index: int, note: Note) -> Note:
 
 
 class Verdict(Enum):
-    """What a server makes of an incarnation."""
+    """The result of comparing a voter's incarnation with the recorded one."""
 
     KNOWN = "it is the one that was counted on"
     NEW = "none was counted on: it may be noted, and counts once that is durable"
@@ -84,22 +89,25 @@ class Verdict(Enum):
 
 
 class Incarnations:
-    """The notes of one server. Main thread only, but `notes`, which any thread may read.
+    """This server's records of the incarnation of each voter.
 
-    A voter that lost its disk and comes back empty, under its old id, has forgotten what it
-    acknowledged and whom it voted for: an acknowledged write can be lost by it. So each data
-    directory has an *incarnation*: random, made at the first start, kept in the stable store, and
-    named in the header of every message. A server notes the incarnation of each voter that it
-    counts on, durably and before it does. Another one under the same id counts for nothing, neither
-    for a vote nor for a match, a confirmation or the lease, until a configuration has removed the
-    id and added it again. It still gets the log.
+    Main thread only, except that any thread may read `notes`.
 
-    Leaders send their notes along, so that a server that has never heard the voter itself knows
-    them. An incarnation "" says nothing (another protocol, an older version): it counts.
+    A voter that loses its disk and returns under its old ID has forgotten its acknowledgements and
+    its votes, which can lose an acknowledged write. So each data directory has an *incarnation*: a
+    random value that is created at first start, kept in the stable store, and sent in every message
+    header. A server durably records a voter's incarnation before it counts that voter. A different
+    incarnation under the same ID does not count toward elections, commits, leadership confirmation
+    or the lease until the ID is removed from the configuration and added again. It still receives
+    the log.
 
-    A leader that contradicts what is committed here is *disowned*: it counts for nothing either,
-    and is not followed, whatever its incarnation (departure 3, conflicts in the log). Nobody tells
-    that to others. It may be this server that is wrong, and each can see for itself.
+    Leaders send their records to their peers, so that a server also knows about voters that it has
+    never heard from. An empty incarnation (from another protocol or an older version) carries no
+    information, and always counts.
+
+    A leader that contradicts this server's committed entries is *distrusted*: it is neither counted
+    nor followed, whatever its incarnation. That record is never sent to other servers, because this
+    server may be the one that is wrong, and each server can detect the conflict itself.
     """
 
     def __init__(
@@ -113,19 +121,20 @@ class Incarnations:
         self._stable = stable
         self._disk = disk
         self._membership = membership
-        self._planned: dict[ServerID, Note] = {}  # durable, or about to be
+        # All records, including those that are still waiting to be written.
+        self._planned: dict[ServerID, Note] = {}
         self._reports: dict[tuple[ServerID, str], Throttle] = {}
-        self.notes: tuple[Note, ...] = ()  # durable; replaced as a whole
+        self.notes: tuple[Note, ...] = ()  # the durable records; replaced atomically
 
     def load(self) -> None:
-        """Read the notes; before the node runs."""
+        """Load the incarnation records from the stable store. Call before the node starts."""
         self.notes = read_value(
             self._stable, NOTES_KEY, lambda data: unpack_notes(loads(data), "notes"), ()
         )
         self._planned = {note.server_id: note for note in self.notes}
 
     def verdict(self, server_id: ServerID, incarnation: str) -> Verdict:
-        """Return whether a server counts that has this incarnation."""
+        """Decide whether a server with this incarnation counts toward a quorum."""
         if not self.is_disowned(server_id):
             noted = self._noted(server_id)
             if not incarnation or (noted is not None and noted.incarnation == incarnation):
@@ -135,22 +144,25 @@ class Incarnations:
         return Verdict.ANOTHER
 
     def knows(self, server_id: ServerID) -> bool:
-        """Tell whether a server was counted on once, by this one or by one of its leaders."""
+        """Return True if this server or one of its leaders has a record for `server_id`."""
         return server_id in self._planned
 
     def is_disowned(self, server_id: ServerID) -> bool:
-        """Tell whether a server has led with another past, and was not added again since."""
+        """Return True if a server contradicted committed entries and was not re-added since."""
         note = self._planned.get(server_id)
         if note is None or note.incarnation != _DISOWNED:
             return False
         return note.since >= self._membership.voting_since(server_id)
 
     def disowned(self) -> list[ServerID]:
-        """Return all servers that are disowned."""
+        """Return the IDs of the servers that are distrusted for contradicting committed entries."""
         return [server_id for server_id in self._planned if self.is_disowned(server_id)]
 
     def _noted(self, server_id: ServerID) -> Note | None:
-        """Return the note on a voter; one of before it lost its vote, or was removed, is void."""
+        """Return a voter's durable incarnation record, or None.
+
+        A record from before the server was demoted or removed is ignored.
+        """
         members = self._membership
         has_vote = members.latest.has_vote(server_id)
         valid_from = members.voting_since(server_id) if has_vote else members.latest_index + 1
@@ -160,11 +172,12 @@ class Incarnations:
         return None
 
     def _is_everybody_needed(self) -> bool:
-        """Tell whether every quorum, now and before, has all voters, as with one or two of them.
+        """Return True if a quorum needs all voters, as it does with one or two voters.
 
-        Then every voter has every committed entry, and none is elected without the others. So a
-        voter that has lost data may count again at once. Each of two voters knows when a third one
-        is added: see `Commitment.add_third`.
+        This must hold for both the latest and the committed configuration. Then every voter has
+        every committed entry, and no leader is elected without all voters, so a voter that has lost
+        data may count again immediately. `Commitment.add_third` ensures that both of two voters
+        know when a third is added.
         """
         members = self._membership
         return all(
@@ -173,9 +186,10 @@ class Incarnations:
         )
 
     def told(self, leader: RPCHeader, run: int = 0) -> tuple[Note, ...]:
-        """Return what a leader tells the others: its notes, and that they count on itself.
+        """Return the incarnation records that a leader sends to its peers. Thread-safe.
 
-        Any thread. A server that was added while it led has heard nobody else.
+        They include a record of the leader itself, because a server added during its term has heard
+        from no other server that could provide one.
         """
         notes = [note for note in self.notes if note.incarnation != _DISOWNED]
         if leader.incarnation:
@@ -183,14 +197,18 @@ class Incarnations:
         return tuple(notes)
 
     def known_of(self, server_id: ServerID) -> tuple[Note, ...]:
-        """Return what a voter is to compare its data directory with, before it votes or leads."""
+        """Return the record to send to a voter, so that it can check itself for a rollback.
+
+        The voter does this check before it votes or leads. The result is empty if no epoch is
+        recorded for the voter.
+        """
         noted = self._noted(server_id)
         return (noted,) if noted is not None and noted.run else ()
 
-    # ---- noting: what these return writes, and is called on the disk thread ----
+    # ---- updating records: the returned callables write them, on the disk thread ----
 
     def plan(self, server_id: ServerID, incarnation: str) -> Callable[[], None]:
-        """Note a voter that is to be counted on from now on."""
+        """Record a voter's incarnation, and return the write that makes the record durable."""
         self._take([Note(server_id, incarnation, self._membership.latest_index)])
         return self._write(self._planned.values())
 
@@ -203,51 +221,57 @@ class Incarnations:
                 continue
             self._planned[note.server_id] = note._replace(has=NO_INDEX)
             for report in [each for each in self._reports if each[0] == note.server_id]:
-                del self._reports[report]  # it was about another directory
+                del self._reports[report]  # the report was about a different data directory
 
     def disown(self, server_id: ServerID) -> Callable[[], None]:
-        """Count on a leader no more: it contradicts what is committed here."""
+        """Distrust a leader that contradicts committed entries, and return the write to run."""
         return self.plan(server_id, _DISOWNED)
 
     def plan_learned(self, notes: Iterable[Note]) -> Callable[[], None] | None:
-        """Adopt those notes of a leader that are newer than ours; None if there are none."""
+        """Adopt the records that are newer than the local ones.
+
+        Return the write that makes them durable, or None if no record is newer.
+        """
         learned = [note for note in notes if self._is_news(note)]
         self._take(learned)
         return self._write(self._planned.values()) if learned else None
 
     def plan_forgetting(self) -> Callable[[], None]:
-        """Drop all notes: they are of an older copy."""
+        """Drop all records, which a rollback has outdated. Return the write that saves this."""
         self._planned = {}
         return self._write(())
 
     def forget_removed(self, committed: Configuration) -> None:
-        """Drop the notes on servers that are not members any more, whatever those say.
+        """Drop the records of servers that are not in the committed configuration.
 
-        If they are added again, they are other servers, and the entry that does it says which. A
-        note of one that lied may claim to be newer than that.
+        A server that is added again is a new server, whose incarnation is in the entry that adds
+        it. The old record is dropped whatever its index, because a record from a dishonest server
+        could claim to be newer than that entry.
         """
         self._forget(note for note in self.notes if committed.server(note.server_id) is None)
 
     def truncate(self, first: int) -> None:
-        """Take no note for newer than the log: entries from `first` on are gone, pins included.
+        """Cap each record's index below `first`, after the log was truncated from there.
 
-        Else it would outdo the note of a server that is added again at the same place.
+        The truncated entries and their pins are gone. A record that kept its index would override
+        the record of a server that is later added again at the same index.
         """
         if any(note.since >= first for note in self._planned.values()):
             older = partial(_not_after, first - 1)
             self._planned = {i: older(note) for i, note in self._planned.items()}
-            self.notes = tuple(map(older, self.notes))  # what is not durable yet must not count
+            # Do not copy from `_planned`: a record must not count before it is durable.
+            self.notes = tuple(map(older, self.notes))
             self._disk.submit("incarnations", self._write(self._planned.values()))
 
     def forget_disowned(self) -> None:
-        """Disown nobody any more: a snapshot has replaced the log that they contradicted.
+        """Stop distrusting leaders, after a snapshot replaced the log that they contradicted.
 
-        They may have been removed and added again in what it covers.
+        They may have been removed and added again in the entries that the snapshot covers.
         """
         self._forget(note for note in self.notes if note.incarnation == _DISOWNED)
 
     def _forget(self, notes: Iterable[Note]) -> None:
-        """Drop notes at once; the disk follows."""
+        """Drop records from memory immediately, and from disk asynchronously."""
         gone = [note for note in notes if self._planned.get(note.server_id) == note]
         for note in gone:
             del self._planned[note.server_id]
@@ -265,22 +289,23 @@ class Incarnations:
             return True
         if note.incarnation == own.incarnation:
             return note.run > own.run
-        # Where all agree, a copy counts again without another configuration (`Tally.is_unanimous`).
-        # It goes on behind the run that was known.
+        # After a unanimous election (`Tally.is_unanimous`), a rolled-back server counts again
+        # without a configuration change. Its new incarnation is recognized by a later epoch.
         return note.since == own.since and note.run > own.run
 
     def pin(self, incarnations: Mapping[ServerID, str]) -> bytes:
-        """Return the extensions of the entry that gives a server its vote: what will count.
+        """Encode incarnations as the extensions of the configuration entry that adds a voter.
 
-        So a server that knows of the vote knows the data directory, and no moment lies between.
+        Every server thus learns of a new voter and of its incarnation in one atomic step.
         """
         pins = [Note(i, each, NO_INDEX) for i, each in incarnations.items() if each]
         return dumps(pack_notes(pins)) if pins else b""
 
     def learn_pin(self, log: Log) -> None:
-        """Note what the entry of a configuration pins; it holds at once, as the entry is durable.
+        """Adopt the incarnations that a configuration entry pins.
 
-        It is written down for the time when the entry is compacted.
+        They take effect immediately, because the entry is durable. They are also written to the
+        stable store, so that they survive compaction of the entry.
         """
         try:
             pins = (
@@ -289,7 +314,7 @@ class Incarnations:
                 else ()
             )
         except ProtocolError:
-            return  # somebody else's
+            return  # the extensions hold something other than pins
         if learn := self.plan_learned(pin._replace(since=log.index) for pin in pins):
             self.notes = tuple(self._planned.values())
             self._disk.submit("incarnations", learn)
@@ -303,10 +328,13 @@ class Incarnations:
 
         return action
 
-    # ---- telling ----
+    # ---- reporting ----
 
     def report(self, server_id: ServerID, incarnation: str) -> None:
-        """Say that a voter has come back with another data directory, and what to do."""
+        """Report a voter that no longer counts, through a metric, an observation and the log.
+
+        The observation and the log message are rate-limited.
+        """
         count(self._world.metrics, "raft.voter.replaced")
         throttle = self._reports.setdefault(
             (server_id, incarnation), Throttle(self._world.runtime, _PERIOD)
@@ -333,7 +361,7 @@ class Incarnations:
         )
 
     def replaced(self) -> list[ServerID]:
-        """Return the voters that were reported and are not removed yet; any thread."""
+        """Return the IDs of reported voters that still do not count. Thread-safe."""
         return sorted(
             {
                 server_id
@@ -345,7 +373,7 @@ class Incarnations:
 
 
 def forget_copy(stable: StableStore) -> None:
-    """Take the directory for the right one from now on."""
+    """Clear the stored flag that marks the data directory as rolled back."""
     stable.set(COPY_KEY, b"")
 
 
@@ -354,44 +382,54 @@ def _number(run: int) -> int:
 
 
 class Runs:
-    """The latest runs of this data directory. Any thread may read what is durable.
+    """The recent epochs of this data directory. Any thread may read the durable state.
 
-    A server cannot see by itself that its disk was rolled back, but other servers remember what it
-    has told them. So it divides its life into *runs*, and leaders spread its latest run with their
-    notes. If others name a run that the directory does not know, the directory is an older copy.
+    A server cannot detect a rollback of its own disk, but its peers remember what it has reported.
+    So it divides its history into *epochs*, and leaders distribute its latest epoch in their
+    incarnation records. If a peer names an epoch that the data directory does not contain, the
+    directory was rolled back.
 
-    A run begins when a server has a leader, after a start or an election, and again every ten
-    minutes while commands come. It has a number that rises, so that others know the latest, and 32
-    bits of chance: a copy that restarts a few times would catch up with a number.
+    A new epoch begins when the server finds a leader after a start or an election, and every 600
+    election timeouts while commands arrive. An epoch consists of an increasing number, which lets
+    peers identify the latest one, and 32 random bits. Without those bits, a rolled-back server
+    could catch up with the number by restarting a few times.
     """
 
     def __init__(self, world: World, stable: StableStore, disk: Disk) -> None:
         self._world = world
         self._stable = stable
         self._disk = disk
-        self._runs: tuple[int, ...] = ()  # durable; replaced as a whole
-        self._began = NO_TERM, NO_INDEX, 0.0  # the latest: term, commit index and time
-        self.is_copy = False  # that was found out, and nobody counts on it yet
+        self._runs: tuple[int, ...] = ()  # the durable epochs, oldest first; replaced atomically
+        # Term, commit index and time at which the latest epoch began.
+        self._began = NO_TERM, NO_INDEX, 0.0
+        # True from the detection of a rollback until a peer accepts the new incarnation.
+        self.is_copy = False
 
     def load(self) -> None:
-        """Read the runs; before the node runs."""
+        """Load the epochs and the rollback flag. Call before the node starts."""
         self._runs = read_value(
             self._stable, RUNS_KEY, lambda data: tuple(map(int, loads(data))), ()
         )
         self.is_copy = read_value(self._stable, COPY_KEY, bool, False)
 
     def latest(self) -> int:
-        """Return the run that others may be told; 0 before the first."""
+        """Return the latest durable epoch, which may be reported to peers, or 0 if none exists."""
         return self._runs[-1] if self._runs else 0
 
     def lacks(self, run: int) -> bool:
-        """Tell whether a run that others name is one that this directory has not seen."""
+        """Return True if this data directory does not know an epoch that a peer has recorded.
+
+        An epoch that is older than all retained epochs is assumed to be known.
+        """
         runs = self._runs
         is_too_old = len(runs) == _EPOCHS_KEPT and _number(run) < _number(runs[0])
         return bool(run) and run not in runs and not is_too_old
 
     def keep_up(self, term: int, commit_index: int) -> None:
-        """Begin a run if one is due; main thread, while a leader is known. Nobody waits for it."""
+        """Begin a new epoch if one is due, without waiting for the write.
+
+        Called on the main thread while a leader is known.
+        """
         now, (of_term, of_commit, at) = self._world.runtime.monotonic(), self._began
         is_over = (
             commit_index > of_commit
@@ -401,7 +439,7 @@ class Runs:
             self._began = term, commit_index, now
             self._disk.submit("run", self._begin)
 
-    # ---- on the disk thread ----
+    # ---- disk thread ----
 
     def _begin(self, after: int = 0) -> None:
         number = _number(max(after, self.latest())) + 1
@@ -413,64 +451,71 @@ class Runs:
         self._runs = runs
 
     def note_copy(self, known: int) -> None:
-        """Remember to be a copy, and go on behind the run that others know."""
+        """Mark the directory as rolled back, and begin an epoch later than the `known` one."""
         self._stable.set(COPY_KEY, b"1")
         self.is_copy = True
         self._begin(known)
 
     def forget_copy(self) -> None:
-        """Clear the mark of an older copy."""
+        """Clear the flag that marks the data directory as rolled back."""
         forget_copy(self._stable)
         self.is_copy = False
 
 
 def forget_told(stable: StableStore) -> None:
-    """Forget it: a recovery by hand has decided anew what is committed."""
+    """Clear the stored commit floor, for example after a manual recovery redefined the commits."""
     stable.set(TOLD_KEY, encode_entry_id(NO_ENTRY))
 
 
 class Told:
-    """The highest index and the highest term of what was told to be committed. Main thread only.
+    """The commit floor: the highest index and term that leaders have reported as committed.
 
-    A server that was emptied, and added again under its id, has voted and acknowledged before. An
-    old member may not know that it was removed itself, and may still count on this server. If it
-    never counted it before, it cannot notice the new directory. But once the emptied server has
-    heard a leader, it knows more than its log shows. A server that may lead has everything that is
-    committed (leader completeness, 3.6.3), so its log ends no earlier, in index and in term.
+    A server that was wiped and added again under its old ID has forgotten its votes and
+    acknowledgements. A former member that is unaware of its own removal may still ask it for a
+    vote, and cannot notice the new incarnation if it never recorded the old one. But once the wiped
+    server has heard from a leader, it knows more than its log shows. A legitimate leader has every
+    committed entry (leader completeness, thesis 3.6.3), so a candidate's log must reach the floor
+    in both index and term.
 
-    Once the log of this server reaches that far, it speaks for itself, and what was told is
-    forgotten: a server that lied may have said anything.
+    Once this server's own log reaches the floor, the normal election restriction is sufficient. The
+    floor is then cleared, because a dishonest server could have reported any value.
+
+    Main thread only.
     """
 
     def __init__(self, stable: StableStore, raft_log: RaftLog) -> None:
         self._stable = stable
         self._raft_log = raft_log
-        self.upto = NO_ENTRY  # the highest term and the highest index: perhaps not of one entry
+        # The highest term and the highest index reported, which may belong to different entries.
+        self.upto = NO_ENTRY
         self._is_stored = False
 
     def load(self) -> None:
-        """Read what was stored; before the node runs."""
+        """Load the commit floor from the stable store. Call before the node starts."""
         self.upto = read_value(self._stable, TOLD_KEY, decode_entry_id, NO_ENTRY)
         self._is_stored = self.upto != NO_ENTRY
 
     def forget(self, write: Callable[[str, Callable[[], None]], None]) -> None:
-        """Forget it, as the log reaches as far by now; `write` has an action done on the disk."""
+        """Clear the commit floor, because the log has reached it.
+
+        `write` is called to run the update of the stable store, if one is needed.
+        """
         self.upto = NO_ENTRY
         if self._is_stored:
             self._is_stored = False
             write("committed as told", lambda: forget_told(self._stable))
 
     def hear_request(self, request: AppendEntriesRequest) -> Callable[[], None] | None:
-        """Take note of the commit index in a request; return what is to be stored, or None."""
+        """Raise the floor to a request's commit index. Return the write to run, or None."""
         is_committed = NO_INDEX < request.prev_log_index <= request.leader_commit
         term = request.prev_log_term if is_committed else NO_TERM
         return self.hear(EntryID(term, request.leader_commit))
 
     def hear(self, committed: EntryID) -> Callable[[], None] | None:
-        """Take note of a committed entry; return what is to be stored, or None.
+        """Raise the floor to a committed entry. Return the write to run, or None.
 
-        Stored is what a blank server hears: with the first entry it begins to have a log that
-        speaks for itself, and what comes later is a matter of one run.
+        The floor is saved only while the log is empty. Once the log has an entry, the election
+        restriction begins to apply, and further increases are kept in memory only.
         """
         upto = EntryID(max(self.upto.term, committed.term), max(self.upto.index, committed.index))
         if upto == self.upto:
@@ -482,11 +527,11 @@ class Told:
         return lambda: self._stable.set(TOLD_KEY, encode_entry_id(upto))
 
     def is_catching_up(self) -> bool:
-        """Tell whether this server was blank, and its own log would not get its vote yet."""
+        """Return True if this server started empty and its log has not reached the floor yet."""
         return self._is_stored and self.refusal(self._raft_log.last()) is not None
 
     def refusal(self, last: EntryID) -> str | None:
-        """Return why a log with this end cannot be a leader's, None if it can."""
+        """Return the reason to reject a candidate whose log ends at `last`, or None to allow it."""
         if last.term < self.upto.term or last.index < self.upto.index:
             return f"log ends before what is committed at index {self.upto.index}"
         return None

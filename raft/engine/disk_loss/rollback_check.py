@@ -1,4 +1,7 @@
-"""A server hears that its data directory is an older copy (departure 21). Main thread only."""
+"""Detects that this server's data directory was rolled back, from what its peers remember.
+
+Main thread only.
+"""
 
 from __future__ import annotations
 
@@ -10,26 +13,29 @@ from raft.messages import Note
 
 
 def hear_of_itself(core: Core, notes: Sequence[Note]) -> None:
-    """Compare this data directory with what another server has noted of it."""
+    """Check a peer's incarnation records for evidence that this server was rolled back."""
     for note in notes:
         if (note.server_id, note.incarnation) != (core.local_id, core.header.incarnation):
             continue
         if core.runs.lacks(note.run) or core.damage.last().index < note.has:
             be_copy(core, "it lacks what this server has said or acknowledged", note.run)
-        elif core.runs.is_copy:  # it is counted on with its new incarnation
+        elif core.runs.is_copy:  # the peer has accepted the new incarnation
             core.write("older copy", core.runs.forget_copy)
 
 
 def be_copy(core: Core, reason: str, known_run: int = 0) -> None:
-    """Take another incarnation: all treat this server as an emptied one, and it does not lead.
+    """Mark this data directory as rolled back, and switch to a new incarnation.
 
-    What it has noted of the others is as old: it must not refuse one that was added again since.
+    All peers then treat this server as one that was wiped, and it does not become leader. Its
+    incarnation records are outdated too. They are dropped so that it does not reject a voter that
+    has since been added again.
     """
     incarnation = draw_incarnation(core.runtime)
     forget_notes = core.incarnations.plan_forgetting()
 
     def begin_anew() -> None:
-        core.stable.set(INCARNATION_KEY, incarnation.encode())  # first: it never passes for whole
+        # Write the incarnation first, so that the directory cannot pass as intact after a crash.
+        core.stable.set(INCARNATION_KEY, incarnation.encode())
         forget_notes()
         core.runs.note_copy(known_run)
 

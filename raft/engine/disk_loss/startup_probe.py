@@ -1,7 +1,8 @@
-"""Whom a server asks after its start before it leads alone (departure 21, older copies).
+"""The startup check that keeps a rolled-back sole voter from leading on its own.
 
-Its data may be a copy of the time when it was the only voter, beside a cluster that has grown and
-goes on. So it asks all servers that `open_node` was given. Those may be off, or gone for good.
+The data directory may be a copy from when this server was the only voter, while the real cluster
+has since grown and is still running. So the server first queries all servers that were passed to
+`open_node`. It waits only for a limited time, because they may be down or permanently gone.
 """
 
 from __future__ import annotations
@@ -15,23 +16,27 @@ from raft.messages import RequestPreVoteRequest
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, NO_TERM, Server
 
-_PATIENCE = 10  # election timeouts
-NO_ROUND = 0  # these questions belong to no round of an election
+_PATIENCE = 10  # how long to wait for the other servers, in election timeouts
+NO_ROUND = 0  # round number for probe requests, which are not part of an election
 
 
 class Others:
-    """Those who have not answered one candidacy yet. Main thread only."""
+    """Queries the other configured servers before a sole voter elects itself.
+
+    One instance lasts for one candidacy. Main thread only.
+    """
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._until = Deadline(core.runtime, _PATIENCE * core.config.election_timeout)
         is_alone = not core.membership.latest.has_other_voter(core.local_id)
-        has_just_started = core.state.last_contact is None  # it has neither led nor followed
+        # True until the node first leads or follows.
+        has_just_started = core.state.last_contact is None
         if is_alone and has_just_started and isinstance(core.transport, WithPreVote):
             core.elections.unheard = tuple(i for i in core.given if i != core.local_id)
 
     def ask(self) -> bool:
-        """Ask those who have not answered; False if nobody is waited for any more."""
+        """Query the servers that have not responded. Return False if none is left to wait for."""
         core = self._core
         if core.elections.unheard and self._until.is_over():
             silent, core.elections.unheard = ", ".join(core.elections.unheard), ()
@@ -43,12 +48,12 @@ class Others:
         return bool(core.elections.unheard)
 
     def ask_again_at(self) -> float:
-        """Return when to ask once more."""
+        """Return the monotonic time at which to repeat the queries."""
         now, period = self._core.runtime.monotonic(), self._core.config.election_timeout
         return now + min(period, self._until.remaining() or 0.0)
 
     def hear(self, answer: VoteReceived) -> bool:
-        """Take an answer; tell whether that decides if this server may lead."""
+        """Handle a response. Return True if it settles whether this server may become leader."""
         core = self._core
         if answer.server_id not in core.elections.unheard or answer.members_index is None:
             return False

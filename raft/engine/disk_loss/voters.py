@@ -1,4 +1,4 @@
-"""Which data directory of each voter counts in one leadership (departure 21, emptied voters)."""
+"""The leader's side of disk-loss detection: decides which voters count toward a quorum."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from raft.types import NO_INDEX, Configuration, ServerID
 
 
 class Voters:
-    """What each peer answers from, and whether that counts. Main thread only.
+    """Tracks each peer's incarnation during one leadership term, and whether the peer counts.
 
-    Invariant: a voter whose incarnation is known counts only once the note on it is durable here.
+    Main thread only. Invariant: a voter that reports an incarnation counts toward a quorum only
+    once its incarnation record is durable on this server.
     """
 
     def __init__(
@@ -30,34 +31,38 @@ class Voters:
         self._look_at = core.runtime.monotonic() + core.config.heartbeat_timeout
         self._met: dict[ServerID, str] = {}
         self._counted: dict[ServerID, str] = {}
-        self.strangers: set[ServerID] = set()  # voters that do not count
+        self.strangers: set[ServerID] = set()  # voters that do not count toward a quorum
 
     def met(self, message: PeerMet) -> None:
-        """Decide about what a peer answers from; its reports so far wait for that."""
+        """Record the incarnation that a peer reported, and decide whether it counts.
+
+        The match indexes that the peer has reported so far are held back until this decision.
+        """
         if message.term == self._term:
             self._met[message.server_id] = message.incarnation
             self._decide(message.server_id)
 
     def forget(self, server_id: ServerID) -> None:
-        """Expect another data directory: the server has lost its vote, and may be emptied."""
+        """Forget the incarnation of a demoted or removed voter, which may now be wiped."""
         self._met.pop(server_id, None)
 
     def follow(self, configuration: Configuration) -> None:
-        """Decide anew: there are other voters."""
+        """Re-evaluate which voters count after a configuration change."""
         self._met = {i: met for i, met in self._met.items() if configuration.server(i) is not None}
         for server in configuration.voters():
             if server.id in self._met:
                 self._decide(server.id)
 
     def has_met(self, server_id: ServerID) -> bool:
-        """Tell whether it is known which data directory a server has."""
+        """Return True if the server's incarnation is known."""
         return server_id in self._met
 
     def pin(self, server_id: ServerID, configuration: Configuration) -> bytes:
-        """Return what the entry of a configuration says of a server that gets its vote by it.
+        """Return the extensions for a configuration entry, which pin a new voter's incarnation.
 
-        A third voter is told of the other two, too. Either may have come back empty since it heard
-        of them, without another configuration.
+        The result is empty unless the entry makes `server_id` a voter. When a third voter is added,
+        the two existing voters are pinned too: either may have been wiped, without a configuration
+        change, since the new voter last learned of its incarnation.
         """
         core, before = self._core, self._core.membership.latest
         if before.has_vote(server_id) or not configuration.has_vote(server_id):
@@ -69,21 +74,25 @@ class Voters:
         return core.incarnations.pin(pins)
 
     def renew(self, pair: Configuration) -> None:
-        """Note the other of two voters as of the entry that adds a third: snapshots lack pins."""
+        """Re-record the incarnations of two voters as of the entry that adds a third.
+
+        That entry pins them too, but snapshots do not include pins.
+        """
         for each in pair.voters():
             if incarnation := self._counted.get(each.id):
                 write = self._core.incarnations.plan(each.id, incarnation)
                 self._core.disk.submit("incarnation", write)
 
     def counts(self, server_id: ServerID, incarnation: str) -> bool:
-        """Tell whether an answer confirms anything."""
+        """Return True if a response from this incarnation of a server counts toward a quorum."""
         return not incarnation or self._counted.get(server_id) == incarnation
 
     def on_tick(self, named: Mapping[ServerID, tuple[str, int]]) -> None:
-        """Note the runs that voters name with their incarnations, and tell those of the last look.
+        """Record the epochs that voters have reported, and broadcast those recorded earlier.
 
-        Only once in a heartbeat timeout, and not right after the election: to tell all takes a
-        round trip in which no entries leave.
+        `named` maps each voter to its incarnation and epoch. This runs at most once per heartbeat
+        timeout, and not right after the election, because a broadcast pauses replication for one
+        round trip.
         """
         core, now = self._core, self._core.runtime.monotonic()
         if now < self._look_at or not core.membership.latest.has_other_voter(core.local_id):
@@ -100,7 +109,7 @@ class Voters:
             core.disk.submit("runs of voters", write)
 
     def _tell(self) -> None:
-        """Have all hear what has been noted since they heard it last."""
+        """Send the incarnation records to all peers if they changed since the last broadcast."""
         noted = self._core.incarnations.notes, self._core.runs.latest()
         if noted != self._told:
             self._told = noted
@@ -109,7 +118,7 @@ class Voters:
     def _decide(self, server_id: ServerID) -> None:
         core, incarnation = self._core, self._met[server_id]
         if not core.membership.latest.has_vote(server_id):
-            return  # what a non-voter has counts for nothing yet
+            return  # a non-voter does not count toward a quorum, so there is nothing to decide
         verdict = core.incarnations.verdict(server_id, incarnation)
         if verdict is Verdict.NEW:
             message = PeerMet(self._term, server_id, incarnation)
@@ -130,7 +139,10 @@ class Voters:
             core.incarnations.report(server_id, incarnation)
 
     def _noted(self, write: Write, message: PeerMet) -> None:
-        """On the disk thread."""
+        """Notify the main thread that the write of an incarnation record has finished or failed.
+
+        Runs on the disk thread.
+        """
         if write.error is not None:
             self._core.inbox.post(TailWriteFailed(write.error))
         else:
