@@ -1,1 +1,4 @@
-"""The three role loops: follower, candidate, leader. `leading` has the parts of a leadership."""
+"""The event loops of the three Raft roles: follower, candidate and leader.
+
+The `leadership` package holds the components that a leader creates for its term.
+"""

@@ -1,4 +1,4 @@
-"""What every role does alike: the loop, and what it answers to everybody."""
+"""The base class of the Raft roles: the event loop, and the message handlers that all share."""
 
 from __future__ import annotations
 
@@ -65,7 +65,11 @@ Handler = Callable[[Any], None]
 
 
 class Role:
-    """One stay in a role: built on entering it, dropped on leaving. Main thread only."""
+    """The base class of `Follower`, `Candidate` and `Leader`.
+
+    An instance is created when the node enters a role, and dropped when it leaves the role. Only
+    the thread that holds the role lock may use it, which is usually the node's main thread.
+    """
 
     role: ClassVar[RaftState]
 
@@ -73,7 +77,8 @@ class Role:
         self.core = core
         self.snapshots = snapshots
         self.deadline: float | None = None
-        # Whatever has no row here is for another role: a client is refused, the rest is dropped.
+        # Message types without a handler are meant for another role. Such a message is rejected if
+        # it is a client request, and dropped otherwise.
         self.handlers: dict[type[Any], Handler] = {
             RPC: self.on_rpc,
             Bootstrap: self.on_bootstrap,
@@ -89,7 +94,7 @@ class Role:
         }
 
     def run(self) -> None:
-        """Answer messages until the role ends; then clean up whatever the role held."""
+        """Handle inbox messages until the role changes or the node stops, then call `leave`."""
         core = self.core
         take = core.inbox.take
         if core.saturation is not None:
@@ -107,14 +112,18 @@ class Role:
             self.leave()
 
     def serve(self, message: Message) -> None:
-        """Handle a message on the thread that brought it, which has the main thread's turn."""
+        """Handle a message inline, on the thread that delivered it.
+
+        The caller holds the role lock. Wake the main thread if the role has changed or the deadline
+        has moved earlier.
+        """
         core, planned = self.core, self.deadline
         if core.saturation is not None:
             core.saturation.working()
         try:
             self.handle(message)
         except StoppingError:
-            return  # the main thread ends by itself
+            return  # the main thread notices the shutdown on its own
         except BaseException as error:  # noqa: BLE001 - the node halts, as if the main thread had died
             core.threads.on_crash("main", error)
         finally:
@@ -125,16 +134,20 @@ class Role:
             core.inbox.poke()
 
     def on_bootstrap(self, message: Bootstrap) -> None:
-        """Give this node its first configuration, if it is blank; or it has that already."""
+        """Store the cluster's initial configuration on this node, unless it is already stored."""
         bootstrap_here(self.core, message.configuration, message.cluster_id)
         message.future.respond(None)
 
     def is_due(self) -> bool:
-        """Tell whether the deadline has passed."""
+        """Return True if the role's deadline has passed."""
         return self.deadline is not None and self.core.runtime.monotonic() >= self.deadline
 
     def handle(self, message: Message) -> None:
-        """Have a message answered; a request is answered whatever goes wrong."""
+        """Pass a message to its handler. If the handler raises, fail the request with the error.
+
+        `StoppingError`, `RaftInternalError` and exceptions that are not a `RaftError` are
+        re-raised.
+        """
         try:
             self.handlers.get(type(message), self.core.refuse)(message)
         except RaftError as error:
@@ -152,7 +165,8 @@ class Role:
             say = self.core.logger.warning if is_loud else self.core.logger.debug
             say("request failed error=%s", error)
         except Exception as error:
-            # The node halts. Only this caller is in nobody's hands any more.
+            # The node is about to halt. This request has already left the inbox, so shutdown would
+            # not fail its future.
             if isinstance(message, ClientMessage):
                 message.fail(
                     ShutdownOutcomeUnknownError(f"the node failed on this request: {error!r}")
@@ -160,18 +174,18 @@ class Role:
             raise
 
     def enter(self) -> None:
-        """Begin the role."""
+        """Set up the role before the first message is handled. Subclasses override this hook."""
 
     def leave(self) -> None:
-        """Let go of everything the role held."""
+        """Release the role's resources when its loop exits. Subclasses override this hook."""
 
     def on_deadline(self) -> None:
-        """Act on the deadline having passed, and set the next."""
+        """Handle the expiry of `deadline`, and set the next one. Subclasses override this hook."""
 
-    # ---- requests of peers ----
+    # ---- RPCs from peers ----
 
     def on_rpc(self, rpc: RPC) -> None:
-        """Answer a peer's request."""
+        """Validate an RPC from a peer, and pass it to the receiver for its request type."""
         request = rpc.command
         self.check_sender(request)
         if isinstance(request, AppendEntriesRequest):
@@ -197,15 +211,15 @@ class Role:
             receive_timeout_now(self.core, rpc, request)
 
     def on_forward(self, rpc: RPC, request: ForwardRequest) -> None:
-        """Refuse commands: another server leads, or none."""
+        """Reject forwarded commands, because this node is not the leader."""
         rpc.respond(ForwardResponse(*self._not_leading()))
 
     def on_read_index(self, rpc: RPC, request: ReadIndexRequest) -> None:
-        """Refuse to say what may be read: another server leads, or none."""
+        """Reject a read index request, because this node is not the leader."""
         rpc.respond(ReadIndexResponse(*self._not_leading()))
 
     def on_settings(self, rpc: RPC, request: SettingsRequest) -> None:
-        """Change settings of this node, as the leader has been asked to have all do."""
+        """Apply a cluster-wide settings change. Only the current leader may send one."""
         core, sender = self.core, request.header.id
         if sender != core.state.leader()[1]:
             raise NotLeaderError(f"{core.local_id} does not follow {sender}")
@@ -217,7 +231,10 @@ class Role:
         return core.header, core.state.term, NO_INDEX, f"{core.local_id} does not lead"
 
     def check_sender(self, request: Request) -> None:
-        """Raise for what no honest server of this protocol sends; it decides nothing."""
+        """Raise if a request is invalid, or comes from an incompatible or untrusted sender.
+
+        The check does not change this node's term, vote or log.
+        """
         version = request.header.protocol_version
         if version != PROTOCOL_VERSION:
             raise UnsupportedProtocolError(
@@ -229,12 +246,13 @@ class Role:
         if isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
             check_leader(core, request)
 
-    # ---- the rest ----
+    # ---- internal messages ----
 
     def on_read_confirmed(self, message: ReadConfirmed) -> None:
-        """Answer readers once the state machine has come so far (6.4).
+        """Complete confirmed reads once the FSM has applied their read index (thesis 6.4).
 
-        It may have come further by a user restore that may yet turn out never to have happened.
+        Fail the reads while a user restore is uncommitted: the FSM then holds state that may still
+        be rolled back.
         """
         core = self.core
         for future in message.futures:
@@ -244,18 +262,18 @@ class Role:
                 future.fail(RestoreInProgressError("a snapshot restored here is not committed yet"))
 
     def on_snapshot_taken(self, message: SnapshotTaken) -> None:
-        """Compact the log behind a snapshot of our own."""
+        """Compact the log after this node has taken a snapshot."""
         self.core.snapshot_taken(message.meta)
 
     def on_restore_stored(self, message: RestoreStored) -> None:
-        """Leadership ended while a user's snapshot was copied: it is not used."""
+        """Discard the snapshot of a user restore whose leader stepped down while copying it."""
         if message.meta is not None:
             self.core.pending_restore.forget(message.meta)
 
     def on_fsm_poisoned(self, message: FSMPoisoned) -> None:
-        """A node whose FSM is broken, or too old, neither campaigns nor leads.
+        """Report that the FSM has failed or is too old for the log, so that the node cannot lead.
 
-        The only voter ends if it is too old: nobody else would lead meanwhile.
+        A sole voter whose FSM is too old halts, because no other server could lead in its place.
         """
         core, error = self.core, message.error
         core.logger.error("fsm is poisoned error=%s", error)
@@ -265,16 +283,19 @@ class Role:
             core.threads.on_crash("fsm", error)
 
     def on_tail_write_failed(self, message: TailWriteFailed) -> None:
-        """Trust the stores no more until they are read anew, also when leadership ended first.
+        """Mark the stores as faulty until they are reloaded, even if leadership has already ended.
 
-        What such a write has left may look like durable entries (law 6, durable first).
+        A failed write may leave entries that look durable but are not, and only durable entries may
+        be acknowledged.
         """
         self.core.set_fault(message.error)
 
     def on_log_corrupted(self, message: LogCorrupted) -> None:
-        """Do without a spoiled entry (departure 16, checksums).
+        """Recover from a corrupt log entry: compact it away, take a snapshot, or fetch it again.
 
-        If a leader has to send it again, the follower sees to that, as after a write that failed.
+        To fetch the entry from a leader, the stores are marked as faulty. The follower then
+        recovers as it does after a failed write. Raise `RaftInternalError` if no other voter has
+        the entry.
         """
         core, error = self.core, message.error
         found = remedy_for(core, error.index)
@@ -289,11 +310,11 @@ class Role:
             raise RaftInternalError(f"{error}, and no other voter has it: restore a backup")
 
     def on_reload(self, message: ConfigReloaded) -> None:
-        """Settings were changed: go by the new ones from now on."""
+        """Update the health that this node advertises after its settings were reloaded."""
         tell_state(self.core)
 
     def report_stall(self, seconds: float) -> None:
-        """Say that this process did not run for a while, and what is likely to have held it."""
+        """Record and log that this process was paused for `seconds`, with the likely cause."""
         core = self.core
         if core.snapshotter.was_persisting(core.runtime.monotonic() - seconds):
             cause = "FSMSnapshot.persist held the interpreter, see `raft help state-machines`"
@@ -303,5 +324,5 @@ class Role:
         core.logger.warning("process was stalled seconds=%.3f likely_cause=%s", seconds, cause)
 
     def on_digest_taken(self, message: DigestTaken) -> None:
-        """Tell the digest with every message from now on: so the leader hears of it."""
+        """Advertise the FSM's digest in every message header, so that the leader can compare it."""
         self.core.advertise_digest(message.index, message.digest)

@@ -1,6 +1,6 @@
-"""The candidate's loop: asks whether it could win (9.6), then for votes (§5.2).
+"""The candidate role: runs a pre-vote (thesis 9.6), then an election (§5.2).
 
-A lost round starts the next one in place, until somebody wins.
+If a round times out without a winner, the same `Candidate` starts the next round.
 """
 
 from __future__ import annotations
@@ -33,28 +33,30 @@ _NONCE_BYTES = 4
 
 @dataclass(slots=True)
 class Tally:
-    """The votes of one round."""
+    """The votes received in one election or pre-vote round."""
 
     needed: int
     granted: set[ServerID] = field(default_factory=set)
-    copies: dict[ServerID, str] = field(default_factory=dict)  # that agree, with their incarnations
+    # Voters that granted their vote from a rolled-back data directory, with their incarnations.
+    copies: dict[ServerID, str] = field(default_factory=dict)
 
     def add(self, server_id: ServerID) -> bool:
-        """Count a vote, each server's once; tell whether a majority is reached."""
+        """Count a server's vote, at most once. Return True if the votes form a majority."""
         self.granted.add(server_id)
         return len(self.granted) >= self.needed
 
     def is_unanimous(self, voters: Iterable[Server]) -> bool:
-        """Tell whether all agree, older copies included. Then nobody has what the candidate lacks.
+        """Return True if every voter has granted its vote, including rolled-back voters.
 
-        So it is when all machines were put back to backups of different times. An emptied voter
-        does not help in this way: with two of those, one that was late would lose writes.
+        No voter then has an entry that the candidate is missing. This allows an election after all
+        machines were restored from backups of different ages. Voters with an emptied disk are not
+        counted this way: two of them could elect a lagging server and lose committed writes.
         """
         return all(voter.id in self.granted or voter.id in self.copies for voter in voters)
 
 
 class Candidate(Role):
-    """One candidacy; late answers of other rounds, of whatever candidacy, do not count."""
+    """The candidate role. Only responses to the current round count; late ones are ignored."""
 
     role = RaftState.CANDIDATE
 
@@ -64,21 +66,21 @@ class Candidate(Role):
         self.is_pre_vote = False
         self.campaign_term = 0
         self.tally = Tally(needed=0)
-        self.reasons: dict[ServerID, str] = {}  # of the round, why there is no vote
+        self.reasons: dict[ServerID, str] = {}  # why each peer withheld its vote this round
         self.others = Others(core)
         self.handlers[VoteReceived] = self.on_vote
 
     def enter(self) -> None:
-        """Start the first round; only this one may be privileged by a transfer."""
+        """Start the first round. Only this round can carry the leadership transfer flag."""
         self._start_round()
 
     def leave(self) -> None:
-        """A transfer's privilege ends with the candidacy."""
+        """Clear the leadership transfer flag and the list of unreachable peers."""
         self.core.elections.end_transfer_candidacy()
         self.core.elections.unheard = ()
 
     def on_deadline(self) -> None:
-        """Start the next round: nobody won this one in time."""
+        """Record that the current round timed out without a winner, and start the next one."""
         if self.round != NO_ROUND:
             self.core.elections.lost(
                 self.core.membership.latest,
@@ -90,12 +92,12 @@ class Candidate(Role):
         self._start_round()
 
     def on_reload(self, message: ConfigReloaded) -> None:
-        """Give this round the new timeout, from now on."""
+        """Restart the current round's timer with the reloaded election timeout."""
         super().on_reload(message)
         self._arm()
 
     def _arm(self) -> float:
-        """Draw how long this round may take, and return it."""
+        """Set the round's deadline to a randomized election timeout, and return that in seconds."""
         timeout = random_timeout(self.core.runtime, self.core.config.election_timeout)
         self.deadline = self.core.runtime.monotonic() + timeout
         return timeout
@@ -109,7 +111,8 @@ class Candidate(Role):
             self.deadline = self.others.ask_again_at()
             return
         count(core.metrics, "raft.state.candidate")
-        # Whose removal may be committed, for all it knows, runs its term up for nobody's sake.
+        # A server whose own removal may already be committed uses pre-vote even if it is disabled.
+        # Otherwise it would keep raising its term in elections that it cannot win.
         wants_to_ask = not core.config.pre_vote_disabled or not self._has_vote()
         may_ask = isinstance(core.transport, WithPreVote) and wants_to_ask
         if may_ask and not core.elections.transfer_candidacy:
@@ -118,7 +121,7 @@ class Candidate(Role):
             self._start_election()
 
     def _start_election(self) -> None:
-        """Enter the next term with a vote for ourselves: one durable record, before any request."""
+        """Increment the term and vote for this node in one durable write, then request votes."""
         core = self.core
         term = core.hard_state.term + 1
         try:
@@ -130,9 +133,10 @@ class Candidate(Role):
         self._ask(is_pre_vote=False)
 
     def _ask(self, *, is_pre_vote: bool) -> None:
-        """Send the requests of a round to all other voters, and count our own vote, if we have one.
+        """Start a round: send requests to all other voters, and count this node's vote if any.
 
-        The latest configuration counts, committed or not (§4.1), and may have us no more.
+        The voters come from the latest configuration, whether or not it is committed (thesis 4.1).
+        That configuration may no longer include this node.
         """
         core = self.core
         core.elections.rounds += 1
@@ -171,11 +175,12 @@ class Candidate(Role):
         return self.core.membership.latest.has_vote(self.core.local_id)
 
     def on_vote(self, vote: VoteReceived) -> None:
-        """Count an answer of this round; a newer term ends the candidacy (§5.1).
+        """Count a response to the current round, or become a follower if its term is newer (§5.1).
 
-        Neither vote nor term of a server that forgot what it knew counts (departure 21, emptied
-        voters). That a voter is counted on is noted durably first; a pre-vote decides nothing, so
-        not by that. An older copy helps only where all agree, and counts again from then on.
+        Disk-loss detection adds three rules. The vote and term of a server that has lost its data
+        are ignored. A new voter's incarnation is stored durably before its vote counts, except in a
+        pre-vote, which decides nothing. A rolled-back voter counts only in a unanimous election,
+        after which it is trusted again.
         """
         core, noted = self.core, self.core.incarnations
         if vote.round == NO_ROUND:
@@ -211,7 +216,7 @@ class Candidate(Role):
         core = self.core
         if not has_majority and not self.tally.is_unanimous(core.membership.latest.voters()):
             return
-        if reason := reason_not_to_lead(core):  # by now
+        if reason := reason_not_to_lead(core):  # the node may have failed during the round
             core.logger.warning("%s, giving up the election", reason)
             core.become(RaftState.FOLLOWER)
         elif self.is_pre_vote:
@@ -226,5 +231,5 @@ class Candidate(Role):
 
 
 def run_candidate(core: Core, snapshots: SnapshotReceiver) -> None:
-    """Campaign until somebody leads or the node stops."""
+    """Run the candidate role until the node changes role or stops."""
     Candidate(core, snapshots).run()

@@ -1,4 +1,4 @@
-"""The follower's loop: answers, and campaigns when it hears nobody (§5.2)."""
+"""The follower role: responds to RPCs, and starts an election if the leader is silent (§5.2)."""
 
 from __future__ import annotations
 
@@ -13,37 +13,41 @@ from raft.metrics import count
 from raft.runtime import backoff, random_timeout, was_stalled
 from raft.types import NO_INDEX, RaftState
 
-_FIRST_PROBE = 0.1  # seconds after the disk has failed, doubling up to
+# Seconds before the first probe write to a failed disk. The delay doubles after each failed probe.
+_FIRST_PROBE = 0.1
+# The maximum delay between two probe writes to a failed disk, in seconds.
 _LONGEST_PROBE = 5.0
 
 
 class Follower(Role):
-    """Waits for a leader to be heard of; campaigns when none was for `heartbeat_timeout`."""
+    """The follower role. Becomes a candidate after `heartbeat_timeout` without leader contact."""
 
     role = RaftState.FOLLOWER
 
     def __init__(self, core: Core, snapshots: SnapshotReceiver) -> None:
         super().__init__(core, snapshots)
         self.handlers[NewerTermSeen] = self.on_newer_term
-        # Whether a stall of this process has put an election off, and the last contact before it,
-        # None if there was none. Until the next contact no other stall does.
+        # A pause of this process may postpone an election only once per leader contact. These two
+        # fields record whether that has happened, and the time of the last contact before the pause
+        # (None if there was no contact).
         self._has_excused_stall = False
         self._contact_before_stall: float | None = None
         self._campaign_at = 0.0
-        self._probe_at: float | None = None  # while the disk is not fit
-        self._probes = 0  # in a row that did not make it fit
-        self._warned = False  # one warning a stay that this node does not campaign, and why
+        self._probe_at: float | None = None  # time of the next disk probe; None if healthy
+        self._probes = 0  # consecutive probes after which the disk was still unhealthy
+        self._warned = False  # the reason for not campaigning is logged once per instance
 
     def enter(self) -> None:
-        """Give a leader the time to be heard."""
+        """Start the election timer."""
         count(self.core.metrics, "raft.state.follower")
         self._arm(self.core.runtime.monotonic())
         self._hurry_if_alone()
 
     def _hurry_if_alone(self) -> None:
-        """Campaign at once if nobody else may lead: no leader could be heard, or be disturbed.
+        """Skip the election timeout if this node is the only server that may lead.
 
-        Only once after a start: a server that leads and fails must not try without a pause.
+        There is then no other leader to wait for or to disrupt. This applies only to the first
+        election after startup, so that a leader that keeps failing does not retry in a tight loop.
         """
         if self._is_alone() and self.core.elections.rounds == 0:
             self._campaign_at = self.core.runtime.monotonic()
@@ -58,9 +62,10 @@ class Follower(Role):
         self._plan()
 
     def _plan(self) -> None:
-        """Wait for what is due first. An unfit disk is probed soon, and later each time.
+        """Set `deadline` to the election timeout or the next disk probe, whichever is earlier.
 
-        With or without a leader: until then this node can acknowledge nothing.
+        An unhealthy disk is probed with exponential backoff, whether or not a leader is known,
+        because this node cannot acknowledge anything until the disk recovers.
         """
         if self.core.fault is None and self.core.disk.is_fit():
             self._probe_at, self._probes = None, 0
@@ -70,12 +75,12 @@ class Follower(Role):
         self.deadline = min(self._campaign_at, self._probe_at or self._campaign_at)
 
     def handle(self, message: Message) -> None:
-        """Answer as any role does; then see whether the disk has failed by that."""
+        """Handle a message, then schedule a disk probe if the disk has failed meanwhile."""
         super().handle(message)
         self._plan()
 
     def on_deadline(self) -> None:
-        """Probe a disk that is not fit; campaign if nothing was heard for long, and if we may."""
+        """Probe an unhealthy disk, and start an election if the leader has been silent too long."""
         core = self.core
         core.compaction.make_room(core.leadership)
         if core.state.leader()[1] and core.fault is None and core.disk.is_fit():
@@ -97,8 +102,8 @@ class Follower(Role):
         self._arm(now)
         is_excused = self._has_excused_stall and self._contact_before_stall == contact
         if was_stalled(late, core.config.leader_lease_timeout) and not is_excused:
-            # The process did not run (a held GIL, a pause of the machine): what the leader sent
-            # meanwhile has yet to be read. The gap alone costs no election, once until then.
+            # This process was paused (by a held GIL or a suspended machine), so messages from the
+            # leader may still be unread. Postpone the election, but only once per leader contact.
             self._has_excused_stall, self._contact_before_stall = True, contact
             self.report_stall(late)
             return
@@ -139,7 +144,7 @@ class Follower(Role):
         return False
 
     def on_reload(self, message: ConfigReloaded) -> None:
-        """Count the new timeout from the last contact."""
+        """Restart the election timer with the reloaded timeout, counted from the last contact."""
         super().on_reload(message)
         now = self.core.runtime.monotonic()
         self._arm(self.core.state.last_contact or now)
@@ -147,7 +152,7 @@ class Follower(Role):
         self._plan()
 
     def on_bootstrap(self, message: Bootstrap) -> None:
-        """Begin a cluster, and campaign: nobody can lead it yet."""
+        """Bootstrap the cluster, and campaign at once if it is new, since it has no leader yet."""
         is_new = self.core.membership.latest_index == NO_INDEX
         super().on_bootstrap(message)
         if is_new:
@@ -155,10 +160,10 @@ class Follower(Role):
             self._plan()
 
     def on_newer_term(self, message: NewerTermSeen) -> None:
-        """Take over a term that an answer to us as the leader has shown (§5.1).
+        """Adopt a newer term that this node saw in a response while it was the leader (§5.1).
 
-        Otherwise a server without a vote that lives in that term would depose one leader after the
-        other, until their terms got there.
+        Otherwise a non-voter in that term would depose one leader after another, until their terms
+        caught up with its own.
         """
         if message.seen > self.core.state.term:
             self.core.become_follower(message.seen)

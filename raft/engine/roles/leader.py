@@ -1,4 +1,4 @@
-"""The leader's loop: puts commands into the log, replicates, commits (§5.3, §5.4.2)."""
+"""The leader role: appends commands to the log, replicates them and commits them (§5.3, §5.4.2)."""
 
 from __future__ import annotations
 
@@ -79,16 +79,18 @@ from raft.types import NO_INDEX, LogType, Peer, RaftState, ServerID, log_checksu
 
 
 class Leader(Role):
-    """One leadership, of one term: everything it holds is dropped with it."""
+    """The leader role for a single term. All leader state is dropped when the node steps down."""
 
     role = RaftState.LEADER
 
     def __init__(self, core: Core, snapshots: SnapshotReceiver) -> None:
         super().__init__(core, snapshots)
-        # Departure 6: the term is fixed here, whatever anybody changes later.
+        # The leader's term is fixed when it wins the election, even if the node's current term
+        # changes later.
         self.term = core.hard_state.term
-        # The first entry of this term. Until it commits, nothing before it does (§5.4.2), no
-        # membership change begins (4.1) and no read is answered (6.4).
+        # The index of the first entry of this term. Until that entry commits, the leader commits no
+        # earlier entry (§5.4.2), starts no membership change (thesis 4.1) and serves no read
+        # (thesis 6.4).
         self.start_index = core.raft_log.last_index() + 1
         self.commitment = Commitment(
             core.runtime,
@@ -97,12 +99,15 @@ class Leader(Role):
             self._announce_commit,
             self._announce_reached,
         )
-        self.inflight = InFlight(core.metrics)  # the callers whose entries are not committed yet
-        # The latest write of the tail. Entries that come before it begins go with it: group commit.
+        self.inflight = InFlight(core.metrics)  # client requests whose entries are uncommitted
+        # The most recently submitted write of the log tail. Entries that are appended before this
+        # write starts are included in it (group commit).
         self.tail_write: Write | None = None
         self.lease = Lease(core.config.leader_lease_timeout, core.runtime.monotonic())
-        self.loss: RaftError | None = None  # why leadership ended, for those in flight
-        verifications = Verifications()  # heartbeats carry its sequence, and `reads` advances it
+        # The error that ended leadership. In-flight requests fail with it.
+        self.loss: RaftError | None = None
+        # Heartbeats carry the verification sequence number, and each new read increments it.
+        verifications = Verifications()
         links = make_links(
             core,
             self.commitment,
@@ -151,7 +156,7 @@ class Leader(Role):
     # ---- entering and leaving ----
 
     def enter(self) -> None:
-        """Start replication and commit an entry of our own term (§5.4.2, §8)."""
+        """Start replication, and append a no-op to commit an entry of this term (§5.4.2, §8)."""
         core = self.core
         core.leadership = self
         count(core.metrics, "raft.state.leader")
@@ -165,18 +170,23 @@ class Leader(Role):
         self.upgrades.begin()
 
     def leave(self) -> None:
-        """Stop replication, answer everybody, and wait until no write is under way.
+        """Stop replication, fail all pending requests, and wait for the running log write.
 
-        That is law 5, end of a leadership.
+        Entries whose write has not started are dropped. The next role must not make any decision
+        until the running write has finished, because that write may still change the log.
         """
         core = self.core
-        self._look_for_stall()  # that may be why another one leads
+        self._look_for_stall()  # a pause of this process may be why leadership was lost
         core.inbox.crowd = None
         core.budget.watch()
         self.peers.stop()
         self.abandon()
-        core.leadership = None  # not earlier: if a step above fails, shutdown calls `abandon`
-        core.state.touch(core.runtime.monotonic())  # be patient as a follower
+        # Clear the reference only now: if an earlier step raises, shutdown needs it to call
+        # `abandon`.
+        core.leadership = None
+        # Reset the last contact time, so that the follower waits a full timeout before it
+        # campaigns.
+        core.state.touch(core.runtime.monotonic())
         address, server_id = core.state.leader()
         if (address, server_id) == (core.header.address, core.local_id):
             core.set_leader("", "")
@@ -186,7 +196,11 @@ class Leader(Role):
             wait_for_writes(core)
 
     def abandon(self) -> None:
-        """Answer whatever is in flight with "unknown", and what was not begun with "not done"."""
+        """Fail all pending requests because leadership has ended.
+
+        Requests that are already in the log fail with an unknown outcome. Requests that were not
+        started fail with an error that is safe to retry.
+        """
         lost: RaftError = self.loss or LeadershipLostError("leadership lost while committing log")
         if self.core.inbox.closed:
             lost = ShutdownOutcomeUnknownError(
@@ -200,19 +214,19 @@ class Leader(Role):
         self.restores.leave(lost)
 
     def _step_down(self, why: RaftError | str) -> None:
-        """Lead no longer. An error is the answer to those in flight."""
+        """Become a follower. If `why` is an error, in-flight requests fail with it."""
         self.loss = why if isinstance(why, RaftError) else None
         self.core.state.note(f"{self.core.local_id} leads no longer: {why}")
         self.core.become(RaftState.FOLLOWER)
 
     def handle(self, message: Message) -> None:
-        """Answer as any role does; then see what may go on, and wait for what is due next."""
+        """Handle a message, then start any unblocked membership change and update the deadline."""
         super().handle(message)
         if self.core.state.role is self.role:
             self.changes.advance()
         self._rearm()
 
-    # ---- the `Leadership` protocol: any thread ----
+    # ---- the `Leadership` protocol (thread-safe) ----
 
     def peer_states(self) -> tuple[Peer, ...]:
         """Return the replication state of each peer."""
@@ -233,7 +247,7 @@ class Leader(Role):
     # ---- commands ----
 
     def on_apply(self, message: Apply) -> None:
-        """Dispatch a command together with what waits behind it: group commit."""
+        """Append a command in one batch with the commands queued behind it (group commit)."""
         config = self.core.config
         limit = config.max_append_entries - 1
         max_bytes = config.max_append_bytes - message.size()
@@ -248,7 +262,10 @@ class Leader(Role):
             apply.fail(refusal)
 
     def on_forward(self, rpc: RPC, request: ForwardRequest) -> None:
-        """Put a member's commands into the log, all or none; its own state machine answers them."""
+        """Append the commands that a member has forwarded, either all of them or none.
+
+        The response carries only the first index. The member's own FSM computes the results.
+        """
         core = self.core
         if error := self._refusal() or self.full_disk.refusal():
             answer = ForwardResponse(core.header, self.term, 0, str(error))
@@ -261,7 +278,7 @@ class Leader(Role):
         rpc.respond(answer)
 
     def on_read_index(self, rpc: RPC, request: ReadIndexRequest) -> None:
-        """Tell a member how far it must have applied, as soon as a quorum has confirmed us."""
+        """Respond with the read index once a quorum has confirmed this leader (thesis 6.4)."""
         core, sender = self.core, request.header.id
         future: IndexFuture[int] = IndexFuture()
 
@@ -284,21 +301,22 @@ class Leader(Role):
         return self._dispatch([apply])
 
     def _dispatch(self, applies: list[Apply]) -> int:
-        """Append entries and hand them to the peers and to our own disk at the same time.
+        """Append entries to the log, then replicate them and write them to disk in parallel.
 
-        Return the index of the last one.
+        Return the index of the last entry.
         """
         core, waiting = self.core, self.inflight.entries
         began, now = self.inflight.begin(), self.due.now()
         first = core.raft_log.last_index() + 1
-        waiting.extend(enumerate(applies, first))  # first: whatever fails, all are answered
+        # Register the requests first, so that their futures complete even if a later step raises.
+        waiting.extend(enumerate(applies, first))
         logs = []
         for index, apply in enumerate(applies, first):
             content = (index, self.term, apply.type, apply.data, apply.extensions, now)
             logs.append(log_of((*content, log_checksum(*content))))
             apply.future.set_index(index)
         core.raft_log.append(logs)
-        self.peers.kick()  # first: theirs is the longer way
+        self.peers.kick()  # start replication first, as it takes longer than the local write
         if self.tail_write is None or self.tail_write.begun:
             self.tail_write = core.disk.submit("entries", self._store_tail, self._tail_written)
         core.state.set_last_log(core.raft_log.last())
@@ -308,11 +326,15 @@ class Leader(Role):
     # ---- on the disk thread ----
 
     def _store_tail(self) -> None:
-        """Store all that is not durable yet; dispatches that came meanwhile go along."""
+        """Write all entries that are not durable yet, including any appended since submission."""
         self.core.raft_log.store_tail(self.commitment.commit_index)
 
     def _tail_written(self, write: Write) -> None:
-        """Law 3: our own match moves when the transaction has returned, in this leadership only."""
+        """Advance the leader's own match index after a log write, or report that the write failed.
+
+        The leader's copy counts toward a quorum only once it is durable, and only in the term that
+        started the write.
+        """
         if write.error is not None:
             self.core.inbox.post(TailWriteFailed(write.error))
         else:
@@ -320,12 +342,15 @@ class Leader(Role):
             self.core.budget.look_again()
 
     def on_tail_write_failed(self, message: TailWriteFailed) -> None:
-        """Law 4: leave, and append nothing more in this term."""
+        """Step down after a failed log write, so that nothing more is appended in this term.
+
+        Peers may already have the entries, and no other content may get the same index and term.
+        """
         super().on_tail_write_failed(message)
         self._step_down(StorageFailedError(f"the leader's disk failed: {message.error}"))
 
     def on_log_corrupted(self, message: LogCorrupted) -> None:
-        """Leave: a follower gets the entry from the next leader."""
+        """Handle a corrupt entry, and step down if it must be fetched from the next leader."""
         super().on_log_corrupted(message)
         if self.core.fault is not None:
             self._step_down(StorageFailedError(f"the leader's disk failed: {message.error}"))
@@ -339,7 +364,7 @@ class Leader(Role):
         self.core.inbox.post(ForLeader(self.term, partial(self._reached, server_id, index)))
 
     def on_commit(self, message: CommitAdvanced) -> None:
-        """Commit up to what a quorum has, and answer by way of the FSM thread."""
+        """Advance the commit index, and pass the committed requests to the FSM thread."""
         if message.term != self.term:
             return
         core = self.core
@@ -350,15 +375,16 @@ class Leader(Role):
             own, members = let_go_of_forwarded(core, committed)
             core.apply_committed(upto, own)
             for member in members:
-                self.peers.kick(member)  # a caller waits there until it hears of the commit
+                self.peers.kick(member)  # the member's caller is waiting for the new commit index
         self.reads.answer_confirmed()
         if core.membership.is_stable() and not core.membership.latest.has_vote(core.local_id):
             self._leave_cluster()
 
     def _leave_cluster(self) -> None:
-        """Our own vote is gone, and that is committed: tell the others, and lead no more.
+        """Step down because this leader's own removal or demotion has been committed.
 
-        Until they know they would follow our certificate, in whatever hands it is.
+        Send the commit index to the peers first. Until they learn of the commit, they would follow
+        any server that holds this node's certificate.
         """
         core = self.core
         self.peers.kick()
@@ -368,27 +394,31 @@ class Leader(Role):
         core.logger.info("removed ourself, gave up leadership")
 
     def on_duty(self, message: ForLeader) -> None:
-        """Go on with what this leadership has begun."""
+        """Run a callback that another thread has posted, unless it belongs to an earlier term."""
         if message.term == self.term:
             message.go_on()
 
     # ---- membership, transfer, user restore ----
 
     def _may_change(self) -> bool:
-        """One change at a time, and none before an entry of our own term is committed (§4.1)."""
+        """Return True if a membership change may start now.
+
+        The previous change and an entry of this term must both be committed (thesis 4.1), and no
+        leadership transfer or user restore may be blocking new entries.
+        """
         core = self.core
         is_ready = core.membership.is_stable() and core.state.commit_index >= self.start_index
         return is_ready and self._refusal() is None
 
     def on_change(self, message: ChangeConfiguration) -> None:
-        """Queue a change; it is made when the configuration is stable (§4.1)."""
+        """Queue a membership change until the previous one is committed (thesis 4.1)."""
         if refusal := self._refusal():
             message.fail(refusal)
         else:
             self.changes.add(message)
 
     def on_transfer(self, message: TransferLeadership) -> None:
-        """Begin to hand leadership over; until that has ended nothing new is taken in."""
+        """Start a leadership transfer. New entries are rejected until the transfer ends."""
         if refusal := self._refusal():
             message.fail(refusal)
             return
@@ -397,16 +427,16 @@ class Leader(Role):
             self.changes.refuse_all(refusal)
 
     def _reached(self, server_id: ServerID, index: int) -> None:
-        """Go on with what waited for a server to have the log."""
+        """Resume any transfer or promotion that was waiting for a peer to replicate `index`."""
         self.transfers.reached(server_id, index)
         self.changes.reached(server_id, index)
 
     def _refusal(self) -> NotAppliedError | None:
-        """Return what new entries are refused with, None when they are taken."""
+        """Return the error for new entries during a transfer or restore, or None to accept them."""
         return self.transfers.refusal() or self.restores.refusal()
 
     def on_user_restore(self, message: UserRestore) -> None:
-        """Begin to copy the snapshot that is to replace everything."""
+        """Start a user restore, which replaces the cluster's state with the caller's snapshot."""
         if refusal := self._refusal() or self.full_disk.refusal():
             message.fail(refusal)
             return
@@ -414,7 +444,10 @@ class Leader(Role):
         self.restores.begin(message)
 
     def _give_way_to_restore(self) -> NotAppliedError | None:
-        """Answer those whose entries a snapshot replaces now; or return why it cannot."""
+        """Fail the pending requests that a user restore is about to overwrite, and return None.
+
+        During a leadership transfer, change nothing and return the error that rejects the restore.
+        """
         if refusal := self.transfers.refusal():
             return refusal
         self.core.inbox.note_answered(callers(self.inflight.entries))
@@ -423,36 +456,40 @@ class Leader(Role):
         return None
 
     def on_restore_stored(self, message: RestoreStored) -> None:
-        """Go on with the restore, if it is one of this leadership."""
+        """Continue a user restore once its snapshot is stored, or discard a stale snapshot."""
         if message.term != self.term or not self.restores.stored(message):
             super().on_restore_stored(message)
 
-    # ---- leading still? ----
+    # ---- leadership checks ----
 
     def on_beat(self, message: BeatAnswered) -> None:
-        """Count a confirmation."""
+        """Count a heartbeat response toward the confirmation of pending reads."""
         if message.term == self.term:
-            self._look_for_stall()  # an answer of before does not confirm what comes after
+            # A response from before a process pause must not confirm a read that is served after
+            # the pause.
+            self._look_for_stall()
             self.reads.confirm(message.server_id, message.sequence, message.incarnation)
 
     def _look_for_stall(self) -> None:
-        """Have reads confirmed anew after a time in which this process did not run."""
+        """Detect a pause of this process, and if there was one, confirm pending reads again."""
         now = self.core.runtime.monotonic()
         if now >= self.lease.look_at and (stalled := self.lease.note_tick(now)):
             self.reads.start_over()
             self.report_stall(stalled)
 
     def on_newer_term(self, message: NewerTermSeen) -> None:
-        """A member lives in a newer term: lead no longer (§5.1). A removed one has no say."""
+        """Step down if a member has reported a newer term (§5.1). Removed servers are ignored."""
         sender = message.server_id
         is_member = self.core.membership.latest.server(sender) is not None
         if message.term == self.term and is_member and self.peers.believes(sender):
-            self.core.inbox.post(message)  # the follower takes it over, once all is cleaned up
+            # Requeue the message, so that the follower adopts the term after the leader has cleaned
+            # up.
+            self.core.inbox.post(message)
             self._step_down(f"{sender} is in a later term")
             self.peers.deposed_by(sender, message.incarnation, message.seen)
 
     def on_deadline(self) -> None:
-        """Check lease and disk, and the deadlines of waiting changes."""
+        """Run the leader's periodic work, and step down if a disk, commit or lease check fails."""
         self.changes.expire()
         now = self.core.runtime.monotonic()
         self._look_for_stall()
@@ -468,7 +505,8 @@ class Leader(Role):
             self.frozen_clock.on_tick()
         self.full_disk.on_tick(now, is_busy=is_busy)
         if not self.core.disk.is_fit():
-            # Departure 8; also when what overran, or failed in the background, has ended.
+            # Step down even if the stalled write has since finished, or the failed write was a
+            # background job.
             self._step_down(StorageFailedError("the leader's disk has failed or stalled"))
             self.core.logger.error("own disk is not fit, stepped down")
         elif why := self.watch.on_tick(now) or self.clock.on_tick(now, is_busy=is_busy):
@@ -496,19 +534,19 @@ class Leader(Role):
         return self.core.runtime.monotonic() - (self.deadline or math.inf)
 
     def _rearm(self) -> None:
-        """Wake up for the lease, or earlier for what runs out of time."""
+        """Set `deadline` to the next lease check, or to an earlier deadline of a component."""
         moments = (*self.changes.moments(), *self.transfers.moments(), *self.due.moments())
         self.deadline = min([self.lease.look_at, *moments])
 
     def on_reload(self, message: ConfigReloaded) -> None:
-        """Beat at the new rate from now on."""
+        """Send heartbeats now, so that a reloaded heartbeat interval takes effect immediately."""
         super().on_reload(message)
         self.peers.beat_now()
 
-    # ---- requests of peers ----
+    # ---- RPCs from peers ----
 
     def on_rpc(self, rpc: RPC) -> None:
-        """Answer as any role does; but who deposes us is heard once leadership is cleaned up."""
+        """Handle an RPC. If it deposes this leader, step down and requeue it for the follower."""
         request = rpc.command
         self.check_sender(request)
         if (
@@ -534,13 +572,13 @@ class Leader(Role):
         rpc.respond(None, RaftInternalError(f"{core.local_id} leads this term already"))
 
     def on_fsm_poisoned(self, message: FSMPoisoned) -> None:
-        """Lead no longer: this node can answer nobody."""
+        """Step down, because a leader whose FSM has failed cannot return results to clients."""
         self._step_down(describe_poison(message.error))
         super().on_fsm_poisoned(message)
 
 
 def _deposes(core: Core, term: int, rpc: RPC) -> bool:
-    """Tell whether a request ends the leadership of a term."""
+    """Return True if `rpc` forces the leader of `term` to step down."""
     request = rpc.command
     if isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
         return request.term > term
@@ -552,5 +590,5 @@ def _deposes(core: Core, term: int, rpc: RPC) -> bool:
 
 
 def run_leader(core: Core, snapshots: SnapshotReceiver) -> None:
-    """Lead until deposed or stopped."""
+    """Run the leader role until the node steps down or stops."""
     Leader(core, snapshots).run()

@@ -1,4 +1,4 @@
-"""One question of a candidate to one other server."""
+"""Sends a candidate's RequestVote or RequestPreVote RPC to one peer, on a separate thread."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raft.types import NO_INDEX, Server
 
 
 class Vote(NamedTuple):
-    """What a voter has answered, or what its answer counts as."""
+    """A peer's response to a vote or pre-vote request, or a stand-in for a failed RPC."""
 
     term: int
     granted: bool
@@ -30,7 +30,11 @@ class Vote(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Ballot:
-    """One request to one voter, on a thread that ends with its answer, or with the round."""
+    """Sends one vote or pre-vote request to one voter.
+
+    The RPC runs on its own thread, which exits when the response arrives or the election round
+    times out.
+    """
 
     core: Core
     round: int
@@ -39,7 +43,7 @@ class Ballot:
     deadline: Deadline
 
     def send(self) -> None:
-        """Ask; the answer comes as a message. No retry within a round."""
+        """Send the request once, without blocking. The outcome is posted as `VoteReceived`."""
         try:
             self.core.threads.spawn(f"vote-{self.server.id}", self._run)
         except NoThreadError as error:
@@ -53,7 +57,7 @@ class Ballot:
         try:
             vote = self._call()
         except RemoteError as error:
-            # A peer that knows no pre-vote cannot object to one.
+            # A peer that does not support pre-vote is treated as granting it.
             is_pre_vote = isinstance(self.request, RequestPreVoteRequest)
             is_granted = is_pre_vote and UNEXPECTED_COMMAND in str(error)
             vote = Vote(self.request.term, is_granted, reason=str(error))

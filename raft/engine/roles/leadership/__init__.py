@@ -1,1 +1,1 @@
-"""The parts of one leadership: made when it begins, dropped when it ends."""
+"""The components that a leader creates when it is elected and drops when it steps down."""

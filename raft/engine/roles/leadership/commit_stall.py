@@ -1,8 +1,8 @@
-"""A leader that is heard but commits nothing: it lets go, so that another one may try.
+"""Commit stall detection: a leader that cannot commit steps down, so that another server can try.
 
-Heartbeats are small and take a way of their own, so they may pass where entries do not: a link
-whose MTU nobody tells, a proxy that limits the size of messages, a peer that fails on each entry.
-Such a leader would keep its lease for ever while nobody is answered.
+Heartbeats are small and use their own connection, so they may get through when entries do not.
+Causes include an MTU black hole, a proxy that limits message size, and a peer that fails on every
+entry. Such a leader would otherwise keep its lease forever while no request completes.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ from raft.errors import LeadershipLostError
 from raft.metrics import count
 from raft.types import NO_INDEX, ServerID
 
-_TURNS = 4  # election timeouts that the others have to themselves, twice as many each time
+# Election timeouts for which a stalled leader does not campaign after it steps down. The delay
+# doubles with each consecutive stall.
+_TURNS = 4
 
 
 @dataclass(slots=True)
 class _Peer:
-    """The best that was seen of one voter, and where its way stood when it began."""
+    """A voter's best replication progress so far, measured from the start of each send attempt."""
 
     match_index: int
     way: object
@@ -30,14 +32,15 @@ class _Peer:
     best: float = 0.0
 
     def has_got_further(self, now: Reach) -> bool:
-        """Tell whether the voter has got further than when it was last looked at."""
+        """Record the voter's current progress, and return True if it exceeds the previous best."""
         if now.match_index != self.match_index:
             is_further = now.match_index > self.match_index
             self.match_index, self.way = now.match_index, now.way
             self.base, self.best = now.arrived, 0.0
             return is_further
         if now.way is not self.way:
-            # What is sent once more is news only where it gets further than before.
+            # Resent data counts as progress only once it gets further than the earlier attempts
+            # did.
             self.way, self.base = now.way, now.arrived
         is_further = now.arrived - self.base > self.best
         self.best = max(self.best, now.arrived - self.base)
@@ -45,12 +48,12 @@ class _Peer:
 
 
 class CommitWatch:
-    """For how long something has waited to be committed without any progress. Main thread only.
+    """Measures how long uncommitted entries have waited without any progress. Main thread only.
 
-    Progress is a higher commit index, or that a voter gets on which lacks the next entry: it has
-    acknowledged more, more bytes of what is on its way have arrived, or a snapshot is sent for
-    longer than any before. So a slow link, or a long way to catch up, is not a stall. Time in which
-    this process did not run does not count.
+    Progress means that the commit index rises, or that a voter that is missing the next entry
+    advances: it acknowledges more entries, receives more bytes of a request in flight, or a
+    snapshot transfer to it outlasts all earlier ones. So a slow link or a long catch-up is not a
+    stall. Pauses of this process are not counted.
     """
 
     def __init__(self, core: Core, commitment: Commitment, peers: Peers) -> None:
@@ -63,9 +66,10 @@ class CommitWatch:
         self._seconds = 0.0
 
     def on_tick(self, now: float) -> LeadershipLostError | None:
-        """Return why leadership ends, if nothing was committed for `commit_stall_timeout`."""
+        """Return an error to step down with if commits have stalled for too long, or None."""
         core = self._core
-        # A look comes several times a lease.
+        # Ticks occur several times per lease period, so a longer gap is a process pause and is
+        # capped.
         step = min(now - self._looked_at, core.config.leader_lease_timeout)
         self._looked_at = now
         commit_index = self._commitment.commit_index
@@ -85,7 +89,7 @@ class CommitWatch:
         matches, awaited = self._commitment.match_indexes(), self._commitment.awaited()
         for server_id, reach in self._peers.reach().items():
             if matches.get(server_id, awaited) >= awaited:
-                continue  # the next entry does not wait for this one
+                continue  # this peer is not holding up the next commit
             peer = self._voters.get(server_id)
             if peer is None:
                 self._voters[server_id] = _Peer(*reach)

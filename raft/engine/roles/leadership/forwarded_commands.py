@@ -1,4 +1,4 @@
-"""Commands that other members have forwarded: whose a leader takes, and how many."""
+"""Validates and tracks the commands that other members forward to the leader."""
 
 from __future__ import annotations
 
@@ -14,25 +14,31 @@ from raft.runtime import Deadline
 from raft.sessions import name_in_log
 from raft.types import LogType, ServerID
 
-# More than a command's id ever has. A sender counts only the command and its caller's extensions.
+# An upper bound on the size of a command id, in bytes. It is added to the size limit, because the
+# sender counts only the command and the caller's extensions.
 _ID_BYTES = 8 * 1024
-_MOST_NAMED = 100  # of those whose fault a refusal is; the next one names more
+# The maximum number of offending commands that one rejection lists. Any others are listed when the
+# sender retries.
+_MOST_NAMED = 100
 
 
 class Refusal(NamedTuple):
-    """Why commands are not taken, and which of the request's are at fault, if any are."""
+    """The reason for rejecting forwarded commands, and the positions of the offending ones."""
 
     reason: str
     places: tuple[int, ...] = ()
 
 
 def forwarded_refusal(core: Core, request: ForwardRequest, upgrades: Upgrades) -> Refusal | None:
-    """Return why commands are not taken; else None, and their bytes count against the budget."""
+    """Return the reason to reject a forward request, or None to accept it.
+
+    Accepting the request charges the size of its commands to the leader's byte budget.
+    """
     sender, limit = request.header.id, core.config.max_command_bytes
     if core.membership.latest.server(sender) is None:
         return Refusal(f"{sender} is not a member")
-    # All members see these ids in the log, and could guess the next one of another server. Its
-    # caller would get the answer to this command, and the caller's own command would be lost.
+    # Command ids are visible in the log, so a member could guess another server's next id. That
+    # server's caller would then get the forged command's result, and its own command would be lost.
     name = name_in_log(sender)
     foreign = [call_id.split(b"/", 2)[1:2] != [name] for call_id, _ in request.commands]
     if any(foreign):
@@ -62,7 +68,7 @@ def _because_of(are_at_fault: list[bool], reason: str) -> Refusal:
 
 
 def forwarded_applies(core: Core, request: ForwardRequest) -> list[Apply]:
-    """Return commands that are taken, as the log wants them."""
+    """Convert accepted forwarded commands into `Apply` requests for the leader's log."""
     return [
         Apply(LogType.COMMAND, data, call_id, IndexFuture(), core.budget, request.header.id)
         for call_id, data in request.commands
@@ -72,9 +78,10 @@ def forwarded_applies(core: Core, request: ForwardRequest) -> list[Apply]:
 def let_go_of_forwarded(
     core: Core, committed: Sequence[tuple[int, Apply]]
 ) -> tuple[Sequence[tuple[int, Apply]], list[ServerID]]:
-    """Return the commands whose callers are here, and the members that have sent others.
+    """Complete the committed requests that other members forwarded.
 
-    Those are answered by the state machines of these members. This one may hang.
+    Return the remaining local requests, and the ids of the forwarding members. Each member gets its
+    results from its own FSM, so it does not wait for the leader's FSM, which may be stuck.
     """
     ours = ("", core.local_id)
     forwarded = [apply for _, apply in committed if apply.origin not in ours]

@@ -1,9 +1,9 @@
-"""Makes the leader's entries follow the clock that a test controls with freezegun.
+"""Makes the leader's entry timestamps follow a clock that a test controls with freezegun.
 
-Entries carry exactly the frozen time. The clock of the shared parts needs more than that: it
-counts at most 15 seconds from one entry to the next, and it must also go on in real time, or
-retries and leases would stand still in every frozen test. So the leader tells it how much time has
-passed in a command of its own, which every server applies alike.
+Entries carry exactly the frozen time. That is not enough for the clock of `raft.shared`, which
+advances by at most 15 seconds per entry and must also advance in real time, or retries and leases
+would stall in every frozen test. So the leader appends a separate command with the elapsed time,
+which every server applies identically.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from raft.types import NO_INDEX, LogType
 
 
 class FrozenClock:
-    """Follows freezegun for one leadership, and does nothing outside `freeze_time`. Main thread."""
+    """Keeps the leader's entry timestamps in sync with freezegun. Main thread only.
+
+    It has no effect outside `freeze_time`.
+    """
 
     def __init__(
         self, core: Core, due: Due, upgrades: Upgrades, dispatch: Callable[[Apply], int]
@@ -29,10 +32,11 @@ class FrozenClock:
         self._due = due
         self._upgrades = upgrades
         self._dispatch = dispatch
-        # Simulated servers have clocks of their own.
+        # Simulated servers use virtual time, so they ignore freezegun.
         self._read = frozen_time_ns if isinstance(core.runtime, ThreadRuntime) else lambda: None
         self._synced_at = core.runtime.elapsed()
-        # The latest frozen time since the last write. The time up to there has been counted.
+        # The highest frozen time seen since the last write. Time up to this point has already been
+        # added to the clock of `raft.shared`.
         self._high_water: int | None = None
         due.frozen_at = self._read()
 
@@ -51,7 +55,7 @@ class FrozenClock:
         return index
 
     def on_tick(self) -> None:
-        """Sync while nobody writes or reads, if a freeze has begun or ended, or a timer is due."""
+        """Sync with the frozen clock if a freeze has begun or ended, or a timer is due."""
         frozen, before = self._read(), self._due.frozen_at
         if frozen is not None and before is not None and frozen >= before:
             wanted = self._due.wanted()
@@ -70,12 +74,13 @@ class FrozenClock:
         return index
 
     def _passed_until(self, frozen: int | None) -> int:
-        """Return the nanoseconds since the last sync, by whichever clock has moved further.
+        """Return the nanoseconds since the last sync: the larger of frozen and real elapsed time.
 
-        The frozen clock counts from the nearest earlier time that it has shown. So the end of a
-        freeze adds nothing, and neither does a return to a time that was already counted.
+        Frozen time is measured from the nearest earlier time that the clock has shown. So neither
+        the end of a freeze nor a return to an already counted time adds anything.
         """
-        was_frozen = self._due.frozen_at is not None  # otherwise the entries have carried the time
+        # Outside a freeze, the entry timestamps already account for real time.
+        was_frozen = self._due.frozen_at is not None
         real = round((self._core.runtime.elapsed() - self._synced_at) * 1e9) if was_frozen else 0
         if frozen is None:
             return real

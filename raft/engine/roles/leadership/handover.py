@@ -21,25 +21,30 @@ from raft.engine.roles.leadership.user_restore import UserRestores
 from raft.errors import DiskFullError
 from raft.types import Peer, ServerID, ServerSuffrage
 
-_MOST_WRONG = 5 * 10**9  # nanoseconds; for less it is not worth an interruption
-_CLOCK_RETRY_TIMEOUTS = 10.0  # election timeouts between two tries
+# The wall clock error, in nanoseconds, that triggers a leadership transfer. A smaller error does
+# not justify the interruption.
+_MOST_WRONG = 5 * 10**9
+_CLOCK_RETRY_TIMEOUTS = 10.0  # election timeouts between transfers after a clock jump
 
-# Election timeouts of leading before it hands over, and between two tries.
+# The number of election timeouts that an unhealthy leader waits before a leadership transfer, both
+# after its election and between attempts.
 _HEALTH_RETRY_TIMEOUTS = 10.0
 
-_SNAPSHOT_RETRY_TIMEOUTS = 10.0  # election timeouts between two attempts
+_SNAPSHOT_RETRY_TIMEOUTS = 10.0  # election timeouts between attempts to replace a lost snapshot
 
-_WHILE = 10.0  # election timeouts
-_LONGEST = 3600.0  # seconds
-_FORGIVEN = 10.0  # so many whiles after a transfer the first one counts again
+# Election timeouts for which a higher-priority voter must stay healthy before it gets leadership.
+_WHILE = 10.0
+_LONGEST = 3600.0  # The maximum backoff between transfers to a higher-priority voter, in seconds.
+# The transfer backoff is reset once this multiple of it has passed since the last transfer.
+_FORGIVEN = 10.0
 
 
 class SetClock:
-    """Compares the times of one leadership's entries with the clock. Main thread only.
+    """Ends the leader's term if the wall clock has jumped. Main thread only.
 
-    The times of a leadership's entries go on evenly (`timers.py`), since what ends by the log's
-    time would else end early. So a leader keeps the time that it had at first. Where that is far
-    from what its clock shows, another leadership begins.
+    Within a term, entry timestamps follow a monotonic clock (see `timers.py`), so that a clock jump
+    cannot expire TTLs early. If the timestamps end up far from the wall clock, only a new term can
+    realign them.
     """
 
     def __init__(self, core: Core, due: Due, transfers: Transfers) -> None:
@@ -49,9 +54,10 @@ class SetClock:
         self._next_at = 0.0
 
     def on_tick(self, now: float, *, is_busy: bool) -> str:
-        """Hand leadership over if the clock was set; return why to step down if nobody can take it.
+        """Start a leadership transfer if the wall clock has jumped, unless `is_busy` is set.
 
-        Not while the leader is busy with a transfer or a user restore.
+        `is_busy` means that a transfer or user restore is in progress. Return a reason to step down
+        if there is no other voter to take over, and "" otherwise.
         """
         core, wrong = self._core, abs(self._core.runtime.wall_time_ns() - self._due.real_now())
         if wrong < _MOST_WRONG or now < self._next_at or is_busy:
@@ -64,15 +70,13 @@ class SetClock:
 
 
 class FullDisk:
-    """What one leadership makes of a full disk, or of a state machine that is late. Main thread.
+    """Transfers leadership if the leader's disk is full or its FSM lags. Main thread only.
 
-    It hands leadership over if another voter is well. With a full disk it also refuses client
-    entries.
+    A transfer starts only if another voter is healthy. While the disk is full, the leader also
+    rejects client entries before they are written or sent, so they are certain to have no effect.
 
-    What must go on has space kept back by the store: votes, no-ops, memberships, compaction. So an
-    entry is refused before it is written or sent anywhere, and certainly has no effect. It ends
-    when the store has room again. What fails to be written all the same is departure 8, failing
-    disks.
+    The store reserves space for essential writes: votes, no-ops, membership changes and compaction.
+    A write that still fails is handled like any other disk failure.
     """
 
     def __init__(self, core: Core, transfers: Transfers) -> None:
@@ -81,14 +85,14 @@ class FullDisk:
         self._may_hand_over_at = self._later()
 
     def _later(self) -> float:
-        """Return when leadership may be handed over next."""
+        """Return the earliest time for the next transfer attempt, counted from now."""
         return (
             self._core.runtime.monotonic()
             + self._core.config.election_timeout * _HEALTH_RETRY_TIMEOUTS
         )
 
     def refusal(self) -> DiskFullError | None:
-        """Return what client entries are refused with, None while there is room."""
+        """Return the error for client entries while the disk is full, or None if it has space."""
         if not self._core.disk.is_full:
             return None
         return DiskFullError(
@@ -96,10 +100,11 @@ class FullDisk:
         )
 
     def on_tick(self, now: float, *, is_busy: bool) -> None:
-        """See whether a full disk has room again, and let somebody lead who is better off.
+        """Recheck free disk space, and transfer leadership if this node is unhealthy.
 
-        Not while the leader is busy with a transfer or a user restore. A leader that has just been
-        elected waits: where all are slow in turns, leadership would only go round.
+        No transfer starts while `is_busy` is set, which means that a transfer or user restore is in
+        progress. A newly elected leader also waits, so that leadership does not keep rotating among
+        servers that are each slow at times.
         """
         core, is_late = self._core, self._core.is_late()
         core.compaction.make_room(core.leadership)
@@ -114,11 +119,11 @@ class FullDisk:
 
 
 class LostSnapshot:
-    """What one leadership does about it. Main thread only.
+    """Recovers when the leader cannot read the snapshot that a follower needs. Main thread only.
 
-    A follower that needs one stays out until there is one, and with it perhaps the majority. The
-    leader's state machine still has everything, so it takes another one; a leader that cannot hands
-    over to a voter that has the whole log.
+    The follower cannot catch up without a snapshot, and the quorum may depend on it. The leader's
+    FSM still has the full state, so the leader takes a new snapshot. If that fails, it transfers
+    leadership to an up-to-date voter.
     """
 
     def __init__(
@@ -132,7 +137,7 @@ class LostSnapshot:
         self._next_at = float("-inf")
 
     def wanted(self, message: SnapshotWanted) -> None:
-        """Take a snapshot, unless that was tried just now: the state may be large."""
+        """Take a replacement snapshot, at a limited rate because the state may be large."""
         core = self._core
         now = core.runtime.monotonic()
         if message.term != self._term or now < self._next_at:
@@ -145,31 +150,30 @@ class LostSnapshot:
         self._core.inbox.post(ForLeader(self._term, partial(self._go_on, error)))
 
     def _go_on(self, error: BaseException | None) -> None:
-        """Send it at once; or have a server lead that needs none."""
+        """Resume replication with the new snapshot, or transfer leadership if taking it failed."""
         if error is None:
             self._peers.probe_again()
             return
         self._core.logger.error("snapshot failed, too error=%s", error)
-        if self._restores.refusal() is None:  # a user restore goes first
+        if self._restores.refusal() is None:  # a user restore takes precedence over a transfer
             self._transfers.hand_over("no snapshot can be sent or taken here")
 
 
 class Preference:
-    """Looks for a better leader while this server leads. Main thread only.
+    """Selects a higher-priority voter for a leadership transfer (thesis 3.10). Main thread only.
 
-    Every server tells its priority with its answers. A leader hands over (thesis 3.10) to a server
-    with a higher one, once that has been well for a while. If leadership comes back from there
-    soon, the next while is twice as long: a server that fails again and again does not take the
-    cluster along.
+    Each server reports its priority in its responses. A voter is selected once it has been healthy
+    for a waiting period. That period doubles if leadership soon returns from the voter, so that a
+    server that fails repeatedly does not keep disrupting the cluster.
     """
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._chosen: ServerID = ""
-        self._since = 0.0  # since when it is the one, and well
+        self._since = 0.0  # when `_chosen` became the best healthy candidate
 
     def look(self, now: float) -> Peer | None:
-        """Return the server that is to lead from now on, if there is one."""
+        """Return the higher-priority peer that should take over leadership now, or None."""
         core = self._core
         well = [peer for peer in core.peers() if self._is_well(peer)]
         best = max(well, key=lambda peer: peer.priority, default=None)
@@ -189,7 +193,7 @@ class Preference:
         return best
 
     def _is_well(self, peer: Peer) -> bool:
-        """Tell whether a server could take over within a moment."""
+        """Return True if the peer is a trusted voter that is reachable and nearly caught up."""
         config = self._core.config
         is_heard = not peer.failures and (peer.last_contact or 0.0) < config.heartbeat_timeout
         is_close = (peer.lag or 0) <= 2 * config.max_append_entries

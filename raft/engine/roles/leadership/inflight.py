@@ -1,4 +1,4 @@
-"""What a leader has dispatched and not committed yet: whom to answer, and since when it is so."""
+"""Tracks a leader's uncommitted entries, and records their latency metrics."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ _ASKED_FOR = (LogType.COMMAND, LogType.BARRIER)
 
 
 class Dispatches:
-    """When the entries in flight were dispatched, for metrics."""
+    """Records dispatch and commit latency metrics for in-flight entries."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
-        self._batches: deque[tuple[int, float]] = deque()  # last index, and when it began
+        self._batches: deque[tuple[int, float]] = deque()  # (last index, dispatch start time)
         self.now = metrics.now
 
     def dispatched(self, began: float, last: int, entries: int) -> None:
-        """Note that the dispatch of a batch ends now; `last` is the batch's last index."""
+        """Record the dispatch metrics for a batch whose last index is `last`."""
         self._batches.append((last, began))
         self._metrics.since("raft.leader.dispatchLog", began)
         self._metrics.set_gauge("raft.leader.dispatchNumLogs", entries)
 
     def committed(self, indexes: Sequence[int]) -> None:
-        """Note what was in flight and is committed now, in ascending order."""
+        """Record the commit latency of newly committed entries. `indexes` must be ascending."""
         now = self.now()
         self._metrics.set_gauge("raft.commitNumLogs", len(indexes))
         for index in indexes:
@@ -38,14 +38,14 @@ class Dispatches:
 
 
 def callers(entries: Iterable[tuple[int, Apply]]) -> int:
-    """Return how many of these entries callers of this node have asked for."""
+    """Return how many of the entries are commands or barriers from this node's own callers."""
     return sum([apply.type in _ASKED_FOR and not apply.origin for _, apply in entries])
 
 
 class InFlight:
-    """The entries of one leadership that wait for a majority. Main thread only.
+    """The entries that a leader has appended but not yet committed. Main thread only.
 
-    `entries` are index and caller of each, in ascending order.
+    `entries` holds (index, request) pairs in ascending index order.
     """
 
     def __init__(self, metrics: Metrics | None) -> None:
@@ -53,16 +53,16 @@ class InFlight:
         self._dispatches = None if metrics is None else Dispatches(metrics)
 
     def begin(self) -> float:
-        """Return when a dispatch began, for `dispatched`; 0.0 when nobody wants to know."""
+        """Return the start time to pass to `dispatched`, or 0.0 if metrics are disabled."""
         return 0.0 if self._dispatches is None else self._dispatches.now()
 
     def dispatched(self, began: float, last: int, count: int) -> None:
-        """Note that so many entries, of which the last has index `last`, are on their way."""
+        """Record metrics for a dispatched batch of `count` entries that ends at index `last`."""
         if self._dispatches is not None:
             self._dispatches.dispatched(began, last, count)
 
     def committed(self, upto: int) -> list[tuple[int, Apply]]:
-        """Take out and return what is committed."""
+        """Remove and return the in-flight entries up to and including index `upto`."""
         done: list[tuple[int, Apply]] = []
         while self.entries and self.entries[0][0] <= upto:
             done.append(self.entries.popleft())
@@ -71,6 +71,6 @@ class InFlight:
         return done
 
     def fail_all(self, error: RaftError) -> None:
-        """Answer everybody with an error; the entries stay in the log, and may yet be committed."""
+        """Fail all in-flight requests. Their entries stay in the log and may still commit."""
         while self.entries:
             self.entries.popleft()[1].fail(error)

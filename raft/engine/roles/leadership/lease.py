@@ -1,7 +1,8 @@
-"""Whether a leader still leads: contact with a quorum, and verification (thesis 6.2, 6.4).
+"""The leader lease and leadership verification (thesis 6.2, 6.4).
 
-Reads without a log write rest on verification, never on this lease or another clock. The exception
-are those that ask for it: `read_lease.py`.
+The lease makes a leader step down when it loses contact with a quorum. Reads never rely on that
+lease or any other clock: they are confirmed by a round of heartbeats. The only exception is a read
+that explicitly asks for a lease read (see `read_lease.py`).
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from raft.metrics import Metrics
 from raft.runtime import was_stalled
 from raft.types import Configuration, ServerID
 
-SHORTEST_CHECK = 0.01  # seconds between two looks at the lease
-_LOOKS = 5  # in each lease
-_STALLS = 16  # that are remembered; more than fit into two leases
+SHORTEST_CHECK = 0.01  # minimum seconds between two checks of the leader lease
+_LOOKS = 5  # checks for a process pause during each lease period
+_STALLS = 16  # process pauses to remember; more than can occur in two lease periods
 
 
 def quorum_contact(
@@ -33,10 +34,10 @@ def quorum_contact(
     lease: float,
     stalled_since: Callable[[float], float] = lambda _: 0.0,
 ) -> tuple[bool, float]:
-    """Tell whether a quorum of voters was in contact within the lease, and when to look again.
+    """Return whether a quorum responded within the lease, and the seconds to the next check.
 
-    This node counts as being in contact with itself, if it is a voter. The time in which this
-    process did not run since a contact is taken off.
+    This node counts toward the quorum if it is a voter. Time for which this process was paused is
+    subtracted from the age of each contact.
     """
     contacted = 0
     largest_gap = 0.0
@@ -53,17 +54,17 @@ def quorum_contact(
 
 
 class Lease:
-    """When a leader must have heard from a quorum anew. Main thread only.
+    """Tracks the deadline by which the leader must hear from a quorum. Main thread only.
 
-    It is looked at more often than it can run out, so that a process that did not run for a while
-    (a held GIL, a pause of the machine) is noticed: no answer could be read meanwhile, so the peers
-    have one whole lease to be heard again. Until a quorum was in contact, further stalls put it off
-    by their own length, by one lease altogether: the gaps alone cost no leadership, and a process
-    that hardly runs does not keep it.
+    The lease is polled several times per period to detect pauses of this process, such as a held
+    GIL or a suspended machine. No response can be read during a pause, so the peers get a full
+    lease period afterwards. Until a quorum is in contact again, each further pause extends the
+    lease by its own length, up to one period in total. So a pause alone does not end leadership,
+    but a process that barely runs cannot keep it.
 
-    A contact counts from when its answer came: a long way is not silence. The first one has
-    `heartbeat_timeout`, as a new connection is three ways there and back. No read rests on this
-    (departure 5, `verify_leader`).
+    A contact counts from the arrival of the response, so high latency is not mistaken for silence.
+    A new leader gets `heartbeat_timeout` for its first contact, because a new connection takes
+    three round trips. The safety of reads and of `verify_leader` does not depend on this lease.
     """
 
     def __init__(self, seconds: float, now: float) -> None:
@@ -72,9 +73,9 @@ class Lease:
         self.renew(now, seconds)
 
     def renew(self, now: float, seconds: float) -> None:
-        """Run for so long from now on; a quorum is in contact."""
+        """Renew the lease for `seconds` from `now`, after contact with a quorum."""
         self._is_excused = False
-        self._left = self._seconds  # by which further stalls may put the end off
+        self._left = self._seconds  # seconds by which further pauses may extend the lease
         self._at = now + seconds
         self._plan_look(now)
 
@@ -83,7 +84,10 @@ class Lease:
         self.look_at = min(self._at, now + self._seconds / _LOOKS)
 
     def note_tick(self, now: float) -> float:
-        """Plan the next look; return for how long the process did not run, 0.0 if it did."""
+        """Schedule the next check, and extend the lease if this process was paused.
+
+        Return how many seconds late this check is after a pause, or 0.0 if there was no pause.
+        """
         late = now - self.look_at
         if not was_stalled(late, self._seconds):
             self._plan_look(now)
@@ -107,20 +111,17 @@ class Lease:
         last_contact: Mapping[ServerID, float],
         now: float,
     ) -> tuple[bool, float]:
-        """Tell whether a quorum was in contact; see `quorum_contact`."""
+        """Return the result of `quorum_contact` for this lease's duration and recorded pauses."""
         return quorum_contact(
             configuration, local_id, last_contact, now, self._seconds, self.stalled_since
         )
 
     def stalled_since(self, moment: float) -> float:
-        """Return for how long the process did not run since a moment, at most for one lease.
-
-        No answer could be read meanwhile.
-        """
+        """Return the seconds this process was paused since `moment`, capped at one lease period."""
         return min(sum(length for end, length in self._stalls if end > moment), self._seconds)
 
     def is_over(self, now: float) -> bool:
-        """Tell whether contact must be checked now."""
+        """Return True if the lease has expired, so that quorum contact must be checked again."""
         return now >= self._at
 
 
@@ -130,7 +131,7 @@ def report_contacts(
     local_id: ServerID,
     last_contact: Mapping[ServerID, float],
 ) -> None:
-    """Emit how long ago each other voter was heard."""
+    """Emit the `raft.leader.lastContact` metric for each other voter."""
     for server in configuration.voters():
         if server.id != local_id and server.id in last_contact:
             metrics.since("raft.leader.lastContact", last_contact[server.id])
@@ -143,39 +144,41 @@ class _Waiting:
 
 
 class _Answer(NamedTuple):
-    """The newest round that a voter answered, and from which data directory."""
+    """The latest heartbeat round that a voter acknowledged, and the voter's incarnation."""
 
     sequence: int = 0
     incarnation: str = ""
 
 
 class Verifications:
-    """Callers who want to know whether this node still leads. Main thread only, but `sequence`.
+    """Tracks the requests that wait for a quorum to confirm that this node is still the leader.
 
-    A heartbeat round confirms only what was asked before it began, and only voters count
-    (departure 5). All callers that wait share the same rounds. Each voter answers a round once, so
-    `counts` is asked when answers are counted, not when they come: the note that makes a voter
-    count may still be on its way to the disk (departure 21, emptied voters).
+    Main thread only, except that heartbeat threads read `sequence`. A heartbeat round confirms only
+    the requests made before it started, and only voters count. All waiting requests share rounds.
+
+    Whether a voter is trusted is checked when responses are counted, not when they arrive. A voter
+    responds to each round only once, and its incarnation record may not be durable yet at that
+    time.
     """
 
     def __init__(self) -> None:
-        self.sequence = 0  # of the newest request; read by the beat threads
+        self.sequence = 0  # sequence number of the newest request; read by heartbeat threads
         self._answers: dict[ServerID, _Answer] = {}
         self._waiting: deque[_Waiting] = deque()
 
     def add(self, message: VerifyLeader | ReadBarrier) -> None:
-        """Take a request; the caller then asks all peers for a heartbeat."""
+        """Queue a verification request. The caller must then send a heartbeat to every peer."""
         self.sequence += 1
         self._waiting.append(_Waiting(self.sequence, message))
 
     def start_over(self) -> None:
-        """Believe no round that began before now: the process did not run for a while."""
+        """Require a new heartbeat round for all waiting requests, after a pause of this process."""
         if self._waiting:
             self.sequence += 1
             self._waiting = deque(_Waiting(self.sequence, w.message) for w in self._waiting)
 
     def confirm(self, server_id: ServerID, sequence: int, incarnation: str = "") -> None:
-        """Note that a server answered a round that began after request `sequence`."""
+        """Record that a server acknowledged a heartbeat sent after request number `sequence`."""
         if sequence >= self._answers.get(server_id, _Answer()).sequence:
             self._answers[server_id] = _Answer(sequence, incarnation)
 
@@ -189,7 +192,7 @@ class Verifications:
         local_id: ServerID,
         counts: Callable[[ServerID, str], bool],
     ) -> list[VerifyLeader | ReadBarrier]:
-        """Return the requests that a quorum of voters has confirmed, to be answered."""
+        """Remove and return the requests that a quorum of voters has confirmed."""
         answered: list[VerifyLeader | ReadBarrier] = []
         if not self._waiting:
             return answered
@@ -204,17 +207,17 @@ class Verifications:
         return answered
 
     def fail_all(self, error: BaseException) -> None:
-        """Answer everybody with an error: leadership is over."""
+        """Fail all waiting verification requests because leadership has ended."""
         while self._waiting:
             self._waiting.popleft().message.fail(error)
 
 
 class Reads:
-    """Callers who want to read or to know that this node leads, in one leadership (thesis 6.4).
+    """Serves the leader's read barriers and `verify_leader` calls (thesis 6.4). Main thread only.
 
-    Main thread only. A read goes on to the FSM once a quorum has confirmed it and an entry of this
-    leadership is committed: until then more may be committed than this node knows of. A user
-    restore that is not committed is not read.
+    A read is passed to the FSM once a quorum has confirmed leadership and an entry of this term is
+    committed. Before that, the leader may not know the true commit index. Reads also wait while a
+    user restore is uncommitted.
     """
 
     def __init__(
@@ -236,9 +239,9 @@ class Reads:
         self.verifications = verifications
 
     def add(self, message: VerifyLeader | ReadBarrier) -> None:
-        """Ask all voters, by one heartbeat that begins after now, for all who wait to read.
+        """Start one heartbeat round to confirm this read and all reads waiting in the inbox.
 
-        Those who may read by the lease are answered at once while it holds.
+        Lease reads skip the heartbeat round while the read lease is valid.
         """
         reads = [message, *self._core.inbox.take_reads()]
         self._start_index = max(self._start_index, self._sync_clock())
@@ -254,22 +257,22 @@ class Reads:
             self._peers.beat_now()
 
     def confirm(self, server_id: ServerID, sequence: int, incarnation: str) -> None:
-        """Note that a server answered a round that began after request `sequence`."""
+        """Record a heartbeat acknowledgment, and serve the reads that it confirms."""
         self.verifications.confirm(server_id, sequence, incarnation)
         self.answer_confirmed()
 
     def met(self, message: PeerMet) -> None:
-        """Decide whether a voter counts; what it has confirmed already may count now."""
+        """Check a voter's incarnation, and serve any reads that its responses now confirm."""
         self._peers.voters.met(message)
         self.answer_confirmed()
 
     def start_over(self) -> None:
-        """Have everything confirmed by rounds that begin after now."""
+        """Confirm all waiting reads again, with a heartbeat round that starts after this call."""
         self.verifications.start_over()
         self._peers.beat_now()
 
     def answer_confirmed(self, leased: Sequence[ReadBarrier] = ()) -> None:
-        """Answer whom a quorum has confirmed, or hand them to the FSM thread."""
+        """Complete the requests that a quorum has confirmed, and pass local reads to the FSM."""
         core = self._core
         confirmed = self.verifications.take_confirmed(
             core.membership.latest, core.local_id, self._peers.voters.counts
@@ -284,20 +287,22 @@ class Reads:
                     self._confirmed.append(message)
                 else:
                     message.future.respond(None)
-            # Followers hear of a commit without the main thread, and may have answered by it.
+            # Replicators send the commit index without involving the main thread, so a follower may
+            # already have returned results up to that newer index.
             committed = max(core.state.commit_index, self._commitment.commit_index)
             is_known = committed >= self._start_index and core.pending_restore.meta is None
             if self._confirmed and is_known:
                 for read in self._confirmed:
                     if read.origin in ("", core.local_id):
                         core.fsm.answer_when_applied(committed, read.future)
-                    else:  # its own state machine is to be read, and this one may hang
+                    # A remote reader waits for its own FSM, not the leader's, which may be stuck.
+                    else:
                         read.future.respond(committed)
-                        self._peers.kick(read.origin)  # it waits to hear of the commit
+                        self._peers.kick(read.origin)  # the reader's node needs the commit index
                 self._confirmed.clear()
 
     def fail_all(self, error: BaseException) -> None:
-        """Answer everybody with an error: leadership is over."""
+        """Fail all pending reads and verification requests because leadership has ended."""
         self.verifications.fail_all(error)
         while self._confirmed:
             self._confirmed.pop().fail(error)

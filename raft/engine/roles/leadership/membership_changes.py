@@ -1,4 +1,8 @@
-"""Membership changes of one leadership: one at a time (§4.1), and catching up first (4.2.1)."""
+"""The leader's handling of membership changes.
+
+Changes are made one at a time (thesis 4.1), and a new server can catch up as a non-voter before it
+gets a vote (thesis 4.2.1).
+"""
 
 from __future__ import annotations
 
@@ -24,26 +28,27 @@ from raft.futures import IndexFuture
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, ChangeKind, LogType, ServerID
 
-_MOST_ROUNDS = 10  # of catching up, each longer than an election timeout; then it is given up
-_SILENCE = 10.0  # election timeouts without an answer after which catching up is given up
+# Catch-up fails after this many rounds that each took longer than an election timeout.
+_MOST_ROUNDS = 10
+_SILENCE = 10.0  # Catch-up fails if the server does not respond for this many election timeouts.
 _TAKING_VOTES = (ChangeKind.REMOVE_SERVER, ChangeKind.DEMOTE_VOTER)
 
 
 @dataclass(slots=True)
 class _CatchUp:
-    """A server that entered as a non-voter and is to be promoted (thesis 4.2.1)."""
+    """The progress of a non-voter that is catching up to be promoted (thesis 4.2.1)."""
 
     message: ChangeConfiguration
-    began: float  # of the current round
-    goal: int  # of the current round: what was there when it began
+    began: float  # start time of the current round
+    goal: int  # the leader's last log index at the start of the current round
     rounds: int = 1
 
 
 class Changes:
-    """What was asked for, in order, and the servers that catch up. Main thread only.
+    """Queues membership changes and tracks the servers that are catching up. Main thread only.
 
-    `dispatch` appends an entry and returns its index. Invariant: a change is appended only while
-    `may_change` says that the one before it is committed, and an entry of this leadership, too.
+    `dispatch` appends an entry and returns its index. A change is appended only while `may_change`
+    returns True, which means that the previous change and an entry of this term are committed.
     """
 
     def __init__(
@@ -61,18 +66,22 @@ class Changes:
         self._may_change = may_change
         self._queue: deque[ChangeConfiguration] = deque()
         self._catching_up: dict[ServerID, _CatchUp] = {}
-        self._promotions: deque[ChangeConfiguration] = deque()  # of who has caught up; go first
-        self._doubted: tuple[ChangeConfiguration, Deadline] | None = None  # see `_may_go_on`
+        # Promotions of servers that have caught up. They take precedence over queued changes.
+        self._promotions: deque[ChangeConfiguration] = deque()
+        # The change that is waiting for a majority of the remaining voters to respond, and the
+        # deadline of that wait.
+        self._doubted: tuple[ChangeConfiguration, Deadline] | None = None
 
     def add(self, message: ChangeConfiguration) -> None:
-        """Queue a change; it is made when the configuration is stable."""
+        """Queue a membership change, and start it at once if the configuration is stable."""
         self._queue.append(message)
         self.advance(fresh=message)
 
     def advance(self, fresh: ChangeConfiguration | None = None) -> None:
-        """Make the next changes, as far as the one before is committed.
+        """Start queued changes for as long as the previous change is committed.
 
-        One that need not wait is made whatever its deadline: 0 seconds say not to wait.
+        `fresh` is a change that was just submitted. It is started even if its deadline has passed,
+        because a timeout of 0 only means "do not wait".
         """
         while (self._promotions or self._queue) and self._may_change():
             if not self._promotions and not self._may_go_on():
@@ -84,15 +93,16 @@ class Changes:
             try:
                 self._begin(message)
             except Exception as error:
-                # The node halts, perhaps on behalf of another message: this one is in no queue.
+                # The node is about to halt, possibly while handling a different message. This
+                # change is no longer queued, so nothing else would fail its future.
                 message.fail(ShutdownOutcomeUnknownError(f"the node failed on this: {error!r}"))
                 raise
 
     def _may_go_on(self) -> bool:
-        """Refuse the next changes after which nothing would commit; tell whether another is ready.
+        """Reject queued changes that would lose the quorum. Return True if a change can start.
 
-        Such a change first waits an election timeout for answers: a leader that was just elected
-        has not heard everybody yet.
+        Such a change first waits up to one election timeout for heartbeat responses, because a new
+        leader has not heard from every peer yet.
         """
         while self._queue and (refusal := self._lacking_majority(message := self._queue[0])):
             if self._doubted is None or self._doubted[0] is not message:
@@ -106,9 +116,11 @@ class Changes:
         return bool(self._queue)
 
     def _lacking_majority(self, message: ChangeConfiguration) -> str:
-        """Say whose answers would be missing after a change; empty if a majority answers.
+        """Return an error message if a removal or demotion would leave no reachable majority.
 
-        Nobody could undo that change. A silent voter can always be removed: the rest needs fewer.
+        Return "" if the change is safe. Without a majority, the change could never be undone. An
+        unreachable voter can always be removed, because that does not make a quorum harder to
+        reach.
         """
         core, leaver = self._core, message.server_id
         voters = {server.id for server in core.membership.latest.voters()}
@@ -125,7 +137,7 @@ class Changes:
         )
 
     def _next(self) -> ChangeConfiguration:
-        """Take the next change out; who is promoted stays where it has moved to meanwhile."""
+        """Pop the next change, promotions first. A promotion uses the server's current address."""
         if not self._promotions:
             return self._queue.popleft()
         message = self._promotions.popleft()
@@ -133,7 +145,7 @@ class Changes:
         return message if server is None else replace(message, address=server.address)
 
     def expire(self) -> None:
-        """Give up what waited for too long."""
+        """Fail the queued changes and catch-ups that have timed out."""
         if self._doubted is not None:
             self.advance()
         for message in [m for m in self._queue if m.deadline.is_over()]:
@@ -149,19 +161,22 @@ class Changes:
                 self._give_up(server_id, "does not answer")
 
     def moments(self) -> list[float]:
-        """Return when `expire` has something to do, as far as that is known."""
+        """Return the deadlines of the queued changes and of the catch-ups in progress."""
         if not self._queue and not self._catching_up:
             return []
         waiting = [*self._queue, *(entry.message for entry in self._catching_up.values())]
         return [m.deadline.at for m in waiting if m.deadline.at is not None]
 
     def refuse_all(self, error: RaftError) -> None:
-        """Answer everything that is only queued; servers go on catching up."""
+        """Fail all queued changes with `error`. Catch-ups in progress continue."""
         while self._queue:
             self._queue.popleft().fail(error)
 
     def abandon(self, refusal: RaftError, loss: RaftError) -> None:
-        """Answer everything: leadership is over. A server that was catching up is a non-voter."""
+        """Fail all changes when leadership ends: queued ones with `refusal`, the rest with `loss`.
+
+        A server that was catching up remains a non-voter.
+        """
         self.refuse_all(refusal)
         while self._promotions:
             self._promotions.popleft().fail(loss)
@@ -169,7 +184,7 @@ class Changes:
             entry.message.fail(loss)
         self._catching_up.clear()
 
-    # ---- making one ----
+    # ---- appending a change ----
 
     def _begin(self, message: ChangeConfiguration) -> None:
         if message.catch_up and not self._core.membership.latest.has_vote(message.server_id):
@@ -178,7 +193,10 @@ class Changes:
             self._make(message)
 
     def _make(self, message: ChangeConfiguration) -> bool:
-        """Append the configuration after a change; False when it was refused."""
+        """Append and adopt the configuration that results from a change.
+
+        If the change is invalid, fail its future and return False.
+        """
         core = self._core
         members = core.membership
         try:
@@ -197,8 +215,8 @@ class Changes:
         before = members.latest
         if is_third := (len(before.voters()), len(configuration.voters())) == (2, 3):
             self._commitment.add_third(core.raft_log.last_index() + 1, before)
-        # In force as soon as it is appended (§4.1), so the disk may not report the entry earlier:
-        # it commits by the majority it makes itself, not by the one before.
+        # A configuration takes effect as soon as it is appended (thesis 4.1), and commits by its
+        # own majority. So switch the quorum before the disk thread can report the entry as stored.
         self._commitment.set_configuration(configuration)
         pin = self._peers.voters.pin(message.server_id, configuration)
         index = self._dispatch(Apply(LogType.CONFIGURATION, data, pin, message.future))
@@ -224,7 +242,7 @@ class Changes:
     # ---- catching up ----
 
     def _begin_catch_up(self, message: ChangeConfiguration) -> None:
-        """Let a server in without a vote; it gets one when it has what the others have."""
+        """Add a server as a non-voter, to be promoted once it has caught up with the log."""
         if message.server_id in self._catching_up:
             message.fail(CatchUpInProgressError(f"{message.server_id} is catching up already"))
             return
@@ -242,7 +260,10 @@ class Changes:
         self._peers.kick()
 
     def reached(self, server_id: ServerID, index: int) -> None:
-        """End a round. A short one shows that the server keeps up: it may vote now."""
+        """Finish a catch-up round, and promote the server if the round was fast enough.
+
+        A round that took at most one election timeout shows that the server can keep up.
+        """
         entry = self._catching_up.get(server_id)
         if entry is None or index < entry.goal:
             return
@@ -252,7 +273,7 @@ class Changes:
             self._give_up(server_id, f"applies nothing, because its program lacks {lacking}")
         elif now - entry.began <= self._core.config.election_timeout:
             del self._catching_up[server_id]
-            # `prev_index` and the deadline were for letting it in.
+            # `prev_index` and the deadline applied only to adding the server as a non-voter.
             promotion = replace(
                 entry.message,
                 prev_index=NO_INDEX,

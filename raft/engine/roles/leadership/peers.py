@@ -1,4 +1,4 @@
-"""The other servers, as a leader serves them: one replicator each, as long as the leadership."""
+"""Manages the leader's replicators, one for each other server in the cluster."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ from raft.messages import Note, RPCHeader
 from raft.observer import PeerObservation
 from raft.types import NO_INDEX, Configuration, Peer, Server, ServerID
 
-_PAUSE = 10.0  # heartbeat timeouts for which one without a vote that deposed us twice gets nothing
-_FAREWELL_TIMEOUTS = 2.0  # heartbeat timeouts that a removed peer has to learn of its removal
+# Heartbeat timeouts for which a non-voter is ignored after it has deposed this node twice.
+_PAUSE = 10.0
+# Heartbeat timeouts for which replication to a removed peer continues, so that it learns of its
+# removal.
+_FAREWELL_TIMEOUTS = 2.0
 
 
 def make_links(
@@ -28,7 +31,7 @@ def make_links(
     verify_sequence: Callable[[], int],
     overdue: Callable[[], float],
 ) -> Links:
-    """Return what all replicators share of the leadership that begins now."""
+    """Build the context that all replicators of a new leader share."""
     initial_commit = core.state.commit_index
 
     def notes(peer: ServerID) -> tuple[Note, ...]:
@@ -62,7 +65,10 @@ def make_links(
 
 
 class Peers:
-    """Starts and stops replicators by the latest configuration. Main thread only."""
+    """Starts and stops replicators to match the latest configuration.
+
+    Main thread only, unless a method says otherwise.
+    """
 
     def __init__(self, core: Core, links: Links, commitment: Commitment) -> None:
         self._core = core
@@ -70,13 +76,15 @@ class Peers:
         self.voters = Voters(core, links.term, commitment, self.probe_again)
         self._replicators: dict[ServerID, PeerReplicator] = {}
         self._published: tuple[PeerReplicator, ...] = ()  # a copy that any thread may read
-        # Removed, and being told so. Their own threads keep them for as long.
+        # Replicators that are still notifying removed peers. Weak references suffice, because each
+        # replicator's threads keep it alive until it finishes.
         self._departing: list[ref[PeerReplicator]] = []
-        self._lacks_some = False  # those without a replicator are tried again
-        self._left_out: set[ServerID] = set()  # they have named terms that are not believed now
+        self._lacks_some = False  # True if a peer has no replicator; `on_tick` then retries
+        # Peers whose replication was suspended because their newer terms are being ignored.
+        self._left_out: set[ServerID] = set()
 
     def follow(self, configuration: Configuration) -> None:
-        """Have one replicator for each other server of a configuration."""
+        """Start, update or stop replicators, so that each peer in `configuration` has one."""
         wanted = {s.id: s for s in configuration.servers if s.id != self._core.local_id}
         self._lacks_some = False
         for server in wanted.values():
@@ -105,7 +113,7 @@ class Peers:
             replicator.start()
         except NoThreadError as error:
             self._lacks_some = True
-            replicator.stop()  # one of its threads may run
+            replicator.stop()  # one of its threads may already have started
             if self._core.threads.complaints.admits():
                 self._core.logger.warning("cannot replicate yet peer=%s error=%s", server.id, error)
             return
@@ -114,7 +122,7 @@ class Peers:
         self._core.logger.info("added peer, starting replication peer=%s", server.id)
 
     def _counts(self, server_id: ServerID) -> bool:
-        """Tell whether a server is a voter, from the directory that it had before."""
+        """Return True if the server is a voter whose data directory has not been replaced."""
         core = self._core
         has_vote = core.membership.latest.has_vote(server_id)
         return has_vote and server_id not in core.incarnations.replaced()
@@ -123,9 +131,9 @@ class Peers:
         return self._core.elections.deposers.is_doubted(server_id) and not self._counts(server_id)
 
     def believes(self, server_id: ServerID) -> bool:
-        """Tell whether a newer term of a server counts now; if not, it gets nothing until it does.
+        """Return True if a newer term from this server should depose the leader.
 
-        `Deposers` says for how long that is.
+        Otherwise, suspend replication to the server until `Deposers` trusts it again.
         """
         if not self._doubts(server_id):
             return True
@@ -138,7 +146,7 @@ class Peers:
         return False
 
     def deposed_by(self, server_id: ServerID, incarnation: str, newer: int) -> None:
-        """Say whose newer term ended the leadership; see `Deposers` for those without a vote."""
+        """Log that a peer's newer term deposed this leader, and track non-voters that do so."""
         core = self._core
         core.logger.info("peer has newer term, stepped down peer=%s newer=%d", server_id, newer)
         if core.incarnations.verdict(server_id, incarnation) is Verdict.ANOTHER:
@@ -163,14 +171,14 @@ class Peers:
         self._core.logger.info("removed peer, stopping replication peer=%s", server.id)
 
     def on_tick(self) -> None:
-        """Start what could not be started before, and look what the others say."""
+        """Retry replicators that failed to start, and check the state that peers have reported."""
         if self._lacks_some:
             self.follow(self._core.membership.latest)
         self._compare_answers()
         self.voters.on_tick({i: peer.heart.named for i, peer in self._replicators.items()})
 
     def _compare_answers(self) -> None:
-        """Look whether a state machine has refused a command that another one has not."""
+        """Log an error if the local FSM and a peer's disagree on whether a command raised."""
         core, own = self._core, self._core.fsm.refusals()
         if own is None:
             return
@@ -186,23 +194,23 @@ class Peers:
                 )
 
     def kick(self, server_id: ServerID | None = None) -> None:
-        """Say that there is something new to send, to all or to one."""
+        """Wake one peer's replicator, or all of them, to send new entries or the commit index."""
         for each, replicator in self._replicators.items():
             if server_id in (None, each):
                 replicator.kick()
 
     def probe_again(self) -> None:
-        """Have all told what has been noted since, with the question where the logs agree."""
+        """Make each replicator probe its peer's log, which also sends new incarnation records."""
         for replicator in self._replicators.values():
             replicator.probe_again()
 
     def beat_now(self) -> None:
-        """Ask all for a heartbeat round that begins after this call."""
+        """Send every peer a heartbeat that starts after this call."""
         for replicator in self._replicators.values():
             replicator.heart.beat_now()
 
     def last_contacts(self) -> dict[ServerID, float]:
-        """Return when each was last heard; voters that do not count never were (departure 21)."""
+        """Return the last contact time of each peer, omitting voters that have lost their data."""
         return {
             i: peer.heart.last_contact
             for i, peer in self._replicators.items()
@@ -210,9 +218,9 @@ class Peers:
         }
 
     def fit(self) -> set[ServerID]:
-        """Return the voters that could lead: they count, and have answered lately.
+        """Return the peers that could take over leadership: trusted and recently in contact.
 
-        Those whose disk is almost full come into question only where there are no others.
+        Peers with a full disk or a lagging FSM are returned only if no peer is healthy.
         """
         return self.well() or self._heard()
 
@@ -221,32 +229,32 @@ class Peers:
         return {i for i, heard in self.last_contacts().items() if now - heard < patience}
 
     def well(self) -> set[ServerID]:
-        """Return those of them that have room, and whose state machine is not late."""
+        """Return the recently contacted peers that report neither a full disk nor a lagging FSM."""
         return {i for i in self._heard() if not self._replicators[i].heart.peer.lacks_room}
 
     def said_now(self) -> dict[ServerID, RPCHeader]:
-        """Return what each says of itself that is there; a blank header before its first answer."""
+        """Return each reachable peer's latest response header, which is empty before the first."""
         since = self._core.runtime.monotonic() - self._core.config.heartbeat_timeout
         hearts = {i: peer.heart for i, peer in self._replicators.items()}
         return {i: h.peer for i, h in hearts.items() if h.last_contact > since and not h.failures}
 
     def promised(self, server_id: ServerID) -> Promised:
-        """Return what a server has promised last."""
+        """Return a peer's latest lease promise, or an empty promise if it has no replicator."""
         replicator = self._replicators.get(server_id)
         return Promised() if replicator is None else replicator.heart.promised
 
     def last_error(self, server_id: ServerID) -> str:
-        """Return what failed last of what was sent to one; empty for nothing."""
+        """Return the latest RPC error for a peer, or "" if there is none."""
         peer = self._replicators.get(server_id)
         return peer.heart.last_error if peer is not None else ""
 
     def reach(self) -> dict[ServerID, Reach]:
-        """Return how far each has got, but for those that count for nothing."""
+        """Return each peer's replication progress, omitting voters that have lost their data."""
         strangers = self.voters.strangers
         return {i: peer.reach() for i, peer in self._replicators.items() if i not in strangers}
 
     def next_indexes(self) -> dict[ServerID, int]:
-        """Return what each would be sent next."""
+        """Return the index of the next entry to send to each peer."""
         return {i: peer.status().next_index for i, peer in self._replicators.items()}
 
     def _publish(self) -> None:
@@ -266,7 +274,7 @@ class Peers:
         return [index for peer in self._published if (index := _has(peer)) is not None]
 
     def _describe(self, status: PeerStatus) -> Peer:
-        """Say what is known of a peer; any thread, without a lock."""
+        """Convert a replicator's status into a public `Peer` record. Thread-safe and lock-free."""
         core, peer = self._core, status.server.id
         now = core.state.published()
         server = now.configuration.server(peer) or status.server
@@ -288,7 +296,7 @@ class Peers:
         )
 
     def stop(self) -> None:
-        """End all replication, farewells included; does not wait for it."""
+        """Stop all replicators, including those of removed peers, without waiting for them."""
         self._published = ()
         for replicator in (*self._replicators.values(), *(each() for each in self._departing)):
             if replicator is not None:
@@ -296,9 +304,9 @@ class Peers:
 
 
 def _has(peer: PeerReplicator) -> int | None:
-    """Return up to where a peer has the log, or will soon; None if it does not answer.
+    """Return a peer's match index, or the last index of the snapshot being sent to it.
 
-    That is so, too, until its first answer to a new leader.
+    Return None if the peer is unreachable or has not yet responded to this leader.
     """
     sending, status = peer.sender.transfer, peer.status()
     if sending is not None:

@@ -1,4 +1,4 @@
-"""The times of a leader's entries, and entries for a state machine that waits for time to pass."""
+"""Timestamps the leader's entries, and appends the timer commands that state machines request."""
 
 from __future__ import annotations
 
@@ -12,20 +12,25 @@ from raft.interfaces import FarewellFSM, TimedFSM, Wake
 from raft.sessions import name_in_log
 from raft.types import LogType, check_type
 
-_LEAST_PAUSE = 0.01  # seconds between two looks whether the state machine wants an entry
-_SILENCE = 2.0  # seconds without an answer, after which the clients of a server may have ended
+_LEAST_PAUSE = 0.01  # minimum seconds between two polls of the FSM's timers
+# Seconds without a response after which a peer is reported to the FSM as unreachable, because its
+# clients may have exited.
+_SILENCE = 2.0
 
 
 class Due:
-    """Gives entries their times. These go on evenly, though somebody may set the wall clock."""
+    """Provides entry timestamps for one term, and appends FSM timer commands when they are due.
+
+    Timestamps start at the wall clock and then advance monotonically, even if the clock is set.
+    """
 
     def __init__(self, core: Core, term: int, dispatch: Callable[[Apply], int]) -> None:
         self._core = core
         self._term = term
         self._dispatch = dispatch
         self._begin = core.runtime.wall_time_ns() - self._elapsed()
-        self.frozen_at: int | None = None  # a test's time; `FrozenClock` sets it
-        self._last: IndexFuture[object] | None = None  # for the entry that was added last
+        self.frozen_at: int | None = None  # the time frozen by a test; set by `FrozenClock`
+        self._last: IndexFuture[object] | None = None  # future of the latest timer command
         self._machines = [each for each in core.machines if isinstance(each, TimedFSM)]
         self._giving = [each for each in core.machines if isinstance(each, FarewellFSM)]
 
@@ -33,7 +38,7 @@ class Due:
         return round(self._core.runtime.elapsed() * 1e9)
 
     def now(self) -> int:
-        """Return the time for an entry, in nanoseconds since 1970."""
+        """Return the timestamp for a new entry, in nanoseconds since the Unix epoch."""
         return self.real_now() if self.frozen_at is None else self.frozen_at
 
     def real_now(self) -> int:
@@ -41,7 +46,7 @@ class Due:
         return self._begin + self._elapsed()
 
     def wanted(self) -> Wake | None:
-        """Return the entry that the state machine wants first, if it wants any."""
+        """Return the earliest wake-up that any state machine requests, or None."""
         found = []
         for machine in list(self._machines):
             try:
@@ -60,13 +65,16 @@ class Due:
         return (wanted.at - self.now()) / 1e9 if wanted.term == self._term else 0.0
 
     def moments(self) -> list[float]:
-        """Return when to look again."""
+        """Return the monotonic time of the next timer check as a list, empty if no timer is set."""
         if not self._machines or (wanted := self.wanted()) is None:
             return []
         return [self._core.runtime.monotonic() + max(self._left(wanted), _LEAST_PAUSE)]
 
     def on_tick(self, *, is_refused: bool) -> None:
-        """Add an entry if the state machine wants one now, and has got the last one."""
+        """Append a command for a due timer or an unreachable peer.
+
+        Do nothing while the leader rejects new entries or the previous such command is pending.
+        """
         wanted = self.wanted()
         if is_refused or not (self._last is None or self._last.done()):
             return
@@ -80,7 +88,7 @@ class Due:
         self._dispatch(Apply(LogType.COMMAND, command, b"", self._last))
 
     def _absence(self) -> bytes:
-        """Return what a state machine wants in the log about a silent server, if anything."""
+        """Return the command that a state machine requests for an unreachable peer, or b""."""
         silent = [peer.id for peer in self._core.peers() if (peer.last_contact or 0.0) > _SILENCE]
         for machine, server_id in product(list(self._giving), silent):
             try:

@@ -1,7 +1,7 @@
-"""Handing leadership over (thesis 3.10): bring the target up to date, then have it campaign.
+"""Leadership transfer (thesis 3.10): bring the target up to date, then send it TimeoutNow.
 
-The leader takes no new entries meanwhile, so that the target can catch up. It leads on if the
-target does not take over in time: at the latest after twice `election_timeout`.
+The leader rejects new entries during a transfer, so that the target can catch up. If the target
+does not take over within at most twice `election_timeout`, the leader resumes normal operation.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from raft.types import Configuration, Peer, Server, ServerID
 def pick_target(
     configuration: Configuration, next_indexes: Mapping[ServerID, int], fit: Collection[ServerID]
 ) -> Server | None:
-    """Return the fit voter that needs the fewest entries, the first of equals; None for none."""
+    """Return the most up-to-date eligible voter, or None. Ties go to the first one listed."""
     others = [s for s in configuration.voters() if s.id in fit and s.id in next_indexes]
     return max(others, key=lambda server: next_indexes[server.id], default=None)
 
@@ -43,7 +43,10 @@ def choose_target(
     next_indexes: Mapping[ServerID, int],
     fit: Collection[ServerID],
 ) -> Server:
-    """Return the server to hand over to; raises `LeadershipTransferError` if there is none."""
+    """Return the requested transfer target, or the best voter if the request names none.
+
+    Raise `LeadershipTransferError` if there is no valid target.
+    """
     if message.server_id == local_id:
         raise LeadershipTransferError("cannot transfer leadership to itself")
     if not message.server_id:
@@ -69,19 +72,23 @@ class _Phase(Enum):
 
 @dataclass(slots=True)
 class _Transfer:
-    """The transfer under way; a late answer of an earlier one knows another object."""
+    """The state of a leadership transfer in progress.
+
+    Instances are compared by identity, so that a late response to an earlier transfer is ignored.
+    """
 
     message: TransferLeadership
     target: Server
-    last_index: int  # that the target needs
+    last_index: int  # the target must replicate the log up to this index
     deadline: float
     phase: _Phase = _Phase.CATCHING_UP
 
 
 class Transfers:
-    """The transfers of one leadership, one at a time. Main thread only, but for the call itself.
+    """Runs a leader's leadership transfers, one at a time.
 
-    Invariant: a caller is answered when its transfer ends, and the next begins only then.
+    Main thread only, except for the TimeoutNow RPC, which has its own thread. The caller's future
+    completes when its transfer ends, and only then can the next transfer start.
     """
 
     def __init__(
@@ -95,7 +102,7 @@ class Transfers:
         self._current: _Transfer | None = None
 
     def moments(self) -> list[float]:
-        """Return when the transfer under way is given up, if there is one."""
+        """Return a list with the current transfer's deadline, or an empty list if idle."""
         return [] if self._current is None else [self._current.deadline]
 
     def target(self) -> ServerID:
@@ -104,13 +111,13 @@ class Transfers:
         return "" if current is None else current.target.id
 
     def refusal(self) -> LeadershipTransferInProgressError | None:
-        """Return what new entries are refused with while leadership is being handed over."""
+        """Return the error for new entries during a leadership transfer, or else None."""
         if self._current is None:
             return None
         return LeadershipTransferInProgressError("leadership transfer in progress")
 
     def begin(self, message: TransferLeadership) -> None:
-        """Bring a target up to date; raises `LeadershipTransferError` when there is none."""
+        """Start a transfer. Raise `LeadershipTransferError` if there is no valid target."""
         core = self._core
         target = choose_target(
             message,
@@ -131,11 +138,14 @@ class Transfers:
         core.logger.info("starting leadership transfer target=%s", target.id)
 
     def is_any_well(self) -> bool:
-        """Tell whether another voter is better off than a leader that is not well."""
+        """Return True if any peer is reachable and has neither a full disk nor a lagging FSM."""
         return bool(self._peers.well())
 
     def hand_over(self, reason: str) -> None:
-        """Have somebody else lead for a reason of this server's own, if there is anybody."""
+        """Start a transfer on the leader's own initiative, and log `reason`.
+
+        Do nothing if there is no other voter or a transfer is already in progress.
+        """
         log = self._core.logger
         is_alone = not self._core.membership.latest.has_other_voter(self._core.local_id)
         if is_alone or self._current is not None:
@@ -151,7 +161,7 @@ class Transfers:
         return self._core.runtime.monotonic() + self._core.config.election_timeout
 
     def reached(self, server_id: ServerID, index: int) -> None:
-        """Tell the target, if that is who has the whole log now, to campaign at once."""
+        """Send TimeoutNow if `server_id` is the transfer target and has now caught up."""
         current = self._current
         if (
             current is not None
@@ -160,7 +170,9 @@ class Transfers:
             and index >= current.last_index
         ):
             current.phase = _Phase.ASKING
-            self._lease.give_up()  # first: the target may win before it has answered
+            # Give up the read lease first, because the target may win the election before it
+            # responds.
+            self._lease.give_up()
             try:
                 self._core.threads.spawn(f"transfer-{server_id}", lambda: self._call(current))
             except NoThreadError as error:
@@ -185,7 +197,7 @@ class Transfers:
         self._core.inbox.post(ForLeader(self._term, answered))
 
     def _answered(self, transfer: _Transfer, error: Exception | None) -> None:
-        """The target campaigns now, and will depose us; or it could not be asked."""
+        """Handle the TimeoutNow result: wait for the target's election, or fail the transfer."""
         current = self._current
         if current is None or transfer is not current:
             return
@@ -197,7 +209,7 @@ class Transfers:
             current.deadline = self._in_time()
 
     def on_tick(self, now: float) -> None:
-        """Lead on if the target has not taken over in time."""
+        """Fail the transfer if the target has not taken over by the deadline."""
         current = self._current
         if current is not None and now >= current.deadline:
             self._fail(f"leadership transfer timeout: {current.phase.value}")
@@ -218,14 +230,15 @@ class Transfers:
         self._core.logger.warning("leadership transfer failed reason=%s", reason)
 
     def _end(self) -> _Transfer | None:
-        """Take commands again; return the transfer that was under way."""
+        """Clear and return the current transfer, so that the leader accepts commands again."""
         current, self._current = self._current, None
         return current
 
     def leave(self, loss: RaftError) -> None:
-        """Answer the caller: this node leads no longer, by the transfer or by a `loss` of its own.
+        """Complete the current transfer's future when this node stops leading.
 
-        That the target was asked is why, unless the loss has another name.
+        The transfer succeeds if TimeoutNow was sent and `loss` is an ordinary
+        `LeadershipLostError`. Otherwise it fails with `loss`.
         """
         current = self._end()
         if current is None:

@@ -1,9 +1,12 @@
-"""The leader's part in servers with different programs; `engine/fsm/versions.py` has the rest.
+"""The leader's side of rolling upgrades. See `engine/fsm/versions.py` for the FSM's side.
 
-Nothing gets into the log that a voter would not know, unless the state uses it already. Non-voters
-do not count: they wait for their newer program, and stop nobody. The version of the user's state
-machine is raised as soon as all voters know it. That of the shared parts is raised at its first
-use, so that an upgrade of the library alone can be taken back.
+The leader appends no entry that needs a feature that a voter does not support, unless the
+replicated state already uses the feature. Non-voters are not considered: they pause until they are
+upgraded, and block no other server.
+
+The version of the user's state machine is raised as soon as all voters support it. The version of
+`raft.shared` is raised only on first use, so that an upgrade of the library alone can be rolled
+back.
 """
 
 from __future__ import annotations
@@ -21,12 +24,13 @@ from raft.messages import RPCHeader
 from raft.sessions import OPERATION_MARK
 from raft.types import LogType, ServerID
 
-_FIRST = 2  # where the first leadership of a cluster begins, behind the members
+# The start index of a new cluster's first leader, which follows the bootstrap configuration entry.
+_FIRST = 2
 _ADVICE = "start it with the program of the other servers, or remove it"
 
 
 class Upgrades:
-    """Which versions the entries of one leadership may need. Main thread only."""
+    """Decides which feature versions the leader's entries may require. Main thread only."""
 
     def __init__(
         self, core: Core, start_index: int, peers: Peers, due: Due, dispatch: Callable[[Apply], int]
@@ -36,16 +40,16 @@ class Upgrades:
         self._peers = peers
         self._due = due
         self._dispatch = dispatch
-        self._taken = Versions()  # into the log by this leader, since the latest restore
+        self._taken = Versions()  # versions this leader has appended since the last restore
 
     def begin(self) -> None:
-        """Have a new cluster begin with the newest rules: nobody has gone by others."""
+        """Start a new cluster at the newest FSM version, since no entry uses an older one."""
         own = self._core.program.knows.own
         if own and self._start_index == _FIRST:
             self._raise(Versions(own=own))
 
     def on_tick(self) -> None:
-        """Raise the version of the user's state machine to what all voters know now."""
+        """Raise the version of the user's state machine to the highest that all voters support."""
         program = self._core.program
         if program.knows.own > (used := max(self._taken.own, program.used().own)):
             known = min(known_by(said).own if said else 0 for said in self._voters().values())
@@ -55,9 +59,10 @@ class Upgrades:
     # ---- commands ----
 
     def refusal(self, sender: RPCHeader, extensions: bytes, command: bytes) -> str:
-        """Return why a command must wait; else the log is ready for it, and it must come next.
+        """Return the reason to reject a command that a voter could not apply, or "" to accept it.
 
-        Where neither this server nor the sender has shared parts, any data is the user's.
+        Accepting may append a version entry, so the caller must append the command next. If neither
+        this server nor the sender uses `raft.shared`, every command is treated as user data.
         """
         taken, program = self._taken, self._core.program
         has_parts = program.parts is not None or any(sender.versions[:1])
@@ -67,13 +72,15 @@ class Upgrades:
             return ""
         used = program.used()
         if self._core.state.applied_index < self._start_index:
-            used = used._replace(shared=min(used.shared, 1))  # a restore may be among the rest
+            # Entries from earlier terms are still unapplied, and a restore among them could lower
+            # the version.
+            used = used._replace(shared=min(used.shared, 1))
         needed = Versions(sessions, shared)
         if who := self._who_lacks(needed.beyond(used).beyond(taken)):
             if self._core.wanted_shared < shared <= program.knows.shared:
                 self._core.wanted_shared = shared
             return who
-        # Each leader says that the parts are used: the log of 8be7f14 does not.
+        # Every leader records that `raft.shared` is in use, because logs written by 0.0.3 do not.
         if shared > taken.shared:
             self._raise(Versions(shared=shared if shared > used.shared else 1))
         self._taken = self._taken.join(needed)
@@ -84,9 +91,10 @@ class Upgrades:
         self._taken = self._taken.join(to)
 
     def _who_lacks(self, needed: Versions) -> str:
-        """Return which voter would stop at an entry that needs so much; empty if all go on.
+        """Return a message naming a voter that may not support `needed`, or "" if there is none.
 
-        A silent voter may come back with any program. It holds back what closes the way back.
+        An unreachable voter may return with any version, so it blocks upgrades that cannot be
+        rolled back.
         """
         if not any(needed):
             return ""
@@ -97,13 +105,13 @@ class Upgrades:
                     return f"{server_id} is silent, and may lack {lacking}: {_ADVICE}"
             elif not said.id:
                 return f"{server_id} has not answered yet"
-            # One of another protocol cannot say what it has.
+            # A server that uses another wire protocol cannot report its features.
             elif lacking := known_by(said, if_silent=not said.incarnation).lacks(needed):
                 return f"{server_id} has not said that it knows {lacking}: {_ADVICE}"
         return ""
 
     def _voters(self) -> dict[ServerID, RPCHeader | None]:
-        """Return what each voter says of itself; None if it is silent now."""
+        """Return the latest header of each voter, or None for a voter that is unreachable."""
         core = self._core
         said = {core.local_id: core.header, **self._peers.said_now()}
         return {voter.id: said.get(voter.id) for voter in core.membership.latest.voters()}
@@ -111,14 +119,15 @@ class Upgrades:
     # ---- restores ----
 
     def plan_restore(self) -> tuple[Callable[[], str], Callable[[], None]]:
-        """Return what a restore needs that begins now, when no more commands are taken.
+        """Return two callbacks for a user restore. Call this once new commands are being rejected.
 
-        The first is for the FSM thread, once that holds the backup: which voter could not go on
-        from it. The second appends what comes right behind the backup.
+        The first runs on the FSM thread after the backup is loaded, and names a voter that could
+        not load it, if any. The second appends the entries that must directly follow the backup.
         """
         core, parts = self._core, self._core.program.parts
         voters = [said for said in self._voters().values() if said]
-        unapplied = core.raft_log.last_index() - core.state.applied_index  # first: it only falls
+        # Read the backlog before the token. It only shrinks, so the token stays an upper bound.
+        unapplied = core.raft_log.last_index() - core.state.applied_index
         token = 0 if parts is None else parts.highest_token(max(0, unapplied))
 
         def who_lacks() -> str:

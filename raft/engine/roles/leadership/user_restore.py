@@ -1,12 +1,13 @@
-"""Replacing the state of the whole cluster by a user's snapshot (departure 19, restores by users).
+"""User restore: replaces the state of the whole cluster with a snapshot that the user supplies.
 
-The snapshot takes an index that no entry has, behind the leader's log and behind its own, and the
-term of the leader. It is like an entry that is appended and not committed: it may be lost with its
-leader, and until a commit index at or above it is known it carries a mark. A no-op behind it is
-what commits it, so the caller is answered when a majority has installed it.
+The snapshot gets the leader's term and an unused index beyond both the leader's log and the
+snapshot's original index. It behaves like an appended but uncommitted entry: it may be lost with
+its leader, and it is marked as uncommitted until the commit index reaches it. A no-op entry after
+the snapshot commits it, so the caller's future completes once a majority has installed it.
 
-The source of a snapshot may be slow, or hang, so commands go on until all of it is stored. A store
-wants the index first. So the index leaves room for the commands that come meanwhile.
+The snapshot's source may be slow or hang, so the leader accepts commands until the whole snapshot
+is stored. A snapshot store needs the index before the data, so the index leaves a gap for the
+commands that arrive in the meantime.
 """
 
 from __future__ import annotations
@@ -32,28 +33,33 @@ from raft.types import SNAPSHOT_VERSION, LogType, SnapshotMeta
 
 E = TypeVar("E", bound=Exception)
 
-_LARGEST_TAKEN = LARGEST_INDEX // 2  # of an index from elsewhere: the log must have room after it
-_ROOM = 1 << 24  # entries while the snapshot is copied: 14 minutes at 20,000 a second
+# The cap on a supplied snapshot's index, so that the log has room to grow after it.
+_LARGEST_TAKEN = LARGEST_INDEX // 2
+# The number of log indexes reserved for entries appended while the snapshot is being copied. This
+# lasts 14 minutes at 20,000 entries per second.
+_ROOM = 1 << 24
 
 
 @dataclass(slots=True)
 class _Restore:
-    """The restore under way."""
+    """The state of a user restore in progress."""
 
     message: UserRestore
-    meta: SnapshotMeta  # as it will be stored, then as it is
+    meta: SnapshotMeta  # the planned metadata, replaced by the actual metadata once stored
     stopped: Event
     began: float
-    is_stored: bool = False  # all of it is here: from now on commands are refused
-    follow: Callable[[], None] = lambda: None  # appends what comes right behind it
-    trial: Trial | None = None  # while our own FSM tries it
+    is_stored: bool = False  # True once the snapshot is fully stored; commands are then rejected
+    # Appends the entries that must directly follow the restored snapshot.
+    follow: Callable[[], None] = lambda: None
+    trial: Trial | None = None  # set while the leader's FSM is test-loading the snapshot
 
 
 class UserRestores:
-    """The user restores of one leadership, one at a time. Main thread only, but for the copying.
+    """Runs a leader's user restores, one at a time. Main thread only, unless a method says so.
 
-    Nothing is appended from `stored` until the log has been replaced: the leader refuses.
-    `give_way` has it answer those who wait then, or returns why it cannot.
+    The leader rejects new entries from the time the snapshot is stored until the log has been
+    replaced. At the start of that period, the `give_way` callback fails the leader's pending
+    requests, or returns an error if the restore cannot proceed.
     """
 
     def __init__(
@@ -72,13 +78,13 @@ class UserRestores:
         self._current: _Restore | None = None
 
     def refusal(self) -> RestoreInProgressError | None:
-        """Return what new entries are refused with while a restore is under way."""
+        """Return the error for new entries while a restore is replacing the log, or else None."""
         if self._current is None or not self._current.is_stored:
             return None
         return RestoreInProgressError("a snapshot is being restored")
 
     def check(self, message: UserRestore) -> None:
-        """Raise if this snapshot cannot be restored now."""
+        """Raise if the snapshot is invalid, or if a restore or membership change is pending."""
         core = self._core
         if self._current is not None:
             raise RestoreInProgressError("another snapshot is being restored")
@@ -86,7 +92,7 @@ class UserRestores:
             raise SnapshotError(f"unsupported snapshot version {message.meta.version}")
         index = message.meta.index
         if not 0 <= index < LARGEST_INDEX:
-            # No other server would believe it, so it could never be committed.
+            # Other servers would reject such an index, so the restore could never commit.
             raise SnapshotError(f"no snapshot can end at index {index}")
         if core.pending_restore.meta is not None:
             raise RestoreInProgressError("the snapshot restored before is not committed yet")
@@ -98,7 +104,7 @@ class UserRestores:
             )
 
     def begin(self, message: UserRestore) -> None:
-        """Give the snapshot its place, and have it copied on a thread of its own."""
+        """Assign the snapshot an index and term, and copy it to the store on a new thread."""
         core, theirs = self._core, message.meta
         meta = SnapshotMeta(
             "",
@@ -126,10 +132,10 @@ class UserRestores:
         core.inbox.post(RestoreStored(self._term, restore, meta, error))
 
     def _take_back(self, meta: SnapshotMeta, error: E) -> E | StorageFailedError:
-        """Remove what is there of a snapshot that is not used: a restart would start from it.
+        """Remove the snapshot of a failed restore, so that a restart does not load it.
 
-        Returns the caller's answer: should that fail, too, the outcome is unknown, and the leader
-        must leave.
+        Return the error for the caller. That is `error`, or a `StorageFailedError` if the removal
+        fails too. In that case the outcome is unknown and the leader must step down.
         """
         snapshots = self._core.snapshots
         try:
@@ -144,7 +150,10 @@ class UserRestores:
         return error
 
     def stored(self, message: RestoreStored) -> bool:
-        """Have our own FSM try a snapshot that is durable; False when it is not ours any more."""
+        """Handle the end of the copy: test-load the snapshot into the FSM, or fail the restore.
+
+        Return False if the message does not belong to the current restore.
+        """
         current, core, meta = self._current, self._core, message.meta
         if current is None or message.restore is not current:
             return False
@@ -176,7 +185,7 @@ class UserRestores:
         return True
 
     def _outrun(self, meta: SnapshotMeta) -> RestoreInProgressError | None:
-        """Return why a snapshot's place in the log is gone, now that it is copied."""
+        """Return an error if membership changes or new entries have invalidated the snapshot."""
         if self._core.membership.latest_index != meta.configuration_index:
             cause = "the members have changed"
         elif self._core.raft_log.last_index() >= meta.index:
@@ -188,9 +197,10 @@ class UserRestores:
         )
 
     def _refuse(self, restore: _Restore, error: RaftError) -> None:
-        """Tell the caller that nothing was changed; or leave, if that is not certain."""
+        """Fail a restore that had no effect, or force a step-down if the outcome is unknown."""
         if isinstance(error, StorageFailedError):
-            # Behind entries of this term a restart would take it for what came after them.
+            # The snapshot may still be on disk. If more entries of this term were appended, a
+            # restart would treat the snapshot as their successor.
             self._core.inbox.post(TailWriteFailed(error))
             return
         self._current = None
@@ -198,16 +208,16 @@ class UserRestores:
         self._core.logger.warning("snapshot given by hand is not used error=%s", error)
 
     def _tried(self, restore: _Restore, error: RaftError | None) -> None:
-        """On the FSM thread."""
+        """Report the snapshot's test load to the main thread. Runs on the FSM thread."""
         if error is not None:
             error = self._take_back(restore.meta, error)
         self._core.inbox.post(ForLeader(self._term, partial(self._go_on, restore, error)))
 
     def _go_on(self, restore: _Restore, error: RaftError | None) -> None:
-        """Take a snapshot over that our own FSM holds by now; one that it refused never was.
+        """Replace the log if the leader's FSM has loaded the snapshot, or else fail the restore.
 
-        Only now anything is recorded or sent: whatever is wrong with a backup costs its caller an
-        error, and no server its state.
+        Nothing is adopted or replicated before this point. A bad backup therefore only causes an
+        error for the caller, and no server loses its state.
         """
         current, core = self._current, self._core
         if current is None or restore is not current or current.trial is None:
@@ -215,11 +225,13 @@ class UserRestores:
         meta, trial, current.trial = current.meta, current.trial, None
         last = meta.last
         if error is not None:
-            if core.fsm.restores.poison is None:  # else it could not go back to a whole state
+            # With a failed FSM, the rollback did not reach an intact state, so the restore marker
+            # must stay.
+            if core.fsm.restores.poison is None:
                 core.disk.submit("restore ended", lambda: end_restore(core.stable, last))
             self._refuse(current, error)
             return
-        # The FSM goes on first: entries that it still wanted may be gone in a moment.
+        # Advance the FSM first, because entries that it has not applied are about to be deleted.
         core.fsm.accept(trial)
         core.raft_log.set_boundary(last)
         core.pending_restore.meta = meta
@@ -227,7 +239,7 @@ class UserRestores:
 
         def replace_log() -> None:
             core.raft_log.drop_all(last)
-            end_restore(core.stable, last)  # what the state machine holds is the log's by now
+            end_restore(core.stable, last)  # the FSM's state now matches the log
 
         core.disk.submit(
             "replace log",
@@ -236,14 +248,14 @@ class UserRestores:
         )
 
     def _log_replaced(self, restore: _Restore, write: Write) -> None:
-        """On the disk thread."""
+        """Post the result of replacing the log to the main thread. Runs on the disk thread."""
         if write.error is not None:
             self._core.inbox.post(TailWriteFailed(write.error))
         else:
             self._core.inbox.post(ForLeader(self._term, partial(self._replaced, restore)))
 
     def _replaced(self, restore: _Restore) -> None:
-        """Append what commits the restore; its caller is answered with it."""
+        """Append the no-op that commits the restore and completes the caller's future."""
         current = self._current
         if current is None or restore is not current:
             return
@@ -255,7 +267,7 @@ class UserRestores:
         self._core.publish_log()
 
     def leave(self, loss: RaftError) -> None:
-        """Answer the caller: leadership is over, and the restore may or may not take hold."""
+        """Abort the current restore when leadership ends. It may or may not take effect."""
         current, self._current = self._current, None
         if current is None:
             return
