@@ -1,1 +1,1 @@
-"""The answers to requests of peers (figure 2 of the paper)."""
+"""The receiver implementations of the Raft RPCs (Figure 2 of the Raft paper)."""

@@ -1,10 +1,12 @@
-"""To whom a server listens beside the voters that it knows (departure 22, strangers).
+"""The non-member check: decides which servers this node accepts as a leader or candidate.
 
-A certificate is not a membership: otherwise any program that has one could depose the leader. But a
-server that missed changes of the members does not know today's voters, and must be able to follow
-them. So *while a leader is known, only voters of the configurations that a server knows can depose
-it, lead, or get votes. Once no leader was known for ten heartbeat timeouts, the server believes all
-that its transport admits*, as Raft does always (§5.1).
+A valid certificate does not prove membership. If it did, any process with a certificate could
+depose the leader. But a server that has missed membership changes does not know the current voters,
+and must still be able to follow them.
+
+So while a leader is known, only voters in this server's known configurations can depose it, lead or
+receive votes. After ten heartbeat timeouts without a leader, the server trusts every peer that its
+transport admits, as standard Raft always does (§5.1).
 """
 
 from __future__ import annotations
@@ -14,23 +16,23 @@ from raft.errors import NotAppliedError, RemoteError
 from raft.messages import RPC, AppendEntriesRequest, InstallSnapshotRequest
 from raft.types import EMPTY_CONFIGURATION, ServerID
 
-PATIENCE = 10  # heartbeat timeouts without a leader, after which strangers are believed
+PATIENCE = 10  # heartbeat timeouts without a leader before non-members are trusted
 
 
 def is_known(core: Core, server_id: ServerID) -> bool:
-    """Tell whether a server may lead by a configuration that this one knows, or by none yet."""
+    """Return True if the server may lead in a known configuration, or none is known yet."""
     members = core.membership
     return members.latest == EMPTY_CONFIGURATION or members.may_lead(server_id)
 
 
 def is_believed(core: Core, server_id: ServerID) -> bool:
-    """Tell whether a server may campaign and lead, as far as this one is concerned."""
+    """Return True if this node currently accepts the server as a candidate or leader."""
     patience = PATIENCE * core.config.heartbeat_timeout
     return is_known(core, server_id) or core.state.leaderless_seconds() > patience
 
 
 def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
-    """Raise `RemoteError` for a leader's request from a server that is not believed."""
+    """Raise `RemoteError` if this node does not accept the request's sender as a leader."""
     sender = request.header.id
     if core.incarnations.is_disowned(sender):
         raise RemoteError(
@@ -38,7 +40,7 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
             " server that the others contradict (`raft help backup`)"
         )
     if request.term == core.state.term and sender == core.state.leader()[1]:
-        return  # followed already; since then its removal may have been committed
+        return  # keep following the current leader, even if its removal has since been committed
     if not is_believed(core, sender or _id_at(core, request.header.address)):
         raise RemoteError(
             f"{sender or request.header.address} is not a voter that {core.local_id} knows, which"
@@ -47,14 +49,17 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
 
 
 def receive_errand(core: Core, rpc: RPC, sender: ServerID) -> None:
-    """Have something done for a client of another voter, which could lead and do it itself."""
+    """Pass a peer's admin request to its handler, along with whether the sender is a voter.
+
+    A voter can be trusted with such requests, because it could lead and carry them out itself.
+    """
     if core.take_errand is None:
         raise NotAppliedError(f"{core.local_id} serves no clients")
     core.take_errand(rpc, core.membership.latest.has_vote(sender))
 
 
 def _id_at(core: Core, address: str) -> ServerID:
-    """Return which voter has an address: older versions of the original send no ids."""
+    """Return the id of the voter at `address`, or "". Older hashicorp/raft versions send no id."""
     members = core.membership
     voters = (*members.committed.voters(), *members.latest.voters())
     return next((server.id for server in voters if server.address == address), "")
