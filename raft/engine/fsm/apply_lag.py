@@ -1,7 +1,7 @@
-"""For how long something committed has waited to be applied here.
+"""Measures the apply lag: how long a committed entry has waited to be applied on this server.
 
-Whatever the reason is: a command that hangs, a long view or question, a restore, or a machine that
-is slower than what comes.
+The lag includes every cause of delay: a command that hangs, a slow snapshot capture or query, a
+restore, or a machine that cannot keep up with the load.
 """
 
 from __future__ import annotations
@@ -11,20 +11,22 @@ from raft.types import NO_INDEX
 
 
 class Lateness:
-    """Looks at one entry until it is applied, and then at the latest. Main thread only.
+    """Measures the apply lag by tracking one committed entry at a time. Main thread only.
 
-    A slow state machine that has just reached the entry would look well. So the wait before counts
-    until the next one is known to be shorter.
+    Once the tracked entry is applied, the latest committed entry replaces it. A slow state machine
+    would appear healthy at that moment, so the previous entry's wait is reported until the next
+    wait is known to be shorter.
     """
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._index = NO_INDEX  # that was committed
-        self._since = self._seen_at = 0.0  # then, and when it was seen to wait last
-        self._before = 0.0  # seconds that the one before has waited
+        self._index = NO_INDEX  # the committed entry that is being tracked
+        # When tracking of the entry began, and when it was last seen waiting.
+        self._since = self._seen_at = 0.0
+        self._before = 0.0  # seconds that the previously tracked entry waited
 
     def look(self, committed: int, applied: int) -> float:
-        """Return the seconds, as of now."""
+        """Return the apply lag: how many seconds a committed entry has waited to be applied."""
         now = self._runtime.monotonic()
         if applied >= self._index:
             self._before = self._seen_at - self._since

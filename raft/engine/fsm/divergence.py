@@ -17,30 +17,31 @@ from raft.runtime import let_pass
 from raft.types import NO_INDEX, Log, LogType
 
 ASKED = b"digest"
+# The length of a digest.
 _BYTES = 16
-_FIRST = 7  # bytes
-_NOT_YET = (1 << 56) - 1  # no entry has this index
+_FIRST = 7  # length of the first field of a packed `Refusals`
+_NOT_YET = (1 << 56) - 1  # higher than the index of any real entry
 
 
 class Digests:
-    """Asks the state machine for its digest where the log says so. FSM thread only.
+    """Computes the state machine's digest at the entries that request one. FSM thread only.
 
-    The leader appends a barrier with the extensions `ASKED`. Every server computes its digest when
-    it has applied that entry, so all of them speak of one state. No message or entry is of a new
-    type: a server of hashicorp/raft finds a barrier, and says nothing.
-    `raft/engine/diagnostics/divergence.py` has the other half.
+    The leader appends a barrier whose extensions are `ASKED`. Every server computes its digest
+    right after applying that entry, so all digests describe the same log position. This needs no
+    new message or entry type: a hashicorp/raft server sees an ordinary barrier and reports nothing.
+    `raft/engine/diagnostics/divergence.py` compares the digests.
     """
 
     def __init__(self, fsm: FSM, logger: Logger) -> None:
         self._fsm = fsm if is_comparable(fsm) else None
         self._logger = logger
         self.tell: Callable[[int, bytes], None] = lambda _index, _digest: None
-        # Entries up to here were in the log at the start. Nobody waits for their digests, and there
-        # may be thousands.
+        # The last log index at startup. Digest requests up to this index are skipped, because no
+        # comparison is waiting for them and there may be thousands.
         self.since = _NOT_YET
 
     def parts(self, logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
-        """Cut entries after each at which a digest is due."""
+        """Split `logs` into batches, ending a batch after each entry that requests a digest."""
         first = 0
         if self._fsm is not None:
             for end, log in enumerate(logs, 1):
@@ -55,7 +56,7 @@ class Digests:
         return is_asked and log.index > self.since
 
     def applied(self, log: Log) -> None:
-        """Tell the digest if it is due at this entry, the last one applied."""
+        """Compute and report the digest if `log`, the entry just applied, requests one."""
         if self._fsm is None or not self._is_due(log):
             return
         try:
@@ -77,32 +78,33 @@ class Digests:
 
 
 class Refusals(NamedTuple):
-    """What one state machine has done in this process.
+    """The range of entries that a state machine has applied, and the last one that it rejected.
 
-    They do while a new version is deployed host by host, and their states differ from then on. Each
-    server says in its messages what it knows of its own state machine, so a leader notices. State
-    machines with a `digest` are compared by that instead, and use the same place.
+    During a rolling deployment, one version of a state machine may reject a command that another
+    accepts, and their states then diverge. Each server sends this record in its messages, so that
+    the leader can notice. A state machine with a `digest` method sends its digest in the same
+    header field instead.
     """
 
     began: int = NO_INDEX
-    """The first entry that it applied comes right after this one."""
+    """The record covers only the entries after this index."""
     applied: int = NO_INDEX
-    """The last entry that it applied."""
+    """The index of the last applied entry."""
     last: int = NO_INDEX
-    """The last entry that it answered by an exception."""
+    """The index of the last entry whose result was an exception."""
 
     def pack(self) -> tuple[int, bytes]:
-        """Return it in the form of a digest; none has this length."""
+        """Encode the record for `RPCHeader.digest`. Its length distinguishes it from a digest."""
         return self.applied, self.began.to_bytes(_FIRST) + self.last.to_bytes(8)
 
 
 def is_digest(said: bytes) -> bool:
-    """Tell whether a server has said what its state is, and not what it has refused."""
+    """Return True if a server's report is a state digest, and not a packed `Refusals`."""
     return len(said) != _FIRST + 8
 
 
 def disputed(one: tuple[int, bytes], other: tuple[int, bytes]) -> int:
-    """Return an entry that one state machine has refused and the other has not, else `NO_INDEX`."""
+    """Return the index of an entry that only one of two servers rejected, or `NO_INDEX`."""
     if is_digest(one[1]) or is_digest(other[1]):
         return NO_INDEX
     both = sorted((_unpack(one), _unpack(other)), key=lambda each: each.last)

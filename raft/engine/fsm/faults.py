@@ -1,8 +1,9 @@
-"""What an FSM raises: which of it halts the node, and what the node then says.
+"""Decides which exceptions of the FSM halt the node, and builds the errors that report a halt.
 
-What `FSM.apply` raises is the application's answer to a command, the same on every replica. Only
-what names this machine may differ between replicas: going on after that would let them diverge, so
-the node halts (docs/architecture.md, Failures).
+An exception from `FSM.apply` is normally the command's result, and is the same on every replica. An
+exception caused by the local machine, such as a full disk, may occur on only one replica.
+Continuing would let the replicas diverge, so the node halts (see "Failures" in
+docs/architecture.md).
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ from raft.types import NO_INDEX, Log
 
 HALT_KEY = b"FSMHaltedAt"
 
-_MOST_SHOWN = 1000  # characters of an exception
+_MOST_SHOWN = 1000  # characters of an exception's repr to include in a message
 
-# An `OSError` halts only by what says that this machine lacks something: a disk, room, memory,
-# descriptors, rights. A file that a command names and that is absent is absent on every replica.
+# An `OSError` halts the node only if its errno indicates a local problem with the disk, free space,
+# memory, file descriptors or permissions. ENOENT is not listed, because a missing file that a
+# command names is missing on every replica.
 _MACHINE_ERRNOS = frozenset(
     {
         errno.EIO,
@@ -36,23 +38,27 @@ _MACHINE_ERRNOS = frozenset(
         errno.EPERM,
     }
 )
-# SQLite's primary result codes that speak of the database's state and not of the statement:
-# BUSY, LOCKED, NOMEM, READONLY, IOERR, CORRUPT, FULL, CANTOPEN, PROTOCOL.
+# SQLite's primary result codes that indicate a problem with the database rather than with the
+# statement: BUSY, LOCKED, NOMEM, READONLY, IOERR, CORRUPT, FULL, CANTOPEN, PROTOCOL.
 _SQLITE_STATE_CODES = frozenset({5, 6, 7, 8, 10, 11, 13, 14, 15})
-# What DB-API drivers and the ORMs above them call errors of the database's state (PEP 249).
+# The exception classes that DB-API drivers and ORMs use for problems with the database (PEP 249).
 _DRIVER_STATE_ERRORS = frozenset({"OperationalError", "InternalError", "InterfaceError"})
 
 
 def is_machine_fault(
     error: BaseException, halt_on: tuple[type[BaseException], ...] | None = None
 ) -> bool:
-    """Tell whether what `FSM.apply` raised halts the node; `halt_on` replaces the built-in list."""
+    """Return True if an exception raised by `FSM.apply` must halt the node.
+
+    If `halt_on` is not None, it replaces the built-in rules.
+    """
     if halt_on is not None:
         return isinstance(error, halt_on)
     if isinstance(error, (SystemExit, KeyboardInterrupt)):
         return True
     if isinstance(error, RaftError):
-        return False  # some of ours are timeouts, and so `OSError`s, too
+        # Checked before `OSError`, because the library's timeout errors are also `OSError`s.
+        return False
     if isinstance(error, OSError):
         return error.errno in _MACHINE_ERRNOS
     if isinstance(error, (MemoryError, FSMHaltError)):
@@ -66,18 +72,18 @@ def is_machine_fault(
 
 
 def _driver_errors(error: BaseException, names: set[str]) -> list[BaseException]:
-    """Return the driver's error inside an ORM's (SQLAlchemy: `orig`; Django: the cause)."""
+    """Return the driver errors that an ORM error wraps (SQLAlchemy: `orig`; Django: the cause)."""
     if names.isdisjoint(_DRIVER_STATE_ERRORS | {"DatabaseError", "DBAPIError"}):
         return []
     inner = (getattr(error, "orig", None), error.__cause__)
     return [candidate for candidate in inner if isinstance(candidate, BaseException)]
 
 
-# ---- what a node says that halts ----
+# ---- errors that report a halt ----
 
 
 def command_failed(log: Log, error: BaseException) -> FSMFailedError:
-    """Return what a node dies of when `FSM.apply` raised what speaks of this machine."""
+    """Return the error that halts the node when `FSM.apply` hits a fault of the local machine."""
     return FSMFailedError(
         f"FSM.apply raised {shown(error)} for entry {log.index} of term {log.term}, so this node"
         " stopped before it applied anything later. If this machine is at fault, mend it and start"
@@ -88,7 +94,7 @@ def command_failed(log: Log, error: BaseException) -> FSMFailedError:
 
 
 def batch_failed(first: Log, last: Log, reason: str) -> FSMFailedError:
-    """Return what a node dies of when `apply_batch` did not answer every entry."""
+    """Return the error that halts the node when `apply_batch` raises or miscounts its results."""
     return FSMFailedError(
         f"FSM.apply_batch {reason} for the entries {first.index} to {last.index}, so this node"
         " stopped before it applied anything later. apply_batch must return one answer for each"
@@ -98,7 +104,7 @@ def batch_failed(first: Log, last: Log, reason: str) -> FSMFailedError:
 
 
 def configuration_failed(log: Log, error: BaseException) -> FSMFailedError:
-    """Return what a node dies of when `store_configuration` raised."""
+    """Return the error that halts the node when `store_configuration` raises."""
     return FSMFailedError(
         f"FSM.store_configuration raised {shown(error)} for entry {log.index} of term {log.term},"
         " so this node stopped before it applied anything later. It must not raise: correct it, or"
@@ -108,24 +114,25 @@ def configuration_failed(log: Log, error: BaseException) -> FSMFailedError:
 
 
 def shown(error: BaseException) -> str:
-    """Return an exception as people read it, whatever its own `__repr__` does."""
+    """Return the exception's repr, truncated, or its type name if `__repr__` itself fails."""
     try:
         text = repr(error)
-    except Exception:  # noqa: BLE001 - the `__repr__` is user code: the type's name must do
+    except Exception:  # noqa: BLE001 - `__repr__` is user code and may raise
         return type(error).__name__
-    # One of a decoder may hold the whole state.
+    # Truncate the text, because a decoding error may contain the entire state.
     return text if len(text) <= _MOST_SHOWN else f"{text[:_MOST_SHOWN]}..."
 
 
-# ---- the entry that halted this node last ----
+# ---- the entry at which the node last halted ----
 
 
 def note_halt(
     stable: StableStore, write: Callable[[Callable[[], None]], object], error: FSMFailedError
 ) -> FSMFailedError:
-    """Remember the entry that halts this node, and say so if it is the one that did so last.
+    """Record the index of the entry that halts the node, and return the error to raise.
 
-    `write` has the action done where the stable store may be written.
+    If the previous halt was at the same entry, the returned error adds that the entry is the likely
+    cause. `write` must run its argument on a thread that may write to the stable store.
     """
     if halted_at(stable) != error.index:
         write(lambda: stable.set(HALT_KEY, b"%d" % error.index))
@@ -140,8 +147,8 @@ def note_halt(
 
 
 def halted_at(stable: StableStore) -> int:
-    """Return the entry at which the state machine has halted this node last, 0 if it never did."""
+    """Return the index of the entry at which the FSM last halted the node, or 0 if it never did."""
     try:
         return int(stable.get(HALT_KEY))
-    except Exception:  # noqa: BLE001 - no such key, or foreign code: the node halts anyway
+    except Exception:  # noqa: BLE001 - missing key or store error; treated as no halt
         return NO_INDEX

@@ -1,12 +1,13 @@
-"""Commands that this server has forwarded to the leader, and how their callers get the answers.
+"""Tracks the commands that this server has forwarded to the leader, and delivers their results.
 
-The answer does not travel: each replica applies the command, so this server's own state machine has
-it, and the caller can read its own write here. The entry carries an id in `Log.extensions`, by
-which it is known again. The leader says at once at which index it stands. If another entry is
-committed there, the command certainly has no effect, and is sent again.
+The leader does not send the result back. Every replica applies the command, so the local state
+machine produces the result, and the caller can then read its own write on this server. The entry is
+recognized by an id in `Log.extensions`. The leader immediately responds with the entry's index. If
+a different entry commits at that index, the command certainly had no effect and is resent.
 
-Nobody holds a lock here, see `raft.util.lockfree`. Each call has one token: who takes it may send the
-command, or withdraw it. So one that was withdrawn is never sent.
+This module takes no locks (see `raft.util.lockfree`). Each call has a single token, and only the
+thread that takes the token may send or withdraw the command. A withdrawn command is therefore never
+sent.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _LEADER_LOST = "the leader was lost before the command was committed"
 
 
 class Call:
-    """One command on its way to the leader."""
+    """A command that is being forwarded to the leader, and the future for its result."""
 
     __slots__ = (
         "_free",
@@ -61,17 +62,19 @@ class Call:
         self.command = command
         self.future = future
         self.operation_id = operation_id
-        self.extensions = extensions  # the caller's; the id ends with them, too
-        self.is_numbered = False  # has it a place in a session (`client_session`)?
-        self.is_in_doubt = False  # may it have taken effect when it was sent the last time?
-        self.is_told = False  # does its client open another session when this one is forgotten?
-        self.refusal = "no leader is known"  # why it was not sent, or not taken, so far
-        # One token: on the left while the command waits, on the right while it is on its way.
+        self.extensions = extensions  # the caller's extensions, which are also the suffix of `id`
+        self.is_numbered = False  # True once the command has a sequence number in a client session.
+        self.is_in_doubt = False  # True if an earlier attempt may have taken effect
+        # True if the client opens a new session itself when it learns that its session has expired.
+        self.is_told = False
+        self.refusal = "no leader is known"  # why the command has not been sent or accepted yet
+        # The call's single token is in `_free` while the command is queued, and in `_taken` while
+        # it is in flight.
         self._free: list[bool] = [True]
         self._taken: list[bool] = []
 
     def claim(self) -> bool:
-        """Take it to send it; False if it is on its way, or withdrawn."""
+        """Claim the command for sending. Return False if it is in flight or was withdrawn."""
         try:
             self._taken.append(self._free.pop())
         except IndexError:
@@ -79,7 +82,7 @@ class Call:
         return True
 
     def release(self, refusal: str) -> bool:
-        """Let it be sent again, or withdrawn; False if it waits already."""
+        """Allow the command to be resent or withdrawn. Return False if it was not in flight."""
         self.refusal = refusal
         try:
             self._free.append(self._taken.pop())
@@ -88,7 +91,7 @@ class Call:
         return True
 
     def withdraw(self) -> bool:
-        """Send it no more; True if it certainly has no effect."""
+        """Withdraw the command if it is queued. Return True if it certainly had no effect."""
         try:
             self._free.pop()
         except IndexError:
@@ -97,26 +100,34 @@ class Call:
 
 
 class ForwardedCalls:
-    """The calls that wait for the state machine. It reports what it does from its own thread."""
+    """The forwarded calls that are waiting for a result from the local state machine.
+
+    The FSM thread reports its progress through `applied` and `restored`.
+    """
 
     def __init__(self, retry: Callable[[Call, str, bool], bool]) -> None:
-        # Sends a command again, and says why. If it is in doubt whether it has taken effect, that
-        # may be refused.
+        # `retry(call, reason, in_doubt)` resends a command. It may decline, and return False, if
+        # the command may already have taken effect.
         self._retry = retry
         self._by_id: dict[bytes, Call] = {}
-        # By term and index of the entry in which a leader has put it. Two leaders may have put two
-        # commands at one index, and only the log can tell which of them counts.
+        # Calls by the (term, index) that a leader assigned to them. Two leaders may assign the same
+        # index to different commands, and only the committed log shows which one took effect.
         self._by_entry: dict[tuple[int, int], Call] = {}
-        # Up to here the state machine has been looked at. Written after all answers up to there
-        # were given, and before `_by_entry` is looked at: so `expect` and it never miss each other.
+        # The last entry that the FSM thread has reported. It is updated after the results up to
+        # that entry are delivered, and before `_by_entry` is read. `expect` does the reverse, so at
+        # least one of the two threads sees the other's update.
         self._seen = NO_ENTRY
 
     def add(self, call: Call) -> None:
-        """Wait for the answer to a call that is about to be sent."""
+        """Register a call before it is sent, so that its result can be delivered."""
         self._by_id[call.id] = call
 
     def rename(self, call: Call, call_id: bytes) -> None:
-        """Give a call another id. Its caller may leave meanwhile, which `drop` says first."""
+        """Change the id of a call.
+
+        The caller may give up concurrently. `drop` completes the future before it removes the id,
+        so checking the future afterwards keeps the new id from leaking.
+        """
         old, self._by_id[call_id] = call.id, call
         call.id = call_id
         self._by_id.pop(old, None)
@@ -124,30 +135,31 @@ class ForwardedCalls:
             self._by_id.pop(call_id, None)
 
     def drop(self, call: Call) -> None:
-        """Wait no more: the caller has left, or has its answer."""
+        """Unregister a call whose caller has given up or already has the result."""
         call.future.fail(OutcomeUnknownError("nobody waits for the answer any more"))
         self._by_id.pop(call.id, None)
 
     def has(self, call: Call) -> bool:
-        """Tell whether a caller still waits for the answer."""
+        """Return True if a caller is still waiting for the call's result."""
         return call.id in self._by_id
 
     def expect(self, call: Call, index: int, term: int) -> None:
-        """Note where the leader of a term has put a command."""
+        """Record the index and term of the entry in which the leader appended the command."""
         call.future.set_index(index)
         entry = (term, index)
         self._by_entry[entry] = call
         seen = self._seen
         if seen.index >= index and self._by_entry.pop(entry, None) is not None:
-            # It was passed before we knew. Either a snapshot covers it, or another entry is there.
+            # The FSM passed this index before the leader's response arrived. Either a snapshot
+            # covers the entry, or a different entry was committed there.
             self._lose(call)
         elif seen.term > term:
             self._send_again_before(seen.term)
 
-    # ---- the FSM thread ----
+    # ---- called on the FSM thread ----
 
     def applied(self, logs: Sequence[Log], answers: Sequence[Any]) -> None:
-        """Answer those whose commands were applied; send those again that have lost their place."""
+        """Complete the calls whose commands were applied, and resend overwritten commands."""
         if self._by_id:
             for log, answer in zip(logs, answers, strict=True):
                 call = self._by_id.get(log.extensions) if log.extensions else None
@@ -166,9 +178,10 @@ class ForwardedCalls:
                 self._send_again_before(last.term)
 
     def _send_again_before(self, term: int) -> None:
-        """Send again what leaders of earlier terms have put after an entry of this term.
+        """Resend the unapplied commands that were appended in a term earlier than `term`.
 
-        Terms never fall along a log, so it is not in the log that was committed, and never will be.
+        The FSM has applied an entry of `term`, and terms never decrease along a log. Entries of
+        earlier terms at later indexes can therefore never commit.
         """
         for entry in [entry for entry in list(self._by_entry) if entry[0] < term]:
             call = self._by_entry.pop(entry, None)
@@ -176,9 +189,11 @@ class ForwardedCalls:
                 self._retry(call, _LEADER_LOST, False)
 
     def _answer(self, call: Call, index: int, answer: Any) -> None:
-        """Answer a caller. If its session is forgotten, the node's own takes the command.
+        """Complete a call with its result, translating a session's rejection into an error.
 
-        Clients since 8be7f14 are told instead, and open another one.
+        If the call's session has expired and the command certainly had no effect, the command is
+        resent in the node's own session. Clients of 0.0.3 and later get `SessionForgottenError`
+        instead, and open a new session.
         """
         if isinstance(answer, Refused):
             is_lost = answer.is_forgotten and not call.is_in_doubt
@@ -201,7 +216,10 @@ class ForwardedCalls:
         self._by_id.pop(call.id, None)
 
     def restored(self, upto: int) -> None:
-        """Give up those whose entries are in a snapshot: their answers are not known."""
+        """Retry or fail the calls whose entries a restored snapshot covers.
+
+        The local FSM never applies those entries, so their results are unknown.
+        """
         self._seen = EntryID(NO_TERM, upto)
         for entry in [entry for entry in list(self._by_entry) if entry[1] <= upto]:
             call = self._by_entry.pop(entry, None)
@@ -215,17 +233,18 @@ class ForwardedCalls:
             call.future.fail(OutcomeUnknownError(why))
 
     def abandon(self) -> None:
-        """Answer all: the node is shut down."""
+        """Fail all calls because the node has shut down."""
         self.fail_all(
             ShutdownNotAppliedError("the node is shut down"),
             ShutdownOutcomeUnknownError("the node was shut down before it had the answer"),
         )
 
     def fail_all(self, unsent: NotAppliedError, sent: OutcomeUnknownError) -> None:
-        """Answer all, by whether a leader may have their commands."""
+        """Fail all calls: with `unsent` if the command certainly had no effect, else `sent`."""
         while self._by_id:
             try:
                 _, call = self._by_id.popitem()
             except KeyError:
                 return
-            call.future.fail(copy(unsent if call.withdraw() else sent))  # each has its traceback
+            # Copy the error so that each caller gets its own traceback.
+            call.future.fail(copy(unsent if call.withdraw() else sent))

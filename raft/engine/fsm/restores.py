@@ -1,8 +1,10 @@
-"""What the FSM is to be restored from, and what becomes of a restore that fails (departure 9).
+"""Restores the FSM from snapshots, and recovers from failed restores.
 
-A snapshot of the log's own, a leader's or a user's committed one, must be restored: should that
-fail the FSM is poisoned, and the newest that will do is tried again. A user's snapshot is only
-tried, before anything is recorded of it: should that fail the FSM goes back to where it was.
+Restoring is mandatory for the node's own snapshots, a leader's snapshot, and a committed user
+restore. If such a restore fails, the FSM is marked as failed and the restore is retried, starting
+with the newest usable snapshot. A snapshot that a user supplies is first restored as a trial,
+before anything about it is recorded. If the trial fails, the FSM is rolled back to its previous
+state.
 """
 
 from __future__ import annotations
@@ -19,26 +21,35 @@ from raft.interfaces import SnapshotStore
 from raft.runtime import Gate, Lock, backoff, let_pass
 from raft.types import SnapshotMeta
 
-_RETRY_BASE = 0.1  # seconds before a failed restore is tried again, doubling
+_RETRY_BASE = 0.1  # seconds before a failed restore is retried; doubles after each failure
 _RETRY_CAP = 30.0
 
 
 @dataclass(slots=True)
 class Trial:
-    """A user's snapshot that the FSM tries, and who is told of it: None, or why it failed."""
+    """A trial restore of a snapshot that a user supplied.
+
+    `on_done` is called with None on success, and with the error on failure.
+    """
 
     meta: SnapshotMeta
     on_done: Callable[[RestoreFailedError | None], None]
-    who_lacks: Callable[[], str] = str  # which voter could not go on from it, once it is tried
+    # Called after the restore. Returns a message if some voter does not support the restored state,
+    # and an empty string otherwise.
+    who_lacks: Callable[[], str] = str
     has_begun: bool = False
-    is_over: bool = False  # the leadership that wanted it has ended: the FSM goes back
+    # Set when the leadership that requested the trial ends. The FSM is then rolled back.
+    is_over: bool = False
 
 
 class Restores:
-    """The restores of one FSM. The FSM thread performs them; any thread asks.
+    """The pending restores of one FSM. Any thread may request one; the FSM thread performs it.
 
-    `lock` is the runner's, and guards `wish`, `trial` and `poison`; `news` wakes the FSM thread.
-    Invariant: while there is a wish, a trial or a poison, nothing is applied, captured or read.
+    `lock` is the runner's lock, and guards `wish`, `trial` and `poison`. `news` wakes the FSM
+    thread.
+
+    Invariant: while `wish`, `trial` or `poison` is set, the FSM applies no entries, captures no
+    snapshots and serves no reads.
     """
 
     def __init__(
@@ -58,24 +69,27 @@ class Restores:
         self._snapshots = snapshots
         self._failures = 0
         self._retry_at = 0.0
-        self._refused: tuple[Trial, RestoreFailedError] | None = None  # told once the FSM is back
-        self.wish: SnapshotMeta | None = None  # what must be restored
+        # A failed trial and its error, which is reported only after the FSM has been rolled back.
+        self._refused: tuple[Trial, RestoreFailedError] | None = None
+        self.wish: SnapshotMeta | None = None  # the snapshot that must be restored next
         self.trial: Trial | None = None
+        # The error that keeps the FSM from applying entries, until a restore succeeds.
         self.poison: BaseException | None = None
 
     # ---- any thread ----
 
     def try_out(self, trial: Trial) -> None:
-        """Have the FSM try a user's snapshot, before anything of it counts; `on_done` is told.
+        """Schedule a trial restore of a user's snapshot, and report the outcome to `on_done`.
 
-        If it could be restored nothing goes on until the runner accepts it, or it is given up.
+        After a successful trial, the FSM stays paused until the runner accepts the trial or
+        `give_up` cancels it.
         """
         with self._lock:
             self.trial = trial
             self._news.open()
 
     def give_up(self, trial: Trial) -> None:
-        """End a trial: one not begun never was, one that was tried is undone."""
+        """Cancel a trial restore. If it has already begun, the FSM is rolled back."""
         with self._lock:
             trial.is_over = True
             self._news.open()
@@ -83,16 +97,16 @@ class Restores:
     # ---- the caller holds the lock ----
 
     def are_done(self) -> bool:
-        """Tell whether the FSM holds the state that it should."""
+        """Return True if no restore is pending and the FSM has not failed."""
         return self.wish is None and self.trial is None and self.poison is None
 
     def ask(self, meta: SnapshotMeta) -> None:
-        """Have a snapshot restored at once."""
+        """Request an immediate restore of a snapshot, cancelling any retry delay."""
         self.wish = meta
         self._retry_at = 0.0
 
     def delay(self) -> float | None:
-        """Return the seconds until there is something to perform, None while there is nothing."""
+        """Return the seconds until `perform` has work to do, or None if no work is scheduled."""
         trial = self.trial
         if trial is not None and (trial.is_over or not trial.has_begun):
             return 0.0
@@ -100,12 +114,13 @@ class Restores:
             return None
         return max(0.0, self._retry_at - self._runtime.monotonic())
 
-    # ---- the FSM thread ----
+    # ---- called on the FSM thread ----
 
     def perform(self) -> SnapshotMeta | None:
-        """Do what is due; return the snapshot that the FSM holds now, None if it holds no other.
+        """Run the pending trial, rollback or mandatory restore.
 
-        Raises what poisons the FSM.
+        Return the snapshot if a mandatory restore succeeded, and None for the other kinds of work.
+        If a mandatory restore fails, mark the FSM as failed and re-raise the error.
         """
         with self._lock:
             trial, wish = self.trial, self.wish
@@ -121,10 +136,11 @@ class Restores:
         return None if wish is None else self._restore(wish)
 
     def start_over(self) -> bool:
-        """Have the snapshot restored that took the place of the next entries; False for none.
+        """Request a restore because the next entries to apply have been compacted.
 
-        Either a leader's came just now, or the FSM went back to an older one when the newest
-        failed, before the log was dropped.
+        This happens if a leader's snapshot has just arrived, or if the FSM fell back to an older
+        snapshot after the newest one failed, and the log was dropped afterwards. Return False if
+        there is no usable snapshot.
         """
         another = self._another_snapshot()
         with self._lock:
@@ -149,9 +165,10 @@ class Restores:
         return meta
 
     def _failed(self, meta: SnapshotMeta, error: BaseException) -> None:
-        """Count as having applied nothing, and try again later, the newest first.
+        """Mark the FSM as failed, reset its position, and schedule a retry with backoff.
 
-        A program that is too old stays so: only another snapshot from a leader is worth a try.
+        A `TooOldError` is not retried, because the application's version cannot change while it
+        runs. Only a new snapshot from a leader causes another attempt.
         """
         another = None if isinstance(error, TooOldError) else self._another_snapshot() or meta
         self._machine.forget()
@@ -165,10 +182,13 @@ class Restores:
         self._logger.error("restore failed id=%s index=%d", meta.id, meta.index, exc_info=error)
 
     def _another_snapshot(self) -> SnapshotMeta | None:
-        """Return the next one to try: in turn, those from which the log goes on."""
+        """Return the next snapshot to try, or None if there is none.
+
+        Successive failures cycle through the snapshots that the log can continue from.
+        """
         try:
             listed = [meta for meta in self._snapshots.list() if is_usable(meta, self._log)]
-        except Exception:  # noqa: BLE001 - a store is foreign code; the old one is tried again
+        except Exception:  # noqa: BLE001 - any store error; the caller falls back
             return None
         return listed[self._failures % len(listed)] if listed else None
 
@@ -183,7 +203,7 @@ class Restores:
         trial.has_begun = True
         try:
             reader = self._machine.open(trial.meta, self._runtime)
-        except Exception as error:  # noqa: BLE001 - a store is foreign code; the FSM saw nothing
+        except Exception as error:  # noqa: BLE001 - any store error; the FSM is untouched
             self._end_trial(trial)
             trial.on_done(_refusal(error))
             return
@@ -199,10 +219,10 @@ class Restores:
         trial.on_done(None)
 
     def _go_back(self, trial: Trial) -> None:
-        """Have the FSM restored as it was before the trial: the newest snapshot, then the log.
+        """Schedule a rollback of a trial: restore the newest snapshot, then replay the log.
 
-        The trial ends in the same step as that is wished for: between the two a read would be
-        answered from what the trial has left.
+        The rollback is requested and the trial is cleared in one critical section. Otherwise a read
+        in between could be served from the state that the trial left behind.
         """
         another = self._another_snapshot()
         self._machine.forget()
@@ -213,7 +233,7 @@ class Restores:
                 self.trial = None
 
     def _tell_refused(self, error: BaseException | None) -> None:
-        """Answer a trial that failed, now that the FSM is back, or could not be brought back."""
+        """Report a failed trial after its rollback has ended. `error` is the rollback's error."""
         refused, self._refused = self._refused, None
         if refused is None:
             return
@@ -227,7 +247,7 @@ class Restores:
 
 
 def describe_poison(poison: BaseException) -> str:
-    """Return why a state machine applies nothing."""
+    """Return a message that explains why a failed FSM is not applying entries."""
     if isinstance(poison, TooOldError):
         return str(poison)
     return f"the FSM could not be restored: {poison}"

@@ -22,7 +22,10 @@ _PERIOD = 10.0  # seconds between two log records about failing commands
 
 
 class Answers:
-    """Delivers what the FSM answered. The constructing thread, then the FSM thread only."""
+    """Delivers the results of commands to their callers.
+
+    Used by the constructing thread during startup, and only by the FSM thread afterwards.
+    """
 
     def __init__(self, world: World) -> None:
         self._emit, self._logger = world.emit, world.logger
@@ -31,7 +34,7 @@ class Answers:
     def deliver(
         self, logs: Sequence[Log], answers: Sequence[Any], callers: Sequence[Apply | None]
     ) -> None:
-        """Give each caller the answer to its command; an exception is reported besides."""
+        """Complete each caller's future with its result, and report the commands that raised."""
         for log, answer, caller in zip(logs, answers, callers, strict=True):
             if isinstance(answer, Raised):
                 self._report(log, answer.error, is_answered=caller is not None)
@@ -41,9 +44,9 @@ class Answers:
                 caller.succeed(answer)
 
     def _report(self, log: Log, error: BaseException, *, is_answered: bool) -> None:
-        """Make an exception visible, also where no caller gets it.
+        """Report a command's exception to observers, and log it if no local caller receives it.
 
-        A replica that alone raises goes another way than the others, at the same index.
+        If only one replica raises the exception, that replica has diverged from the others.
         """
         self._emit(FailedCommandObservation(log.index, log.term, error, is_answered))
         if not is_answered and self._throttle.admits():
@@ -58,33 +61,35 @@ class Answers:
 
 
 class Questions:
-    """Those who wait for an answer of `FSM.query`. `news` wakes the FSM thread."""
+    """The queue of pending `FSM.query` calls. `news` wakes the FSM thread."""
 
     def __init__(self, news: Gate, machine: StateMachine) -> None:
         self._news = news
         self._machine = machine
         self._waiting: deque[tuple[bytes, Future[Any]]] = deque()
-        self._later: dict[Future[Any], None] = {}  # those that the state machine answers later
-        self._end: RaftError | None = None  # why nobody answers any more
+        # Queries for which the FSM returned a future that has not completed yet.
+        self._later: dict[Future[Any], None] = {}
+        self._end: RaftError | None = None  # once set, every new query fails with this error
 
     def ask(self, question: bytes, future: Future[Any]) -> None:
-        """Have the state machine answer a question; any thread, a signal handler's included."""
+        """Queue a query for the FSM thread. Safe on any thread, and in a signal handler."""
         self._waiting.append((question, future))
         if self._end is not None:
             self.fail(self._end)
         self._news.open()
 
     def are_there(self) -> bool:
-        """Tell whether somebody waits."""
+        """Return True if any query is queued."""
         return bool(self._waiting)
 
     def answer(self) -> None:
-        """Answer all who wait; the FSM thread."""
+        """Run all queued queries and deliver their results. FSM thread only."""
         waiting = take_out(self._waiting)[::-1]
-        while waiting:  # one by one: a list would keep the answers of all until its end
+        # Pop each query, so that the list does not keep all results alive until the loop ends.
+        while waiting:
             question, future = waiting.pop()
             if future.done():
-                continue  # nobody waits any more
+                continue  # the caller has given up
             answer = self._machine.query(question)
             if isinstance(answer, Raised):
                 future.fail(answer.error)
@@ -94,7 +99,10 @@ class Questions:
                 future.respond(answer)
 
     def _follow(self, future: Future[Any], later: Future[Any]) -> None:
-        """Answer as soon as the state machine has; end what it keeps when nobody waits any more."""
+        """Complete `future` with the outcome of `later`, a future that the FSM returned.
+
+        If the caller gives up first, complete `later` so that the FSM can discard it.
+        """
 
         def answer(_: object) -> None:
             error = later.exception(0)
@@ -112,12 +120,12 @@ class Questions:
         future.add_done_callback(forget)
 
     def fail(self, error: RaftError) -> None:
-        """Answer all who wait with an error."""
+        """Fail all queued queries with `error`."""
         for _, future in take_out(self._waiting):
             future.fail(error)
 
     def close(self, error: RaftError) -> None:
-        """Answer all with an error from now on."""
+        """Fail all pending queries with `error`, as well as any that arrive later."""
         self._end = error
         self.fail(error)
         for future in list(self._later):

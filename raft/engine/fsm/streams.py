@@ -1,4 +1,4 @@
-"""Streams that count what passes, hold it to a rate, and report on it."""
+"""Wrappers for snapshot streams that count bytes, limit the read rate, and log progress."""
 
 from __future__ import annotations
 
@@ -11,19 +11,23 @@ from raft.messages import SnapshotReader
 from raft.runtime import Event, Runtime
 from raft.types import SnapshotMeta
 
-BUFFER_BYTES = 64 * 1024  # of a snapshot, read ahead for an FSM that wants little at a time
+BUFFER_BYTES = 64 * 1024  # read-ahead buffer, for an FSM that reads its snapshot in small pieces
 
-_BEGIN_BYTES = 80  # of a snapshot, which tell its kind: the first read has them all
-_BURST_SECONDS = 0.05  # a rate is kept over this long, so that small reads need no waiting
-_PIECE_SECONDS = 0.25  # of the rate in one read, so that the next reader sees progress
-_REPORT_SECONDS = 10.0  # between two reports on a restore
+# Length of the prefix that identifies a snapshot's format. The first read fetches the whole prefix.
+_BEGIN_BYTES = 80
+# A reader may get this far ahead of the rate limit, so that small reads do not have to sleep.
+_BURST_SECONDS = 0.05
+# One read returns at most this many seconds' worth of data, so that the receiver sees steady
+# progress.
+_PIECE_SECONDS = 0.25
+_REPORT_SECONDS = 10.0  # interval between the progress records of a restore
 
 
 class CountingReader:
-    """Counts the bytes read through it, and reads no faster than `rate` bytes a second.
+    """A reader that counts bytes and limits reading to `rate` bytes per second (0: unlimited).
 
-    Once `stopped` is set reading raises, so that the transfer ends. `wrapped()` gives the stream
-    inside to an FSM that wants it.
+    Once `stopped` is set, `read` raises `SnapshotError`, which aborts the transfer. An FSM can get
+    the underlying stream from `wrapped()`.
     """
 
     def __init__(
@@ -41,11 +45,11 @@ class CountingReader:
         return self._count
 
     def wrapped(self) -> SnapshotReader:
-        """Return the stream inside."""
+        """Return the underlying stream."""
         return self._reader
 
     def read(self, size: int = -1, /) -> bytes:
-        """Read from the stream inside, after the time that the rate asks for; perhaps less."""
+        """Read up to `size` bytes, first blocking for as long as the rate limit requires."""
         if self._stopped.is_set():
             raise SnapshotError("transfer was stopped")
         if self._rate:
@@ -60,14 +64,15 @@ class CountingReader:
         return data
 
     def close(self) -> None:
-        """Close the stream inside."""
+        """Close the underlying stream."""
         self._reader.close()
 
 
 class RestoreReader(io.BufferedReader):
-    """What an FSM reads a snapshot from: a file for whatever wants one, `pickle.load` say.
+    """The buffered file object that `FSM.restore` reads, usable with `pickle.load` and the like.
 
-    Logs how far it has got: every ten seconds, and at the end. `wrapped()` gives the stream inside.
+    It logs its progress every ten seconds and when it is closed. `wrapped()` returns the underlying
+    stream.
     """
 
     def __init__(
@@ -79,11 +84,11 @@ class RestoreReader(io.BufferedReader):
 
     @property
     def begin(self) -> bytes:
-        """The first bytes that were read; it tells of what kind the snapshot is."""
+        """The first bytes of the snapshot, which identify its format. Empty before any read."""
         return self._stream.begin
 
     def wrapped(self) -> SnapshotReader:
-        """Return the stream inside."""
+        """Return the underlying stream."""
         return self._inside
 
 
@@ -103,7 +108,8 @@ class _ReportedStream(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        # More at a time would be fresh memory from the system each time: five times slower.
+        # Cap the read size. Larger reads allocate fresh memory from the OS each time, which is five
+        # times slower.
         view = memoryview(buffer)[:BUFFER_BYTES]
         data = self._read(len(view))
         view[: len(data)] = data
@@ -113,7 +119,7 @@ class _ReportedStream(io.RawIOBase):
         return self._read(-1)
 
     def close(self) -> None:
-        """Report for the last time, and close the stream inside; may be called twice."""
+        """Log the final progress and close the underlying stream. Idempotent."""
         if not self.closed:
             self._report()
             self._reader.close()

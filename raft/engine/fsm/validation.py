@@ -1,8 +1,8 @@
-"""Whether an object is a state machine: looked at when it comes in, not at its first command.
+"""Checks that an object implements the FSM interface when it is passed to the library.
 
-A method that is missing would else show itself at the first snapshot, or in a disaster. An
-application may have a `query` or a `digest` of its own, for itself. The library uses only what can
-be called as the contract says.
+Without this check, a missing method would go unnoticed until the first snapshot or a disaster
+recovery. An application may define `query` or `digest` for its own purposes, so the library uses
+those methods only if their signatures match the interface.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _OPTIONAL = {
 
 
 def check_fsm(fsm: object) -> None:
-    """Raise `TypeError` for an object that cannot be a state machine; calls nothing of it."""
+    """Raise `TypeError` if `fsm` is not a valid state machine. Calls none of its methods."""
     wanted = dict(_REQUIRED)
     for name, (ability, arguments) in _OPTIONAL.items():
         if isinstance(fsm, ability):
@@ -35,12 +35,12 @@ def check_fsm(fsm: object) -> None:
 
 
 def is_queryable(fsm: object) -> TypeGuard[QueryableFSM]:
-    """Tell whether a state machine answers questions."""
+    """Return True if `fsm` has a `query` method with the expected signature."""
     return _fits(fsm, "query", ("question",))
 
 
 def is_comparable(fsm: object) -> TypeGuard[ComparableFSM]:
-    """Tell whether a state machine can be compared with those of other servers."""
+    """Return True if `fsm` has a `digest` method with the expected signature."""
     return _fits(fsm, "digest", ())
 
 
@@ -69,7 +69,7 @@ def _check_method(fsm: object, name: str, arguments: tuple[str, ...]) -> None:
     try:
         signature = inspect.signature(method)
     except (TypeError, ValueError):
-        return  # a builtin that does not tell
+        return  # some builtins have no signature to inspect
     try:
         signature.bind(*arguments)
     except TypeError as error:

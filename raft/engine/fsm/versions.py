@@ -1,12 +1,14 @@
-"""What the program of a server knows, what an entry needs, and by which versions the state goes.
+"""Tracks the feature versions that a server supports, an entry requires, and the state uses.
 
-Servers have different programs during a deployment, or because one was forgotten. An entry that
-needs more than every program knows says so in its extensions: a command of a session, and the entry
-from which on a version is used. A server that lacks it waits there until its program is newer. It
-stays a member, keeps the log, and votes. `roles/leadership/upgrades.py` has the leader's part.
+Servers run different application versions during a rolling deployment, or when one was not
+upgraded. An entry that some servers may not support declares its requirement in its extensions.
+There are two such entries: a command in a client session, and a version entry, which activates a
+new version. A server that lacks the feature stops applying at that entry until it is upgraded. It
+remains a member, stores the log, and votes. The leader's side is in
+`raft/engine/roles/leadership/upgrades.py`.
 
-A command's data needs nothing by itself. Logs of early releases have stray commands of the shared
-parts, which went to the user's own state machine: all servers would wait there.
+A command's data alone never implies a requirement. Logs written before 0.1.0 may contain stray
+`raft.shared` commands that went to the user's state machine, and every server would stop at those.
 """
 
 from __future__ import annotations
@@ -26,22 +28,25 @@ from raft.sessions import OPERATION_MARK, SNAPSHOT_MARK, ExactlyOnce
 from raft.types import Log, LogType
 
 _LARGEST = 10**9 - 1
-_RAISED = b"version "  # begins the extensions of an entry that raises versions
+_RAISED = b"version "  # prefix of a version entry's extensions
 _NUMBERS = re.compile(rb"version (\d{1,9}) (\d{1,9})\n?")
 
 VERSIONS_MARK = SNAPSHOT_MARK + b"\0\0\0\1\xc1"
-"""Snapshots with a line of versions begin so: to early releases, a damaged table of sessions."""
+"""The prefix of a snapshot that has a version header.
+
+Releases before 0.1.0 reject such a snapshot, because they read it as a corrupt session table.
+"""
 
 
 class Versions(NamedTuple):
-    """What a program knows, what an entry needs, or what the state uses."""
+    """Feature versions that a server supports, an entry requires, or the state uses."""
 
     sessions: int = 0  # 1 for `ExactlyOnce`
-    shared: int = 0  # of the `PartsFSM`
-    own: int = 0  # of the user's own state machine
+    shared: int = 0  # version of the shared primitives (`PartsFSM`)
+    own: int = 0  # version of the user's state machine
 
     def lacks(self, needed: Versions) -> str:
-        """Return what is missing here, as people call it; empty for nothing."""
+        """Describe the first feature of `needed` that is missing, or return "" if none is."""
         if self.sessions < needed.sessions:
             return "raft.sessions.ExactlyOnce"
         if self.shared < needed.shared:
@@ -49,38 +54,40 @@ class Versions(NamedTuple):
         return f"version {needed.own} of the state machine" if self.own < needed.own else ""
 
     def join(self, other: Versions) -> Versions:
-        """Return the higher of each."""
+        """Return the field-wise maximum of `self` and `other`."""
         return Versions(*map(max, self, other))
 
     def beyond(self, other: Versions) -> Versions:
-        """Return those that are higher than the other's, and 0 for the rest."""
+        """Return the fields that are higher than in `other`, with 0 in the remaining fields."""
         return Versions(*(a if a > b else 0 for a, b in zip(self, other, strict=True)))
 
     def is_past_early_releases(self) -> bool:
-        """Tell whether 8be7f14 would decide otherwise by these versions."""
+        """Return True if release 0.0.3 would apply commands differently under these versions."""
         return self.shared > 1 or self.own > 0
 
 
 def known_by(header: RPCHeader, *, if_silent: int = 0) -> Versions:
-    """Return what a server says that it knows.
+    """Return the versions that a server advertises in its message header.
 
-    Early releases and other protocols say nothing of the shared parts: they count as `if_silent`.
+    Releases before 0.1.0 and other protocols do not advertise a version of `raft.shared`. They are
+    assumed to support version `if_silent`.
     """
     return Versions(not header.lacks_sessions, *(header.versions or (if_silent, 0)))
 
 
 def raising(to: Versions, used: Versions) -> tuple[LogType, bytes, bytes]:
-    """Return type, data and extensions of the entry from which on versions are used.
+    """Return the type, data and extensions of the version entry that activates `to`.
 
-    Early releases pass over a barrier. Where they can be made to halt, that is better than another
-    state. They cannot without the shared parts: the user's state machine would get the command.
+    Releases before 0.1.0 skip a barrier. If they would diverge afterwards, it is safer to halt
+    them, so the entry is a `raft.shared` command that they do not know. That works only if
+    `raft.shared` is in use; otherwise the command would reach the user's state machine.
     """
     halts_early = to.is_past_early_releases() and to.join(used).shared
     return LogType.COMMAND if halts_early else LogType.BARRIER, VERSION_ENTRY_DATA, _pack(to)
 
 
 def raised_by(log: Log) -> Versions | None:
-    """Return what is used from an entry on, None if it raises nothing."""
+    """Return the versions that an entry activates, or None if it is not a version entry."""
     return _unpack(log.extensions) if log.data == VERSION_ENTRY_DATA else None
 
 
@@ -94,7 +101,7 @@ def _unpack(data: bytes) -> Versions | None:
 
 
 def read_versions(reader: BufferedReader) -> Versions:
-    """Take the line of versions off the beginning of a snapshot, if it has one."""
+    """Consume and return a snapshot's version header. Return all zeros if it has none."""
     if not reader.peek(len(VERSIONS_MARK)).startswith(VERSIONS_MARK):
         return Versions()
     reader.read(len(VERSIONS_MARK))
@@ -105,7 +112,10 @@ def read_versions(reader: BufferedReader) -> Versions:
 
 
 class Program:
-    """The versions of one state machine. The FSM thread changes them; any thread may look."""
+    """The versions that one state machine supports and currently uses.
+
+    Only the FSM thread changes them. Any thread may read them.
+    """
 
     def __init__(self, fsm: FSM) -> None:
         inside = list(layers(fsm))
@@ -118,40 +128,41 @@ class Program:
             0 if self._own is None else self._own.version,
         )
         self._marks = (_RAISED,) if self.knows.sessions else (_RAISED, OPERATION_MARK)
-        self._raised = Versions()  # by entries, or by the snapshot that was restored
+        self._raised = Versions()  # activated by version entries or a restored snapshot
         self.use(self._raised)
 
     def said(self) -> tuple[int, ...]:
-        """Return what messages say of it beside `lacks_sessions`; nothing for a plain one."""
+        """Return the value for `RPCHeader.versions`, which is empty for a plain FSM."""
         return self.knows[1:] if any(self.knows) else ()
 
     def used(self) -> Versions:
-        """Return what the state uses: a server that lacks any of it waits anyhow."""
+        """Return the versions that the state uses. A server needs all of them to apply the log."""
         has_sessions = self.sessions is not None and self.sessions.is_used()
         has_parts = self.parts is not None and self.parts.is_used()
         return self._raised.join(Versions(has_sessions, has_parts))
 
     def missing_at(self, other: RPCHeader) -> str:
-        """Return what another server lacks of what the state uses, as far as it has said."""
+        """Describe a feature in use that a peer's header does not advertise, or return ""."""
         return known_by(other, if_silent=1).lacks(self.used()) if other.id else ""
 
     def fault_of(self, command: bytes) -> str:
-        """Return why a command of the shared parts must not get into the log, if it must not."""
+        """Return why a `raft.shared` command must not be appended, or "" if it is valid."""
         return "" if self.parts is None else self.parts.fault_of(command)
 
     # ---- entries ----
 
     def known_part(self, logs: Sequence[Log]) -> Sequence[Log]:
-        """Return the entries before one that needs more; one that raises versions comes alone.
+        """Return the prefix of `logs` that can be applied as one batch.
 
-        Raises `TooOldError` if the first one needs more.
+        An entry that needs a version check is returned alone, and ends the batch before it. Raises
+        `TooOldError` if the first entry requires a feature that this server lacks.
         """
         for place, log in enumerate(logs):
             if not log.extensions or not log.extensions.startswith(self._marks):
-                continue  # as almost all
+                continue  # the common case: the entry requires no feature
             needed = raised_by(log) or Versions(log.extensions.startswith(OPERATION_MARK))
             if not any(needed):
-                continue  # extensions of the user's
+                continue  # these extensions belong to the application
             if place:
                 return logs[:place]
             if lacking := self.knows.lacks(needed):
@@ -160,12 +171,12 @@ class Program:
         return logs
 
     def go_on_by(self, raised: Versions) -> None:
-        """Go by the versions that an entry raises; they never fall there."""
+        """Activate the versions of a version entry. An entry never lowers a version."""
         if self._raised.lacks(raised):
             self.use(self._raised.join(raised))
 
     def use(self, versions: Versions) -> None:
-        """Go by these versions, which the program knows; raises what `use_version` does."""
+        """Switch to `versions`, which must be supported. Errors from `use_version` propagate."""
         self._raised = versions
         if self.parts is not None:
             self.parts.use(max(1, versions.shared))
@@ -176,9 +187,11 @@ class Program:
 
     @contextmanager
     def restoring(self, reader: RestoreReader) -> Iterator[None]:
-        """Go by the versions of a snapshot while it is restored; `TooOldError` if any is lacking.
+        """Switch to a snapshot's versions while the block restores it.
 
-        A plain state machine may read the stream inside, so nothing is read ahead of it.
+        Raises `TooOldError` if this server does not support them. A plain FSM may read the
+        underlying stream directly, so nothing is read ahead for it, and the check comes after the
+        restore.
         """
         versions = read_versions(reader) if any(self.knows) else Versions()
         self._check_snapshot(versions)
@@ -189,21 +202,22 @@ class Program:
             self._check_snapshot(_needed_by(reader.begin, has_failed=True))
             raise
         self._check_snapshot(_needed_by(reader.begin, has_failed=False))
-        self.use(versions)  # `restore` may have made all its fields anew
+        self.use(versions)  # again, because `restore` may have replaced the FSM's fields
 
     def _check_snapshot(self, needed: Versions) -> None:
         if lacking := self.knows.lacks(needed):
             raise too_old("the snapshot", lacking)
 
     def stamp(self, view: FSMSnapshot) -> FSMSnapshot:
-        """Return a view with the line of versions; without, while early releases can read it."""
+        """Add the version header to a snapshot view, unless releases before 0.1.0 can read it."""
         return _Stamped(self._raised, view) if self._raised.is_past_early_releases() else view
 
 
 def _needed_by(begin: bytes, *, has_failed: bool) -> Versions:
-    """Return what a snapshot needs that begins so, after the state machine has tried it.
+    """Return the versions that a snapshot requires, from its first bytes, after a restore attempt.
 
-    A wrapper of the user's may hide an `ExactlyOnce`. So sessions count only if the try has failed.
+    An application's wrapper may hide an `ExactlyOnce` that can read the sessions. Sessions
+    therefore count as a requirement only if the restore failed.
     """
     reader: BufferedReader = BufferedReader(BytesIO(begin))
     versions = read_versions(reader)
@@ -211,7 +225,10 @@ def _needed_by(begin: bytes, *, has_failed: bool) -> Versions:
 
 
 def _versioned(machines: list[FSM]) -> VersionedFSM | None:
-    """Return the one of these that has a version; raise if that is not a number."""
+    """Return the `VersionedFSM` among `machines`, or None.
+
+    Raises `TypeError` if there are several, or if its `version` is not a valid number.
+    """
     found = [each for each in machines if isinstance(each, VersionedFSM)]
     if len(found) > 1:
         names = " and ".join(type(each).__name__ for each in found)
@@ -227,7 +244,7 @@ def _versioned(machines: list[FSM]) -> VersionedFSM | None:
 
 
 class _Stamped:
-    """A view of a state machine, and by which versions it goes."""
+    """A snapshot view that writes a version header before the FSM's own data."""
 
     def __init__(self, versions: Versions, view: FSMSnapshot) -> None:
         self._versions = versions
