@@ -13,11 +13,13 @@ from raft.engine.state import NodeState
 from raft.metrics import timed_steps
 from raft.types import SnapshotMeta
 
-_PATIENCE = 16  # times what the log keeps anyway, for a peer that is late,
-_LEAST_KEPT = 4096  # entries, or so many
-_LEAST_MIB = 32  # of the log stay behind a snapshot, or as many as that has,
-_PATIENCE_MIB = 4  # and so many times as many for a peer that is late
-_ROOM_PERIOD = 10  # election timeouts between two tries to make room on a full disk
+# For a lagging peer, keep extra entries: up to this multiple of what the log normally holds.
+_PATIENCE = 16
+_LEAST_KEPT = 4096  # a lagging peer is always allowed at least this many extra entries
+# The log kept behind a snapshot is limited to the snapshot's size, or this many MiB if larger.
+_LEAST_MIB = 32
+_PATIENCE_MIB = 4  # multiplies the retained log's size limit while a peer is lagging
+_ROOM_PERIOD = 10  # election timeouts between attempts to free space on a full disk
 
 
 class Compaction:
@@ -42,18 +44,22 @@ class Compaction:
         self._marks = marks
         self._snapshotter = snapshotter
         self._pending_restore = pending_restore
-        self._kept_mib = _LEAST_MIB  # the most of the log that is kept behind a snapshot
+        self._kept_mib = _LEAST_MIB  # size limit for the entries kept behind a snapshot
         self._room_at: float | None = None  # when to free space again; None unless the disk is full
 
     def note_size(self, meta: SnapshotMeta) -> None:
-        """Keep as many bytes of the log as the newest snapshot has: who lacks more gets that."""
+        """Set the size limit of the retained log to the size of the newest snapshot.
+
+        If a peer is missing more than that, sending the snapshot is faster than sending entries.
+        """
         self._kept_mib = max(_LEAST_MIB, meta.size // MIB)
 
     def compact(self, snapshot_index: int, leadership: Leadership | None) -> None:
-        """Delete entries that a snapshot covers, but for the trailing ones; all on a full disk.
+        """Schedule deletion of the entries that a snapshot covers, except the trailing ones.
 
-        Within a bound, what a peer needs next stays, too. Else one that takes long for a snapshot
-        would need another one each time.
+        Entries that a lagging peer still needs are also kept, up to a limit. Otherwise a peer that
+        is slow to install a snapshot would need another one each time. On a full disk, all covered
+        entries are deleted.
         """
         config, marks = self._config, self._marks
         upto = min(snapshot_index, self._raft_log.durable_index() - config.trailing_logs)
@@ -76,11 +82,11 @@ class Compaction:
             self._logger.info("compacting log first=%d last=%d", first, upto)
 
     def make_room(self, leadership: Leadership | None) -> None:
-        """While the disk is full, delete what is covered, and cover more; any role, now and then.
+        """Free space on a full disk by compacting the log and taking a new snapshot.
 
-        A small snapshot finds room on a full disk. A large one may fit only after the deletion, so
-        it is tried again then. Not while a user restore is pending: what it does not cover may
-        still count.
+        Called periodically in every role. A small snapshot fits even on a full disk. A large one
+        may fit only after the compaction, so a failed snapshot is retried once there is space. Does
+        nothing while a user restore is uncommitted, because the earlier data may still be needed.
         """
         now, is_full = self._runtime.monotonic(), self._disk.is_full
         if self._pending_restore.meta is not None:

@@ -1,8 +1,8 @@
-"""A user restore that is not committed yet, and what becomes of its snapshot (departure 19).
+"""Tracks a user restore until it commits, and then keeps or removes its snapshot.
 
-Like an entry that is appended and not committed, it may turn out never to have happened. Its mark
-in the snapshot store outlives a restart, and is taken off when a commit index at or above it is
-known.
+Like an uncommitted entry, the restore may still be overwritten by a later leader. The snapshot
+store marks its snapshot as `unsettled`. The mark survives a restart, and is cleared once the commit
+index is known to have reached the snapshot's index.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from raft.types import SnapshotMeta
 
 
 class PendingRestore:
-    """The unsettled snapshot that this node starts its log from, if any. Main thread only.
+    """The uncommitted snapshot at which this node's log starts, if any. Main thread only.
 
-    Invariant: while there is one, the log holds nothing before it, and whatever this node knew to
-    be committed before it may have to come from a leader once more.
+    Invariant: while there is such a snapshot, the log has no entries before it. A leader may have
+    to resend data that this node had already seen committed.
     """
 
     def __init__(self, disk: Disk, snapshots: SnapshotStore, logger: Logger) -> None:
@@ -29,7 +29,7 @@ class PendingRestore:
         self.meta: SnapshotMeta | None = None
 
     def committed(self, upto: int) -> None:
-        """Note a commit index: once it has got to the restore, that has happened for good."""
+        """Make the pending restore permanent if the commit index `upto` has reached it."""
         meta = self.meta
         if meta is not None and upto >= meta.index:
             self.meta = None
@@ -37,7 +37,7 @@ class PendingRestore:
             self._logger.info("restored snapshot is committed id=%s index=%d", meta.id, meta.index)
 
     def replace(self, meta: SnapshotMeta) -> None:
-        """Start from a leader's snapshot instead of an unsettled one."""
+        """Switch to a leader's snapshot, and remove the uncommitted snapshot that it replaces."""
         older, self.meta = self.meta, meta if meta.unsettled else None
         if older is not None:
             self.forget(older)
@@ -46,16 +46,16 @@ class PendingRestore:
             )
 
     def forget(self, meta: SnapshotMeta) -> None:
-        """Remove a snapshot that is stored here and is not to be used."""
+        """Schedule the removal of a stored snapshot that must not be used."""
         self._tidy(lambda: self._snapshots.remove(meta.id))
 
     def _tidy(self, action: Callable[[], None]) -> None:
-        """Have the disk thread do it; should it fail, the next start decides anew."""
+        """Run `action` on the disk thread. A failure is logged and left to the next startup."""
 
         def step() -> bool:
             try:
                 action()
-            except Exception as error:  # noqa: BLE001 - a store is foreign code
+            except Exception as error:  # noqa: BLE001 - a store may raise anything
                 self._logger.warning("cannot tidy up snapshots error=%s", error)
             return False
 

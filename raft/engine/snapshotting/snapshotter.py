@@ -1,4 +1,7 @@
-"""The snapshot thread: when to take one, and writing it (§7). Compaction is the disk thread's."""
+"""The snapshot thread, which decides when to take a snapshot and writes it (§7).
+
+The log is compacted afterwards, on the disk thread (see `compaction.py`).
+"""
 
 from __future__ import annotations
 
@@ -27,15 +30,16 @@ from raft.runtime import random_timeout
 from raft.types import NO_INDEX, SnapshotMeta
 from raft.util.lockfree import take_out
 
-_SETTLING = 10.0  # seconds that a snapshot waits for the commit of a restore
-_LOOK = 0.02  # seconds between two looks for that
-_LEAST_GROWTH = 64 * 1024 * 1024  # bytes of the log for which nobody waits for the interval
+_SETTLING = 10.0  # seconds that a snapshot waits for a user restore to commit
+_LOOK = 0.02  # seconds between checks whether the restore has committed
+# Minimum log growth, in bytes, that triggers a snapshot before the interval has elapsed.
+_LEAST_GROWTH = 64 * 1024 * 1024
 
 
 class Snapshotter:
-    """Takes snapshots, one at a time: on its own when the log has grown, or when asked to.
+    """Takes snapshots one at a time, on request or when the log has grown enough.
 
-    The snapshot thread owns everything but the list of wishes.
+    The snapshot thread owns all state except the queue of requests.
     """
 
     def __init__(
@@ -55,49 +59,52 @@ class Snapshotter:
         self._snapshots = snapshots
         self._on_taken = on_taken
         self.persisting: object = None  # the thread that is inside `persist` or `release`
-        self._persisted_at = float("-inf")  # when the latest of these calls returned
-        self._news = (
-            world.runtime.gate()
-        )  # for the snapshot thread; no lock, see `raft.util.lockfree`
+        self._persisted_at = float("-inf")  # when `persist` and `release` last finished
+        # Wakes the snapshot thread without taking a lock (see `raft.util.lockfree`).
+        self._news = world.runtime.gate()
         self._wishes: deque[SnapshotFuture] = deque()
-        self._current: SnapshotFuture | None = None  # whose snapshot is being taken
-        self.failure = ""  # of the latest snapshot; empty once one succeeds
+        self._current: SnapshotFuture | None = None  # the request that is being served
+        self.failure = ""  # the error of the latest snapshot, or empty if it succeeded
         self._reloaded = False
         self._stopped = False
         fsm.on_growth = self._news.open
 
     def request(self, future: SnapshotFuture) -> None:
-        """Have a snapshot taken now, whatever the threshold says; any thread."""
+        """Request a snapshot now, regardless of the threshold. Thread-safe."""
         self._wishes.append(future)
         self._news.open()
-        if self._stopped:  # perhaps nobody looks any more
+        if self._stopped:  # the snapshot thread may already have exited
             for wish in take_out(self._wishes):
                 wish.fail(ShutdownNotAppliedError("the node is shut down"))
 
     def take_now(self, on_done: Callable[[BaseException | None], None]) -> None:
-        """Have a snapshot taken for the node itself; `on_done` must not block; any thread."""
-        future = SnapshotFuture()  # of no node: its callback runs where the answer is given
+        """Request a snapshot for the node's own use. Thread-safe.
+
+        `on_done` receives the error, or None on success, and must not block.
+        """
+        # This future belongs to no node, so its callback runs on the thread that completes it.
+        future = SnapshotFuture()
         future.add_done_callback(lambda done: on_done(done.exception()))
         self.request(future)
 
     def is_asked(self) -> bool:
-        """Tell whether a wish for a snapshot waits for its turn; any thread."""
+        """Return True if a snapshot request is queued. Thread-safe."""
         return bool(self._wishes)
 
     def look_again(self) -> None:
-        """Wait by the interval as it is now, from now on; any thread."""
+        """Restart the interval timer with the current `snapshot_interval`. Thread-safe."""
         self._reloaded = True
         self._news.open()
 
     def stop(self) -> None:
-        """Let the thread end; a snapshot being written is finished first."""
+        """Ask the snapshot thread to exit once it has finished any snapshot in progress."""
         self._stopped = True
         self._news.open()
 
     def abandon(self) -> None:
-        """Answer those who still wait for a snapshot; any thread.
+        """Fail all pending snapshot requests at shutdown. Thread-safe.
 
-        User code may never return, so the one being taken is among them.
+        This includes the request in progress, because user code may never return.
         """
         wishes = take_out(self._wishes)
         current = self._current
@@ -109,12 +116,14 @@ class Snapshotter:
             )
 
     def was_persisting(self, since: float) -> bool:
-        """Tell whether a view was being written at some time after `since` (monotonic)."""
+        """Return True if a snapshot was being written at or after the monotonic time `since`."""
         return self.persisting is not None or self._persisted_at >= since
 
     def run(self) -> None:
         """Run the loop of the snapshot thread."""
-        looked_at = 0  # bytes applied by the latest look; a start may have applied some
+        # The FSM's `applied_bytes` at the last check. It starts at 0, so that entries applied
+        # during startup count as growth.
+        looked_at = 0
         while True:
             wish, stopped = self._wait(looked_at)
             if stopped:
@@ -132,7 +141,7 @@ class Snapshotter:
                 try:
                     self._current = self._wishes.popleft()
                 except IndexError:
-                    continue  # the node is being stopped, and somebody else has answered it
+                    continue  # a concurrent shutdown has already failed the request
                 return self._current, False
             if self._reloaded:
                 self._reloaded = False
@@ -154,22 +163,23 @@ class Snapshotter:
         return self._fsm.marks.before(self._least_growth() // MIB) > self._log.boundary().index
 
     def _has_outgrown(self, applied: int) -> bool:
-        """Tell whether so many bytes of the log are too many to wait for the interval.
+        """Return True if `applied` bytes of log growth justify a snapshot before the interval.
 
-        They are if the newest snapshot has fewer: no more is written for snapshots than for the
-        log. Chance keeps the servers from pausing all at once. A failure changes nothing in this:
-        by the next look the log may have filled the disk, and then no snapshot fits.
+        The growth must exceed the size of the newest snapshot, so that snapshots never write more
+        than the log does. The threshold is randomized, so that the servers do not all pause at
+        once. It also applies after a failed snapshot: by the next interval the log may have filled
+        the disk, and then no snapshot would fit.
         """
         if applied < _LEAST_GROWTH:
             return False
         return applied >= random_timeout(self._runtime, self._least_growth())
 
     def _least_growth(self) -> int:
-        """Return after how many bytes of the log a snapshot is due, though entries are few."""
+        """Return the log growth, in bytes, that triggers a snapshot regardless of entry count."""
         return max([_LEAST_GROWTH, *(meta.size for meta in (self._list() or ())[:1])])
 
     def _is_lost(self) -> bool:
-        """Tell whether the snapshot that stands for the log's beginning is gone from its store."""
+        """Return True if the store has lost the snapshot that covers the compacted entries."""
         if self._log.boundary().index == NO_INDEX or self._log.first_index() == 1:
             return False
         listed = self._list()
@@ -178,17 +188,17 @@ class Snapshotter:
         )
 
     def _list(self) -> Sequence[SnapshotMeta] | None:
-        """Return what the store has, newest first; None if it cannot say."""
+        """Return the stored snapshots, newest first, or None if the store raises an error."""
         try:
             return self._snapshots.list()
-        except Exception as error:  # noqa: BLE001 - a store is foreign code: asked again next time
+        except Exception as error:  # noqa: BLE001 - any store error; retried at the next check
             self._logger.warning("snapshots cannot be listed error=%s", error)
             return None
 
     def _take_for(self, wish: SnapshotFuture) -> None:
         try:
             meta = self._take()
-        except BaseException as error:  # stores and user code: the caller's answer
+        except BaseException as error:  # errors of the store or the FSM go to the caller
             wish.fail(error)
             if not isinstance(error, Exception):
                 raise
@@ -201,7 +211,7 @@ class Snapshotter:
             self._take()
         except NothingNewToSnapshotError:
             pass
-        except Exception:  # stores and user code: tried again next time
+        except Exception:  # errors of the store or the FSM; retried at the next check
             self._logger.exception("snapshot failed")
 
     def _take(self) -> SnapshotMeta:
@@ -218,9 +228,9 @@ class Snapshotter:
         return meta
 
     def _capture(self) -> Capture:
-        """Return a view of the state; wait a moment for a restore that is not committed yet.
+        """Return a view of the FSM's state, waiting briefly for a pending user restore to commit.
 
-        Most servers hear of that with the next heartbeat.
+        Most servers learn of the commit with the next heartbeat.
         """
         until = self._runtime.monotonic() + _SETTLING
         while True:
@@ -242,7 +252,7 @@ class Snapshotter:
             release_view(view.snapshot)
             self.persisting = None
             self._persisted_at = self._runtime.monotonic()
-        # With its size, which says how much of the log is worth keeping.
+        # Reread the metadata to get the snapshot's size, which determines how much log is kept.
         meta = next((each for each in self._list() or () if each.id == meta.id), meta)
         self._on_taken(SnapshotTaken(meta))
         self._logger.info("snapshot taken id=%s index=%d", meta.id, meta.index)

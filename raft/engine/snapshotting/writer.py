@@ -1,4 +1,4 @@
-"""Writing a snapshot wholly or not at all, from the state machine or from a stream of bytes."""
+"""Writes a snapshot atomically, either from the state machine or from a byte stream."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def write_snapshot(
     fill: Callable[[SnapshotSink], None],
     metrics: Metrics | None = None,
 ) -> SnapshotMeta:
-    """Make a snapshot of what `fill` writes durable; return what describes it, with its id.
+    """Durably store what `fill` writes as a snapshot, and return its metadata with the new id.
 
-    Whatever `fill` or the store raises, nothing is kept.
+    If `fill` or the store raises, the partial snapshot is discarded and the error propagates.
     """
     with measure(metrics, "raft.snapshot.create"):
         sink = snapshots.create(
@@ -44,7 +44,7 @@ def write_snapshot(
     except BaseException:
         try:
             sink.cancel()
-        except Exception:  # noqa: BLE001 - a store is foreign code; the first error counts
+        except Exception:  # noqa: BLE001 - a store error must not hide the original one
             _log.exception("cancelling a snapshot failed")
         raise
     return replace(meta, id=sink.id())
@@ -53,9 +53,9 @@ def write_snapshot(
 def copy_snapshot(
     snapshots: SnapshotStore, meta: SnapshotMeta, reader: SnapshotReader
 ) -> SnapshotMeta:
-    """Make a snapshot of exactly `meta.size` bytes of a stream durable, as `write_snapshot` does.
+    """Durably store a stream of exactly `meta.size` bytes as a snapshot, like `write_snapshot`.
 
-    Raises `SnapshotError` when there are fewer or more, or no room for so many.
+    Raises `SnapshotError` if the stream has a different length, or the store has too little space.
     """
     if isinstance(snapshots, WithRoom):
         snapshots.check_room(meta.size)
@@ -74,11 +74,11 @@ def _copy(reader: SnapshotReader, sink: SnapshotSink, size: int) -> None:
 
 
 def persist(view: FSMSnapshot, sink: SnapshotSink) -> None:
-    """Have the state machine write a view to a sink; any failure is a `SnapshotError`.
+    """Write an FSM snapshot view to `sink`. Raises `SnapshotError` on any failure.
 
-    The sink's end is the caller's affair, whatever the state machine calls. What it closes on the
-    way out of an error must not be published. What it cancelled is not a snapshot for which
-    entries could be deleted.
+    Only the caller closes or cancels the real sink. An FSM may close its sink while an exception
+    unwinds, which must not publish a partial snapshot. If the FSM cancels its sink, this function
+    raises, so that the log is not compacted for a snapshot that does not exist.
     """
     held = _HeldSink(sink)
     try:
@@ -91,7 +91,7 @@ def persist(view: FSMSnapshot, sink: SnapshotSink) -> None:
 
 
 class _HeldSink:
-    """A sink that the state machine may close or cancel, to no effect yet."""
+    """A sink wrapper that keeps the FSM from closing or cancelling the real sink."""
 
     def __init__(self, sink: SnapshotSink) -> None:
         self.write = sink.write
@@ -99,8 +99,8 @@ class _HeldSink:
         self.is_cancelled = False
 
     def close(self) -> None:
-        """Do nothing yet."""
+        """Do nothing. `write_snapshot` closes the real sink after the FSM has succeeded."""
 
     def cancel(self) -> None:
-        """Note that the state machine has given up."""
+        """Record that the FSM has cancelled the snapshot."""
         self.is_cancelled = True
