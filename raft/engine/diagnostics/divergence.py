@@ -1,7 +1,7 @@
-"""Whether all servers have the same state: asked now and then, and by `Raft.compare_replicas`.
+"""Compares the state digests of all servers, periodically and for `Raft.compare_replicas`.
 
-A state machine that reads a clock, or goes through a set, comes to another state on each server.
-Raft cannot notice that: the logs are equal.
+A nondeterministic state machine, such as one that reads a clock or iterates over a set, reaches a
+different state on each server. Raft itself cannot detect that, because the logs are identical.
 """
 
 from __future__ import annotations
@@ -18,25 +18,26 @@ from raft.observer import ReplicaDivergedObservation
 from raft.runtime import Deadline
 from raft.types import LogType, RaftState, ReplicaComparison, ServerID
 
-_LOOK = 0.05  # seconds between two looks at what the others have said
-_PATIENCE = 30.0  # seconds for a comparison that nobody has asked for
+_LOOK = 0.05  # seconds between checks for the peers' digests
+_PATIENCE = 30.0  # timeout of a periodic comparison, in seconds
 
 Submit = Callable[[LogType, bytes, bytes, float | None], ApplyFuture]
 
 
 def find_odd(core: Core, index: int) -> tuple[list[ServerID], list[ServerID]]:
-    """Return whose state after an entry differs from the others', and who has not told it."""
+    """Return the servers whose digest at `index` differs, and those that have not reported one."""
     said = {core.local_id: core.header.digest} | {p.id: p.digest for p in core.peers()}
     digests = {i: digest for i, (at, digest) in said.items() if at == index and is_digest(digest)}
     counts = Counter(digests.values())
     usual = [digest for digest in counts if counts[digest] == max(counts.values())]
-    # Of two that differ nobody can say which is right: then there are two usual ones.
+    # If several digests tie for most common, none can be trusted, so every server counts as
+    # diverged.
     odd = [server_id for server_id, digest in digests.items() if [digest] != usual]
     return odd, [server_id for server_id in said if server_id not in digests]
 
 
 class Replicas:
-    """Compares them. Any thread may ask; one comparison does not disturb another."""
+    """Compares the replicas' digests. Thread-safe; comparisons may run concurrently."""
 
     def __init__(self, core: Core, submit: Submit, has_digest: bool) -> None:
         self._core = core
@@ -44,11 +45,11 @@ class Replicas:
         self._has_digest = has_digest
 
     def are_compared(self) -> bool:
-        """Tell whether there is something to do for a thread."""
+        """Return True if periodic comparison is enabled, and therefore needs a thread."""
         return self._has_digest and self._core.config.compare_interval > 0.0
 
     def run(self) -> None:
-        """Run the loop of the thread that compares them every `Config.compare_interval`."""
+        """Run the loop that compares the replicas every `Config.compare_interval` while leading."""
         core = self._core
         while not core.main_ended.wait(core.config.compare_interval):
             if core.state.role is RaftState.LEADER:
@@ -58,7 +59,11 @@ class Replicas:
                     core.logger.info("replicas were not compared error=%s", error)
 
     def compare(self, timeout: float | None) -> ReplicaComparison:
-        """Have all servers compute a digest at one index, and say which differ."""
+        """Request a digest from every server at the same index, and return which ones differ.
+
+        Blocks until all servers have reported or `timeout` expires. Raises `FSMError` if the state
+        machine has no `digest` method.
+        """
         core, deadline = self._core, Deadline(self._core.runtime, timeout)
         if not self._has_digest:
             raise FSMError(

@@ -1,4 +1,7 @@
-"""What is wrong, and what to do about it, as far as one node knows: `Raft.explain`."""
+"""Implements `Raft.explain`: the problems that one node can see, and how to fix them.
+
+`raft doctor` prints these findings for operators.
+"""
 
 from __future__ import annotations
 
@@ -18,21 +21,21 @@ from raft.interfaces import WithDoubts
 from raft.messages import RPCHeader
 from raft.types import Peer, RaftState, ServerID, ServerSuffrage, plain
 
-_MANY = 1000  # entries by which a peer, or the state machine, may be late
-_SLOW_WRITE = 0.1  # seconds; a disk of any kind takes a tenth of that
-_LONG_APPLY = 5.0  # seconds
-_LONG_WAIT = 1.0  # seconds until the state machine has done what is committed
-_LONG_PAUSE = 0.5  # seconds in which the process did not run
-_RECENT = 600.0  # seconds for which that is told
-_ASKS_AGAIN = 10  # election timeouts within which a candidate that runs has asked once more
+_MANY = 1000  # entries by which a peer or the state machine may lag before it is reported
+_SLOW_WRITE = 0.1  # seconds per write; any healthy disk needs about a tenth of this
+_LONG_APPLY = 5.0  # seconds in one batch after which the state machine counts as stuck
+_LONG_WAIT = 1.0  # seconds of estimated apply backlog above which the backlog is reported
+_LONG_PAUSE = 0.5  # shortest process pause that is reported, in seconds
+_RECENT = 600.0  # seconds for which a process pause is still reported after it ends
+_ASKS_AGAIN = 10  # election timeouts within which a running candidate requests votes again
 _DAY = 86400.0
-_FEW_DAYS = 14.0  # until the certificate ends
+_FEW_DAYS = 14.0  # warn this many days before a certificate or revocation list expires
 
 
 def explain(core: Core, failure: BaseException | None = None) -> list[str]:
-    """Return a sentence or two for each trouble, the worst first; any thread, without a lock.
+    """Return a short description of each problem, worst first. Thread-safe and lock-free.
 
-    `failure` is what has ended the node.
+    `failure` is the error that shut the node down, if any.
     """
     now = core.state.published()
     if now.role is RaftState.SHUTDOWN:
@@ -48,7 +51,7 @@ def explain(core: Core, failure: BaseException | None = None) -> list[str]:
 
 
 def _own(core: Core) -> Iterator[str]:
-    """Yield what no other server can see. The leader is told of it."""
+    """Yield the local problems that other servers cannot see. They are also sent to the leader."""
     yield from _disk(core)
     yield from _state_machine(core)
     yield from _certificate(core)
@@ -60,13 +63,14 @@ def _own(core: Core) -> Iterator[str]:
 
 
 def own_troubles(core: Core) -> str:
-    """Return what this server tells the leader of itself; any thread, without a lock."""
+    """Return the local problems that this server reports to the leader. Thread-safe, lock-free."""
     return " ".join([*_addresses(core), *_own(core)])
 
 
 def tell_state(core: Core) -> None:
-    """Have the next messages say how this server is, and how much it should lead."""
-    # Half as late as a leader that gives up. So where all are at one slow command, none is better.
+    """Update the health that this server advertises in its messages, including fitness to lead."""
+    # Report lag at half the threshold at which a leader hands over. If one command is slow on every
+    # server, the followers then already report lag, and leadership stays where it is.
     is_late = core.is_late(0.5) or core.fsm.restores.poison is not None
     refusals = core.fsm.refusals()
     is_unwell = core.disk.is_full or is_late
@@ -74,7 +78,7 @@ def tell_state(core: Core) -> None:
 
 
 def is_ready(core: Core) -> bool:
-    """Tell whether clients can be served here; any thread, without a lock."""
+    """Return True if this node is ready to serve clients. Thread-safe and lock-free."""
     is_sound = core.fault is None and core.disk.is_fit() and not core.disk.is_full
     is_answering = core.fsm.restores.poison is None and _busy_seconds(core) < _LONG_APPLY
     is_led = bool(core.state.published().leader_id)
@@ -82,7 +86,7 @@ def is_ready(core: Core) -> bool:
 
 
 def _busy_seconds(core: Core) -> float:
-    """Return for how long the state machine has been at what it does now."""
+    """Return the seconds that the state machine has spent on its current batch, or 0 if idle."""
     since = core.fsm.applying_since
     return 0.0 if since is None else core.runtime.monotonic() - since
 
@@ -116,7 +120,7 @@ def _cluster(core: Core, now: Published) -> Iterator[str]:
 
 
 def explain_address(core: Core) -> Iterator[str]:
-    """Yield why nobody reaches this server at the address that `open_node` was given."""
+    """Yield a finding if this host's name resolves to 127.0.1.1, which peers cannot reach."""
     own = core.given.get(core.local_id, "")
     if core.header.address.startswith("127.0.1.1:") and not own.startswith("127."):
         yield (
@@ -127,7 +131,7 @@ def explain_address(core: Core) -> Iterator[str]:
 
 
 def _addresses(core: Core) -> Iterator[str]:
-    """Yield if the cluster has this server elsewhere, and which former member still campaigns."""
+    """Yield findings for an outdated address of this server, and for a non-member candidate."""
     now = core.state.published()
     own, given = now.configuration.server(core.local_id), core.given.get(core.local_id)
     if own is not None and given and own.address not in (given, core.header.address):
@@ -144,17 +148,17 @@ def _addresses(core: Core) -> Iterator[str]:
 
 
 def _outsider(core: Core) -> RPCHeader | None:
-    """Return who has asked for a vote lately, from where no member is."""
+    """Return the header of a recent vote request from a non-member's address, or None."""
     asker, at = core.elections.outsider
     is_recent = core.runtime.monotonic() - at < _ASKS_AGAIN * core.config.election_timeout
     return asker if asker.id and is_recent else None
 
 
 def _double(core: Core, peers: list[Peer]) -> Iterator[str]:
-    """Yield which machine takes itself for a member that answers the leader from elsewhere.
+    """Yield a finding if a second machine requests votes with the id of a healthy member.
 
-    The configuration may have a name where a server calls itself by a number. So what counts is
-    what the one that answers calls itself.
+    The configuration may list a host name where the server advertises an IP address. The candidate
+    is therefore compared with the address that the responding member advertises.
     """
     asker, calls_itself = _outsider(core), {each.id: each.address for each in core.peer_headers()}
     for peer in peers:
@@ -168,8 +172,8 @@ def _double(core: Core, peers: list[Peer]) -> Iterator[str]:
 
 
 def _never_added(core: Core, now: Published) -> Iterator[str]:
-    """Yield which servers `open_node` was given and the cluster has never had."""
-    first = 1  # where the configuration is that a cluster begins with
+    """Yield a finding for each server that was passed to `open_node` but never added."""
+    first = 1  # log index of the bootstrap configuration
     for server_id, address in core.given.items():
         if now.configuration_index == first and now.configuration.server(server_id) is None:
             yield (
@@ -179,7 +183,7 @@ def _never_added(core: Core, now: Published) -> Iterator[str]:
 
 
 def _advise(core: Core, now: Published, server_id: ServerID, error: str) -> str:
-    """Return an error in the way to a member, and what to do about it."""
+    """Return the error of a connection to a member, followed by advice on how to fix it."""
     server, given = now.configuration.server(server_id), core.given.get(server_id)
     if server is None or given in (None, server.address) or not is_silence(error):
         return advise(error)
@@ -190,7 +194,7 @@ def _advise(core: Core, now: Published, server_id: ServerID, error: str) -> str:
 
 
 def _functions(core: Core) -> Iterator[str]:
-    """Yield each durable function whose runs nobody takes."""
+    """Yield a finding for each durable function that has ready runs but no worker."""
     for name, found in core.program.parts.functions().items() if core.program.parts else ():
         if (ready := found["ready"]) and not found["workers"]:
             yield (
@@ -200,7 +204,7 @@ def _functions(core: Core) -> Iterator[str]:
 
 
 def _no_leader(core: Core, now: Published) -> Iterator[str]:
-    """Yield why this server is not elected."""
+    """Yield findings that explain why no leader is known and this server has not been elected."""
     lost, own = core.elections.last, core.local_id
     yield "No leader is known here, so no command works on this host."
     if not now.configuration.has_vote(own):
@@ -235,7 +239,7 @@ def _no_leader(core: Core, now: Published) -> Iterator[str]:
 
 
 def _peers(core: Core, now: Published) -> Iterator[str]:
-    """Yield what a leader knows of the others."""
+    """Yield the leader's findings about its peers."""
     peers = describe_peers(core)
     silent = 0
     for peer in peers:
@@ -272,7 +276,8 @@ def _peers(core: Core, now: Published) -> Iterator[str]:
     latest, _ = core.header.digest
     odd, silent_ones = find_odd(core, latest)
     if odd:
-        is_split = len(odd) + len(silent_ones) == len(peers) + 1  # no two of them agree
+        # No two servers have the same digest.
+        is_split = len(odd) + len(silent_ones) == len(peers) + 1
         what = "s of {} differ" if is_split else " of {} differs from that of the others"
         yield (
             f"The state{what.format(' and '.join(odd))}, as last compared. Find the command that"
@@ -285,7 +290,7 @@ def _peers(core: Core, now: Published) -> Iterator[str]:
 
 
 def _absence(core: Core, peer: Peer) -> str:
-    """Say since when a peer does not do its part. It may answer heartbeats, and refuse the rest."""
+    """Describe a failing peer: it is either unreachable, or responds but rejects entries."""
     seconds = peer.last_contact or 0.0
     if seconds < core.config.heartbeat_timeout:
         return "does not take the log"
@@ -348,7 +353,7 @@ def _state_machine(core: Core) -> Iterator[str]:
             f"T{str(poison)[1:]}. It applies nothing from there on, answers nobody, and cannot"
             " lead. Install the program of the other servers here."
         )
-        return  # all else follows from that
+        return  # any further finding would be a consequence of this one
     if poison is not None:
         yield (
             f"The state machine of this server could not restore a snapshot: {shown(poison)}. This"
@@ -404,7 +409,7 @@ def _certificate(core: Core) -> Iterator[str]:
 
 
 def _soon(seconds: float | None) -> str:
-    """Return when something ends if that is soon, else an empty string."""
+    """Describe an expiry that is near or has passed. Return an empty string otherwise."""
     if seconds is None or seconds >= _FEW_DAYS * _DAY:
         return ""
     return f"ends in {seconds / _DAY:.0f} days" if seconds > 0 else "has ended"

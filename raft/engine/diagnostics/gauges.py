@@ -1,6 +1,7 @@
-"""What is measured every ten seconds: the state of log, FSM and disk.
+"""Emits gauges for the log, the FSM and the disk every ten seconds.
 
-On a thread of its own, which only nodes with a metrics sink have: the store may make it wait.
+This runs on a separate thread, because reading the store may block. Only a node with a metrics sink
+starts that thread.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from raft.interfaces import MeasuredStore, oldest_log
 from raft.metrics import Metrics
 from raft.types import RaftState, ServerID
 
-_PERIOD = 10.0  # seconds, as the original's for the age of the log
+_PERIOD = 10.0  # seconds between reports; hashicorp/raft reports the log's age at this interval
 
 _STORE_GAUGES = {
     "live_bytes": "raft.store.liveBytes",
@@ -24,17 +25,20 @@ _STORE_GAUGES = {
 
 
 class Gauges:
-    """Emits gauges, once in `period` seconds, for as long as the main thread lives."""
+    """Emits gauges every `period` seconds until the node's main thread exits."""
 
     def __init__(self, core: Core, metrics: Metrics, period: float = _PERIOD) -> None:
         self._core = core
         self._metrics = metrics
         self._period = period
         self._store = core.log_store if isinstance(core.log_store, MeasuredStore) else None
-        self._lags: dict[ServerID, int] = {}  # as they were told last
-        self._led = False  # the same
-        self._functions: dict[str, dict[str, Any]] = {}  # the same
-        self._is_warm = False  # before the first report, events may be those of a replayed log
+        self._lags: dict[ServerID, int] = {}  # each peer's replication lag in the previous report
+        self._led = False  # whether this server was the leader in the previous report
+        # Durable function stats in the previous report.
+        self._functions: dict[str, dict[str, Any]] = {}
+        # False until the first report, which skips event counts because they may come from log
+        # replay.
+        self._is_warm = False
 
     def run(self) -> None:
         """Run the loop of the metrics thread."""
@@ -43,7 +47,11 @@ class Gauges:
         self._report_role()
 
     def _report_role(self) -> None:
-        """Emit what ends with a leadership, also when it has ended: a sink keeps the last value."""
+        """Emit the gauges that depend on the role.
+
+        A sink keeps a gauge's last value, so the leader's gauges are reset to 0 after leadership
+        ends.
+        """
         core, emit = self._core, self._metrics.set_gauge
         now = core.state.published()
         emit("raft.role", now.role)
@@ -74,9 +82,13 @@ class Gauges:
             self._report_functions(core.program.parts.functions(), now.role is RaftState.LEADER)
 
     def _report_functions(self, functions: dict[str, dict[str, Any]], leads: bool) -> None:
-        """Emit the runs of durable functions. All see each event, and the leader counts it."""
+        """Emit the metrics of durable functions.
+
+        Every server sees every event, so only the leader increments the event counters.
+        """
         emit, seconds = self._metrics.set_gauge, self._core.runtime.wall_time_ns() / 1e9
-        for name in self._functions | functions:  # a sink keeps the last value of one that is gone
+        # Include removed functions, because a sink would otherwise keep their last values.
+        for name in self._functions | functions:
             found, label = functions.get(name, {}), ("function", name)
             for state in ("ready", "running", "waiting", "failed"):
                 emit("raft.runs.count", found.get(state, 0), (label, ("state", state)))
@@ -91,12 +103,12 @@ class Gauges:
         self._functions, self._is_warm = functions, True
 
     def _oldest_log_age(self) -> float:
-        """Return milliseconds; 0 when there is no entry, or nobody knows when it was appended."""
+        """Return the age of the oldest entry in milliseconds, or 0 if it is missing or undated."""
         try:
             oldest = oldest_log(self._core.log_store)
-            # The first configuration has no time, so that it is the same on all servers.
+            # The bootstrap entry has no timestamp, so that it is identical on all servers.
             found = oldest if oldest.appended_at else self._core.log_store.get_log(oldest.index + 1)
-        except Exception:  # noqa: BLE001 - a store is foreign code, and may just be closed
+        except Exception:  # noqa: BLE001 - the store may fail, or may have just been closed
             return 0.0
         if not found.appended_at:
             return 0.0
@@ -107,7 +119,7 @@ class Gauges:
             return
         try:
             stats = self._store.stats()
-        except Exception as error:  # noqa: BLE001 - a store is foreign code, and may just be closed
+        except Exception as error:  # noqa: BLE001 - the store may fail or be closed already
             self._core.logger.debug("store cannot be measured error=%s", error)
             return
         for key, name in _STORE_GAUGES.items():

@@ -1,6 +1,6 @@
-"""What an operator can do about what the system and OpenSSL say of the way to another server.
+"""Adds advice for operators to the OS and OpenSSL errors of a connection to another server.
 
-Errors of this library say that themselves, in a sentence of their own.
+The library's own errors already include advice as a second sentence, and get no more here.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ _ADVICE = (
         r" (\d+(\.\d+){3}|\[.*\]|localhost):\d+: .*Connection refused",
         "Nothing listens there: start its service.",
     ),
-    # The host may take its own name for another address than the others do.
+    # If the address is a host name, the peer may resolve it to a different address than this server
+    # does, and be listening there.
     ("Connection refused", "Nothing listens there. Run `raft doctor` on that host."),
     (
         "not known|name resolution|No address associated",
@@ -42,20 +43,21 @@ _ADVICE = (
     ("certificate", "Look at the certificates of both."),
     ("No space left|disk", "Look at the disk of that server."),
     (
-        _SILENCE,  # the first of them has its own advice above
+        _SILENCE,  # "Connection refused" never gets here, because it matches above
         "Look at that machine, and at the network and the firewalls between.",
     ),
 )
 
 
 def is_silence(error: str) -> bool:
-    """Tell by an error whether the other server did not answer at all."""
+    """Return True if the error message means that the peer did not respond at all."""
     return re.search(_SILENCE, error) is not None
 
 
 def advise(error: str) -> str:
-    """Return an error as a sentence, and what to do about it if that is known."""
-    error = re.sub(r"(alert certificate [^)]*\)): .*", r"\1", error)  # what it may be besides
+    """Return the error message as a sentence, followed by advice if a pattern matches."""
+    # Drop the list of other possible causes that follows a certificate alert.
+    error = re.sub(r"(alert certificate [^)]*\)): .*", r"\1", error)
     says_itself = ". " in error
     found = next((t for pattern, t in _ADVICE if not says_itself and re.search(pattern, error)), "")
     return f"{error.rstrip('.')}. {found}".rstrip()

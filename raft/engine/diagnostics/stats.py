@@ -1,7 +1,7 @@
-"""A node's numbers for operators, as strings, by the original's names.
+"""Builds the result of `Raft.stats`: a node's statistics as strings, with hashicorp/raft's keys.
 
-Beyond the original, `latest_configuration_index` is the real one, and `applied_index` what the FSM
-has really applied.
+Unlike in hashicorp/raft, `latest_configuration_index` is the configuration's actual index, and
+`applied_index` counts only the entries that the FSM has finished applying.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raft.types import PROTOCOL_VERSION, SNAPSHOT_VERSION, Peer, RaftState
 
 
 def describe(core: Core) -> dict[str, str]:
-    """Return the numbers of one moment; any thread."""
+    """Return the node's current statistics. Thread-safe."""
     now = core.state.published()
     return {
         "server_id": core.local_id,
@@ -52,7 +52,7 @@ def describe(core: Core) -> dict[str, str]:
 
 
 def describe_peers(core: Core) -> list[Peer]:
-    """Return what is known of each other member; any thread, without a lock."""
+    """Return the status of every other member. Thread-safe and lock-free."""
     now, known = core.state.published(), {peer.id: peer for peer in core.peers()}
     lost = core.elections.last
     reasons = lost.refusals if lost is not None and not now.leader_id else {}
@@ -64,14 +64,14 @@ def describe_peers(core: Core) -> list[Peer]:
 
 
 def certificate_seconds(core: Core) -> float | None:
-    """Return how long this server's certificate is valid yet, None without one."""
+    """Return the seconds until this server's certificate expires, or None if it has none."""
     transport = core.transport
     end = transport.certificate_end() if isinstance(transport, WithCertificate) else None
     return _seconds_until(core, end)
 
 
 def revocations_seconds(core: Core) -> float | None:
-    """Return how long its list of revoked certificates is valid yet, None without one."""
+    """Return the seconds until the certificate revocation list expires, or None without one."""
     transport = core.transport
     end = transport.revocations_end() if isinstance(transport, WithRevocations) else None
     return _seconds_until(core, end)
@@ -82,13 +82,16 @@ def _seconds_until(core: Core, end: float | None) -> float | None:
 
 
 def trust_seconds(core: Core) -> float | None:
-    """Return how long this server and the others can connect; None without certificates."""
+    """Return the seconds until the certificate or the revocation list expires, whichever is first.
+
+    Return None if this server has neither.
+    """
     ends = (certificate_seconds(core), revocations_seconds(core))
     return min((seconds for seconds in ends if seconds is not None), default=None)
 
 
 def _versions(core: Core) -> str:
-    """Return by which versions the state goes, and on the leader who holds a newer one back."""
+    """Describe the versions in use. On the leader, also name the voters that block an upgrade."""
     used, members = core.program.used(), core.state.published().configuration
     known = {each.id: known_by(each) for each in (core.header, *core.peer_headers())}
     voters = {voter.id: known.get(voter.id, Versions()) for voter in members.voters()}
@@ -112,24 +115,24 @@ def _days_left(core: Core) -> str:
 
 
 def _reign(core: Core, now: Published) -> str:
-    """Return for how long this server has known the leader that it has."""
+    """Return the seconds since this server learned of its current leader, or "" without one."""
     return f"{core.runtime.monotonic() - core.state.leader_since:.0f}" if now.leader_id else ""
 
 
 def _lost_election(core: Core, now: Published) -> str:
-    """Return how this server's last try to lead went, while there is no leader."""
+    """Describe the last election that this server lost, or return "" if a leader is known."""
     return "" if now.leader_id or core.elections.last is None else str(core.elections.last)
 
 
 def _count_peers(core: Core, now: Published) -> int:
-    """Count the other voters; 0 for who is none itself, as in the original."""
+    """Return the number of other voters, or 0 if this server is not a voter (as hashicorp/raft)."""
     if not now.configuration.has_vote(core.local_id):
         return 0
     return len(now.configuration.voters()) - 1
 
 
 def _contact(core: Core, now: Published) -> str:
-    """Return how long ago the leader was heard."""
+    """Return the time since the last contact with the leader: "0" on the leader, or "never"."""
     if now.role is RaftState.LEADER:
         return "0"
     if now.last_contact is None:

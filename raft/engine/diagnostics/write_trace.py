@@ -1,4 +1,7 @@
-"""How long a write takes, and where: one entry is followed on its way, so commands cost no more."""
+"""Measures write latency, stage by stage.
+
+A single probe entry is tracked by polling, so ordinary commands pay no instrumentation cost.
+"""
 
 from __future__ import annotations
 
@@ -11,20 +14,24 @@ from raft.futures import IndexFuture
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, ServerID, WriteTimes
 
-_LOOK = 0.0005  # seconds between two looks at first
-_COARSENESS = 50  # later looks come after this part of the time that has passed
+_LOOK = 0.0005  # shortest interval between polls, in seconds
+_COARSENESS = 50  # the poll interval grows to the elapsed time divided by this number
 
 
 def time_write(
     core: Core, submit: Callable[[float | None], IndexFuture[None]], timeout: float | None
 ) -> WriteTimes:
-    """Append an entry by `submit`, and say when it has got where."""
+    """Append an entry with `submit`, and return when it was logged, stored, committed and applied.
+
+    Blocks until the entry is applied. Raises `ResultTimeoutError` after `timeout` seconds.
+    """
     deadline, began = Deadline(core.runtime, timeout), core.runtime.monotonic()
     future = submit(timeout)
     logged = committed = 0.0
     stored: dict[ServerID, float] = {}
     while True:
-        # What comes last on the way is looked at first: so all before it is seen, too.
+        # Read the stages in reverse order. If a later stage is complete, the earlier ones are then
+        # seen as complete too.
         is_applied, commit_index = future.done(), core.state.commit_index
         passed = core.runtime.monotonic() - began
         if index := future.index():
@@ -36,7 +43,7 @@ def time_write(
             for server_id in [each for each, upto in reached.items() if upto >= index]:
                 stored.setdefault(server_id, passed)
         if is_applied:
-            future.result()  # or its error
+            future.result()  # raises if the write failed
             return WriteTimes(logged, stored, committed, passed)
         if deadline.is_over():
             raise ResultTimeoutError(f"a write takes longer than {timeout} s: see `raft doctor`")
