@@ -1,1 +1,1 @@
-"""What all roles share: `core` holds the parts of a node, and each folder one kind of them."""
+"""The Raft engine. `core` holds a node's components; each subpackage implements one area."""

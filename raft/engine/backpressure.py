@@ -1,4 +1,4 @@
-"""The bytes of commands that a node may hold."""
+"""Backpressure: limits the total size of the commands that are pending on a node."""
 
 from __future__ import annotations
 
@@ -9,51 +9,60 @@ from typing import Protocol
 from raft.runtime import Deadline, Runtime, ThreadRuntime
 from raft.util.lockfree import Chore, Waiters
 
-_FEW = 32  # changes that wait to be counted: that takes longer than to add them up
+# Number of size changes to queue before adding them to the total. Updating the total costs more
+# than summing a short queue.
+_FEW = 32
 
 
 class Holder(Protocol):
-    """A command whose bytes are counted while it has a `budget`."""
+    """A pending command. Its bytes count against `budget` until that is reset to None."""
 
     budget: ByteBudget | None
 
 
 class ByteBudget:
-    """Bytes of commands that wait (`Config.max_pending_bytes`); safe from any thread.
+    """Enforces `Config.max_pending_bytes`. Thread-safe.
 
-    They wait for their answers, or for the leader's own disk: the others may commit without it.
+    The limit applies both to commands that await their result and to entries that await the
+    leader's own disk, because the followers can commit entries without that disk.
 
-    Nobody waits for a lock, see `raft.util.lockfree`. Of several that find the same room each may get it,
-    so the limit is a soft one.
+    No thread waits for a lock (see `raft.util.lockfree`). Concurrent callers may therefore claim
+    the same free space, which makes this a soft limit.
     """
 
     def __init__(self, runtime: Runtime, limit: int) -> None:
         self._limit = limit
         self._room = Waiters(runtime)
         self._used = 0
-        self._changes: Chore[int] = Chore(runtime, self._count)  # not in _used yet
-        # Simulations count each at once, and try what may happen meanwhile.
+        # Size changes not yet added to `_used`.
+        self._changes: Chore[int] = Chore(runtime, self._count)
+        # Simulations update the total on every change, to exercise the races around that update.
         self._few = _FEW if isinstance(runtime, ThreadRuntime) else 0
         self._closed = False
         self._unstored: Callable[[], int] = int
 
     def watch(self, unstored: Callable[[], int] = int) -> None:
-        """Count the bytes that wait for the disk, too; without an argument, count them no more."""
+        """Also limit the unwritten log bytes reported by `unstored`. Omit the argument to stop."""
         self._unstored = unstored
         self.look_again()
 
     def look_again(self) -> None:
-        """Wake those who wait for room: the disk has stored something."""
+        """Wake the callers blocked in `acquire`, because a disk write may have freed capacity."""
         self._room.wake_all()
 
     def acquire(self, size: int, deadline: Deadline, holder: Holder | None = None) -> bool:
-        """Wait for room; False when the deadline passed. A lone command always finds room."""
+        """Reserve `size` bytes, blocking until they fit. Return False if the deadline passes.
+
+        A command of any size is admitted when nothing else is pending.
+        """
         while self._is_full(size):
             if deadline.remaining() == 0.0:
                 return False
             self._room.wait(lambda: self._is_full(size), deadline)
         if holder is not None:
-            holder.budget = self  # no call before the next line: an exception hits both or neither
+            # A signal handler can raise after any call, so make no call between this line and the
+            # next. Either both take effect or neither does.
+            holder.budget = self
         self._changes.items.append(size)
         if len(self._changes.items) > self._few:
             self._changes.do()
@@ -65,22 +74,24 @@ class ByteBudget:
         return is_full and not self._closed
 
     def release(self, size: int, holder: Holder | None = None) -> None:
-        """Give bytes back; a holder's only once."""
+        """Return `size` bytes to the budget. Releasing the same `holder` again has no effect."""
         if holder is not None:
             if holder.budget is None:
                 return
-            holder.budget = None  # as above
+            holder.budget = None  # as in `acquire`, make no call before the append below
         self._changes.items.append(-size)
         if len(self._changes.items) > self._few:
             self._changes.do()
-        self._room.wake_all()  # several may fit where one was
+        self._room.wake_all()  # the freed space may fit several smaller commands
 
     def close(self) -> None:
-        """Let everybody through; the inbox refuses them."""
+        """Stop enforcing the limit at shutdown. The closed inbox rejects the unblocked callers."""
         self._closed = True
         self._room.wake_all()
 
     def _count(self, changes: deque[int]) -> None:
         while changes:
-            self._used += changes[0]  # no call before the next line, as above
+            # A signal handler can raise after any call, so make no call between adding a change and
+            # removing it from the queue.
+            self._used += changes[0]
             changes.popleft()

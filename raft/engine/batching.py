@@ -1,48 +1,54 @@
-"""When requests of clients leave the inbox: at once, or with others that will soon be there.
+"""Request batching: decides how long client requests wait in the leader's inbox for others.
 
-A message and a write to the disk take nearly as long for one command as for sixty, and a heartbeat
-confirms any number of reads. Threads that are answered together mostly come back together, each
-with its next request. So the first waits for the others, and a few wait while more have no answer
-yet. Callers that do something else in between do not come back at once. Where a wait was in vain,
-requests leave without one for a while.
+A message or a disk write takes almost as long for one command as for sixty, and one heartbeat round
+confirms any number of reads. Callers that get their results together tend to send their next
+requests together. So the first request waits for the others, and a small batch also waits while a
+larger one is in flight.
+
+Callers that do other work between requests do not return promptly. After a wait that gained too
+little, the next few batches are sent without waiting.
 """
 
 from __future__ import annotations
 
 from raft.runtime import Runtime, has_one_core, slowness
 
-# Seconds where threads run as soon as they are woken, as in simulations; see `runtime.slowness`.
-_MOMENT = 0.0003  # until callers come back who are answered
-_EACH = 0.00003  # more for each of them: Python runs one after the other
-_LONGEST = 0.005  # that a request ever waits for others
+# Wait times in seconds, for a runtime whose threads wake instantly, such as a simulation.
+# `runtime.slowness` gives the factor for real threads.
+_MOMENT = 0.0003  # base time for callers to send their next request after a result
+_EACH = 0.00003  # extra time per expected caller, since Python runs one thread at a time
+_LONGEST = 0.005  # longest time that a request waits for others
 
-_ENOUGH = 256  # requests: a larger group is hardly cheaper for each of them
-_WORTH_HALVING = 64  # requests: halves of fewer take nearly as long as the whole
-_MOST = 0.75  # of those who were expected: if so many have come, the wait was worth it
-_MOST_HASTY = 255  # groups that leave at once after waits in vain
+_ENOUGH = 256  # requests; larger batches barely reduce the cost per request
+_WORTH_HALVING = 64  # requests; for smaller batches, each half costs almost as much as the whole
+_MOST = 0.75  # a wait counts as useful if this fraction of the expected requests arrived
+_MOST_HASTY = 255  # most batches that skip the wait after repeated useless waits
 
 
 class Crowd:
-    """The callers of one leader, as far as they come back soon. Changed by who has the turn.
+    """Predicts how many client requests are about to arrive, and delays a batch to include them.
 
-    Law: it decides when requests leave, within `_LONGEST`. Nothing else depends on it.
+    Only the holder of the role lock may call its methods. The batcher affects only when requests
+    are dispatched, within a bounded delay; correctness never depends on it.
     """
 
     def __init__(self, limit: int, slowness: float, *, halves: bool = False) -> None:
-        self._limit = min(limit, _ENOUGH)  # the inbox holds no more
+        self._limit = min(limit, _ENOUGH)  # a batch cannot exceed the inbox's capacity
         self._slowness = slowness
-        self._halves = halves  # callers go in two groups: one is answered while the other waits
-        self._unanswered = 0  # requests that have left
-        self._returning = 0  # requests there will be once all are back who were answered
-        self.expected = 0  # for how many requests it is worth to wait; any thread looks
-        self._began: float | None = None  # since when requests wait for others
-        self._answered_at: float | None = None  # the first look after the latest answers
-        self._came = 0  # requests that waited at that look
-        self._hasty = 0  # groups that are still to leave at once
-        self._penalty = 0  # how many were to, after the latest wait in vain
+        # If True, split callers into two batches, so that one gets its results while the other is
+        # in flight.
+        self._halves = halves
+        self._unanswered = 0  # requests dispatched but not yet completed
+        self._returning = 0  # requests expected once every completed caller has sent its next one
+        self.expected = 0  # the batch size worth waiting for; any thread may read it
+        self._began: float | None = None  # when the current batch started waiting
+        self._answered_at: float | None = None  # time of the first check after the latest results
+        self._came = 0  # number of requests that were queued at `_answered_at`
+        self._hasty = 0  # remaining batches to dispatch without waiting
+        self._penalty = 0  # batches skipped after the last useless wait; a useful wait halves it
 
     def left(self, count: int) -> None:
-        """Note that a group has left."""
+        """Record that a batch of `count` requests was dispatched."""
         self._unanswered += count
         self._returning = 0
         self._expect()
@@ -50,7 +56,7 @@ class Crowd:
         self._hasty = max(0, self._hasty - 1)
 
     def answered(self, count: int, waiting: int) -> None:
-        """Note that callers get their answers, while so many requests wait."""
+        """Record that `count` requests completed while `waiting` others were queued."""
         self._unanswered = max(0, self._unanswered - count)
         self._returning = max(self._returning, waiting) + count
         self._expect()
@@ -63,7 +69,7 @@ class Crowd:
         self.expected = min(callers, self._limit)
 
     def leaves_at(self, waiting: int, now: float) -> float:
-        """Return until when so many requests wait for others."""
+        """Return when to dispatch the `waiting` queued requests; `now` for no delay."""
         expected = self.expected
         if self._hasty or (waiting >= expected and self._began is None):
             return now
@@ -88,15 +94,17 @@ class Crowd:
             self._answered_at, self._came = now, waiting
         at = self._answered_at + moment + each
         if now >= at and waiting - self._came >= missing:
-            # On a busy machine they take longer. Most have come, so the others will, too.
+            # Callers return more slowly on a busy machine. At least half of those expected have
+            # arrived, so extend the wait for the rest.
             self._answered_at, self._came = now, waiting
             at = now + moment + each
         return min(self._began + self._slowness * _LONGEST, at)
 
 
 def make_crowd(room: int, runtime: Runtime) -> Crowd:
-    """Return the crowd of an inbox that has room for so many requests.
+    """Return a request batcher for an inbox that holds up to `room` client requests.
 
-    On several cores, threads that get answers and threads that send would disturb each other.
+    Batches are split in two only on a single core. On several cores, the threads that receive
+    results and the threads that send requests would slow each other down.
     """
     return Crowd(room, slowness(runtime), halves=has_one_core(runtime))

@@ -1,4 +1,4 @@
-"""What nearly every part of a node needs, handed on as one thing."""
+"""The node context: the runtime, configuration and reporting hooks that most components need."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ def _to_nobody(_: ObservationData) -> None:
 
 @dataclass(slots=True)
 class World:
-    """Time, threads and chance; the settings; and where a part says what happens.
+    """The runtime, configuration, logger, metrics and observer hook of one node.
 
-    Set once, before anything runs. Any thread.
+    The fields are set once, before any thread starts, and may be read from any thread.
     """
 
     runtime: Runtime
     config: Config
     logger: Logger
     metrics: Metrics | None = field(default=None, kw_only=True)
-    # To the observers; never blocks.
+    # Sends an event to the registered observers. Never blocks.
     emit: Callable[[ObservationData], None] = field(default=_to_nobody, kw_only=True)

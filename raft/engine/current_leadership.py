@@ -1,4 +1,4 @@
-"""What the rest of the engine may ask of the current leadership.
+"""The interface through which the rest of the engine queries the current leader role.
 
 `Core.leadership` is the `Leader` while this server leads, and None otherwise. The layers below the
 roles cannot import that class, so they use this protocol.
@@ -13,7 +13,7 @@ from raft.types import Peer, ServerID
 
 
 class Leadership(Protocol):
-    """One term as leader. Any thread may call these methods."""
+    """This server's leadership during one term. Any thread may call these methods."""
 
     def peer_states(self) -> tuple[Peer, ...]:
         """Return the replication state of each peer."""
@@ -22,7 +22,7 @@ class Leadership(Protocol):
         """Return the header of each peer's latest response."""
 
     def peer_indexes(self) -> list[int]:
-        """Return the last index that each reachable peer has, or gets by a snapshot in transit."""
+        """Return each reachable peer's last index, counting a snapshot that is in flight to it."""
 
     def transfer_target(self) -> ServerID:
         """Return the target of the leadership transfer in progress, or "" if there is none."""

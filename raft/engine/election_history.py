@@ -1,7 +1,7 @@
-"""Why there is no leader: how this node's campaigns went, for the log and for `Raft.stats`.
+"""Election state that outlives a role, including why this node lost its latest election.
 
-A lost round says who gave its vote and what became of each other request. That is said at once, and
-then at most every ten seconds: without a quorum a candidate loses one round after the other.
+The log and `Raft.stats` use it to explain why there is no leader. The first lost round is logged at
+once, and later ones at most every ten seconds, because a candidate without a quorum keeps losing.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from raft.runtime import Runtime, Throttle, backoff
 from raft.types import Configuration, ServerID
 
 HAS_FORGOTTEN = "another data directory, or another history, than before"
-"""Why no vote of a server counts that has lost its disk (departure 21)."""
+"""The reason reported when a vote does not count because the server has lost its disk."""
 
-_PERIOD = 10.0  # seconds between two warnings
-_LONGEST_PAUSE = 600.0  # seconds that a non-voter gets nothing after it has ended a leadership
-_LONGEST_REASON = 500  # characters; peers may send anything
+_PERIOD = 10.0  # minimum seconds between warnings about lost elections
+_LONGEST_PAUSE = 600.0  # maximum seconds to ignore the terms of a non-voter that deposed this node
+_LONGEST_REASON = 500  # maximum characters kept of a peer's reason for rejecting a vote
 
 
 @dataclass(frozen=True, slots=True)
 class LostRound:
-    """One round of a candidate that nobody won in time."""
+    """The outcome of an election round that timed out without a winner."""
 
     votes: int
     voters: int
-    refusals: Mapping[ServerID, str]  # of each voter that gave no vote, why
+    refusals: Mapping[ServerID, str]  # for each voter that did not grant its vote, the reason
 
     def __str__(self) -> str:
         count = f"{self.votes} of {self.voters} votes"
@@ -37,10 +37,10 @@ class LostRound:
 
 
 class Elections:
-    """What a node remembers from one candidacy or leadership to the next.
+    """Election state that a node keeps from one candidacy or leadership to the next.
 
-    Only the main thread writes; any thread may read.
-    `last` says nothing while a leader is known.
+    Only the main thread writes; any thread may read. `last` is the latest lost round, and is
+    meaningful only while no leader is known.
     """
 
     def __init__(self, world: World) -> None:
@@ -48,31 +48,35 @@ class Elections:
         self._runtime = runtime
         self._throttle = Throttle(runtime, _PERIOD)
         self.last: LostRound | None = None
-        self.rounds = 0  # of all candidacies: a late answer to an earlier one must not count
-        # The servers that a sole voter still waits for (`engine/disk_loss/startup_probe.py`).
+        # Numbers the rounds across all candidacies, so that a late response to an earlier round is
+        # not counted.
+        self.rounds = 0
+        # The servers that have not yet responded to a sole voter's startup probe (see
+        # `engine/disk_loss/startup_probe.py`).
         self.unheard: tuple[ServerID, ...] = ()
         self.deposers = Deposers(runtime)
-        # The latest candidate that is not a member, or not at its address, and when it asked.
+        # The latest candidate that was not a member or used the wrong address, and the time of its
+        # vote request.
         self.outsider: tuple[RPCHeader, float] = RPCHeader(), 0.0
-        self.transfer_candidacy = False  # set by TimeoutNow, for the next round only (3.10)
-        self.stalls = 0  # leaderships of this node in a row that committed nothing
+        self.transfer_candidacy = False  # set by TimeoutNow, for the next round only (thesis 3.10)
+        self.stalls = 0  # consecutive leaderships of this node that ended in a commit stall
         self.rest_until = 0.0  # after a stall, this node does not campaign before this time
         # For each preferred server: when it was last given the leadership, and for how many seconds
         # it must be healthy before it gets it again.
         self.handed_over: dict[ServerID, tuple[float, float]] = {}
 
     def begin_transfer_candidacy(self) -> None:
-        """Let the next round skip the pre-vote and depose the leader, which has asked for it."""
+        """Let the next round skip the pre-vote and depose the leader, for a leadership transfer."""
         self.transfer_candidacy = True
 
     def end_transfer_candidacy(self) -> None:
-        """Make further rounds ordinary ones."""
+        """Return to normal election rules after the round started by a leadership transfer."""
         self.transfer_candidacy = False
 
     def note_stall(self, shortest: float, longest: float) -> float:
-        """Count a leadership that committed nothing, and return the seconds to leave to others.
+        """Record a commit stall, and return how many seconds this node must not campaign.
 
-        The pause doubles with each stall in a row, from `shortest` up to `longest`.
+        The delay doubles with each consecutive stall, from `shortest` up to `longest`.
         """
         self.stalls += 1
         pause = backoff(shortest, self.stalls, longest)
@@ -80,7 +84,7 @@ class Elections:
         return pause
 
     def note_commit(self) -> None:
-        """End the series of stalls, because an entry was committed."""
+        """Reset the count of consecutive commit stalls, because an entry was committed."""
         self.stalls = 0
 
     def lost(
@@ -91,7 +95,7 @@ class Elections:
         *,
         is_warned_of: bool,
     ) -> None:
-        """Note that a round was lost; `reasons` of those who refused or could not be asked."""
+        """Record and log a lost round. `reasons` explains each rejected or failed vote request."""
         voters = [server.id for server in configuration.voters()]
         refusals = {
             peer: _in_one_line(reasons.get(peer, "")) or "no answer"
@@ -105,12 +109,12 @@ class Elections:
 
 
 class Deposers:
-    """Servers without a vote that have ended leaderships of this node, by newer terms (§5.1).
+    """Tracks servers without a vote that have deposed this node by reporting a newer term (§5.1).
 
-    They are non-voters, and voters that came back empty (departure 21). An honest one has
-    campaigned before, or heard a later leader. The next leader is in a later term, and ends that.
-    One that lies could end every leadership. So its terms are not believed for a while, twice as
-    long each time. Main thread only.
+    These are non-voters, and voters that have lost their disk. An honest one has a newer term
+    because it campaigned earlier or heard from a later leader, and the next election overtakes that
+    term. A dishonest one could depose every leader. So the terms of a repeat offender are ignored
+    for a period that doubles each time. Main thread only.
     """
 
     def __init__(self, runtime: Runtime) -> None:
@@ -119,9 +123,9 @@ class Deposers:
         self._until: dict[ServerID, float] = {}
 
     def note(self, server_id: ServerID, pause: float) -> float:
-        """Count a leadership that a server has ended; return for how many seconds it is doubted.
+        """Record that a server deposed this node, and return how many seconds to ignore its terms.
 
-        That is 0 the first time, then `pause`, doubling up to ten minutes.
+        The period is 0 the first time, then `pause`, doubling up to ten minutes.
         """
         times = self._times[server_id] = self._times.get(server_id, 0) + 1
         seconds = 0.0 if times == 1 else backoff(pause, times - 1, _LONGEST_PAUSE)
@@ -129,7 +133,7 @@ class Deposers:
         return seconds
 
     def is_doubted(self, server_id: ServerID) -> bool:
-        """Tell whether a newer term of a server counts for nothing yet."""
+        """Return True if newer terms reported by this server are currently ignored."""
         return self._runtime.monotonic() < self._until.get(server_id, 0.0)
 
 

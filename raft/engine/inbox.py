@@ -1,8 +1,8 @@
-"""The main thread's inbox: in which order a node hears what it is asked and told.
+"""The main thread's inbox, which decides the order in which a node handles its messages.
 
-Three lanes. *Control* is what the node tells itself (commits, votes, finished transfers) and comes
-first; then expired deadlines; then requests of peers and of clients in turn, so that constant
-traffic of either starves nobody. Only clients wait for room: their lane is bounded.
+There are three queues. Control messages, which the node's own threads post (commits, votes,
+finished transfers), come first. Expired deadlines come next. Peer RPCs and client requests then
+alternate, so that neither can starve the other. Only the client queue is bounded.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from raft.engine.role_lock import Turn
 from raft.errors import EnqueueTimeoutError, ShutdownNotAppliedError
 from raft.messages import RPC
 from raft.runtime import Deadline, Runtime
-from raft.types import ChangeKind as ChangeKind  # programs import it from here
+from raft.types import ChangeKind as ChangeKind  # re-exported: applications import it from here
 from raft.util.lockfree import Waiters, take_out
 
 
 @dataclass(slots=True)
 class Leftovers:
-    """What nobody will hear any more, to be answered."""
+    """The messages left in a closed inbox. The caller of `Inbox.drain` must fail them."""
 
     clients: list[ClientMessage] = field(default_factory=list)
     rpcs: list[RPC] = field(default_factory=list)
@@ -40,53 +40,54 @@ class Leftovers:
 
 
 _NEVER = float("inf")
-_GROUPED = (Apply, VerifyLeader, ReadBarrier)  # requests that may wait a moment, to leave together
+_GROUPED = (Apply, VerifyLeader, ReadBarrier)  # request types that may be delayed for batching
 
 
 class Inbox:
-    """The one queue of the main thread. Any thread posts; only the main thread takes.
+    """The message queue of the main thread. Any thread may post; only the main thread takes.
 
-    Without a lock, see `raft.util.lockfree`. Invariant: a client whose `submit` raised is never heard;
-    one whose `submit` returned gets its answer from the thread that takes the message.
+    The queues are lock-free (see `raft.util.lockfree`). Invariant: if `submit` raises, the request
+    is never handled. If `submit` returns, the thread that dequeues the request completes it.
     """
 
     def __init__(self, runtime: Runtime, client_limit: int) -> None:
         self._runtime = runtime
         self._limit = client_limit
         self.turn = Turn(runtime)
-        # Handles a message as the main thread would; set by the role that it is in.
+        # Handles a message inline, as the main thread would. The current role sets this callback.
         self.serve: Callable[[Message], None] = lambda _: None
         self._room = Waiters(runtime)
         self._control: deque[ControlMessage] = deque()
         self._rpcs: deque[RPC] = deque()
         self._clients: deque[ClientMessage] = deque()
-        self.crowd: Crowd | None = None  # a leader's: decides when clients are heard
-        self._released = 0  # clients that wait for no others any more
-        # The main thread has seen the clients that wait for others, and wakes up for them in time.
+        self.crowd: Crowd | None = None  # set while leading; decides when requests are dispatched
+        self._released = 0  # queued client requests that the batcher has already released
+        # True while the main thread has a timer set for the batch that is waiting, so that new
+        # requests need not wake it.
         self._is_timed = False
         self._poked = False
         self._rpcs_turn = True
         self.closed = False  # set once
 
-    # ---- any thread ----
+    # ---- methods for any thread ----
 
     def post(self, message: ControlMessage) -> None:
-        """Tell the main thread something; never blocks."""
+        """Queue a control message for the main thread. Never blocks."""
         self._control.append(message)
         self.turn.wake()
 
     def tell(self, message: ControlMessage) -> None:
-        """Have an urgent message handled: on the calling thread if the main thread is idle.
+        """Handle a control message on the calling thread if the main thread is idle, or queue it.
 
-        The calling thread is one of the node's and holds no lock.
+        The caller must be one of the node's own threads, and must not hold a lock.
         """
         if not self._serve_as_guest(message):
             self.post(message)
 
     def _serve_as_guest(self, message: Message) -> bool:
-        """Handle a message in place of the main thread.
+        """Handle a message on the calling thread, in place of the main thread.
 
-        False if that is busy, or has other messages waiting.
+        Return False without handling it if the role lock is busy or other messages are waiting.
         """
         turn = self.turn
         if not turn.take():
@@ -94,33 +95,34 @@ class Inbox:
         try:
             others = self._rpcs or (self._clients and not self._is_timed)
             if self.closed or self._poked or self._control or others:
-                return False  # they came first
+                return False  # earlier messages must be handled first
             self.serve(message)
             return True
         finally:
             turn.give_back()
 
     def deliver(self, rpc: RPC) -> None:
-        """Hand a peer's request over.
+        """Pass a peer's request to the node.
 
-        If `rpc.is_awaited` this may handle the request at once, its write to the disk included.
+        If `rpc.is_awaited`, the calling thread may handle the request inline, which includes
+        blocking on its disk write.
         """
         if rpc.is_awaited and self._serve_as_guest(rpc):
             return
         self._rpcs.append(rpc)
         self.turn.wake()
-        if self.closed:  # perhaps nobody looks any more
+        if self.closed:  # the inbox may already have been drained, so fail the request here
             for left in take_out(self._rpcs):
                 left.respond(None, ShutdownNotAppliedError("the node is shut down"))
 
     def submit(self, message: ClientMessage, deadline: Deadline) -> None:
-        """Hand a client's request over, waiting for room until the deadline.
+        """Queue a client request, blocking until the deadline if the queue is full.
 
-        A transfer of leadership needs no room: an operator wants it just when there are too many
-        commands.
+        A leadership transfer bypasses the limit, because an operator needs it most when the leader
+        is overloaded.
 
         Raises:
-            EnqueueTimeoutError: there was no room in time.
+            EnqueueTimeoutError: the queue was still full at the deadline.
             ShutdownNotAppliedError: the node is shut down.
         """
         if len(self._clients) >= self._limit and not isinstance(message, TransferLeadership):
@@ -128,8 +130,8 @@ class Inbox:
         if self.closed:
             raise ShutdownNotAppliedError("the node is shut down")
         self._clients.append(message)
-        # The main thread comes by itself if this is one of those that leave together.
-        crowd = self.crowd  # looked at once: leadership may end now
+        # Do not wake the main thread if this request joins an incomplete batch: its timer is set.
+        crowd = self.crowd  # read the field once, because leadership may end concurrently
         if not (
             self._is_timed
             and crowd is not None
@@ -146,7 +148,7 @@ class Inbox:
             self._room.wait(lambda: self._is_full() and not self.closed, deadline)
 
     def _refuse_if_closed(self) -> None:
-        """Answer clients if the inbox was closed meanwhile: perhaps nobody looks any more."""
+        """Fail all queued client requests if the inbox is closed, as it may already be drained."""
         if self.closed:
             for left in take_out(self._clients):
                 left.fail(ShutdownNotAppliedError("the node is shut down"))
@@ -155,26 +157,28 @@ class Inbox:
         return len(self._clients) >= self._limit
 
     def poke(self) -> None:
-        """Make the current or next `take` return None."""
+        """Make the current or next call of `take` return None."""
         self._poked = True
         self.turn.wake()
 
     def close(self) -> None:
-        """Take nothing more in; the main thread ends its loop."""
+        """Stop accepting requests, and wake the main thread so that it exits its loop."""
         self.closed = True
         self.turn.wake()
         self._room.wake_all()
 
     def drain(self) -> Leftovers:
-        """Take everything out, after `close`, to answer it."""
+        """Remove and return all queued messages. Call this after `close`."""
         return Leftovers(take_out(self._clients), take_out(self._rpcs), take_out(self._control))
 
-    # ---- main thread ----
+    # ---- methods for the main thread ----
 
     def take(self, until: float | None, *, only_clients: bool = False) -> Message | None:
-        """Return the next message; None at `until` (monotonic), when poked, and when closed.
+        """Block until a message is available, and return it.
 
-        With `only_clients` everything else stays where it is: the main thread waits for its disk.
+        Return None when the monotonic time `until` is reached, after `poke`, or if the inbox is
+        closed. With `only_clients`, leave all other messages queued; the main thread uses this
+        while it waits for a disk write.
         """
         while not self.closed:
             if self._poked:
@@ -197,7 +201,7 @@ class Inbox:
                     self._note_taken(1)
                     return message
             except IndexError:
-                continue  # the inbox is being closed, and somebody else has answered it
+                continue  # the inbox is closing, and another thread has failed the message
             at = min(client_at, _NEVER if until is None else until)
             seconds = None if at == _NEVER else at - now
             if only_clients:
@@ -209,7 +213,7 @@ class Inbox:
         return None
 
     def _client_at(self, now: float, *, at_once: bool) -> float:
-        """Return when the next client is heard: it may wait for others."""
+        """Return when the next client request is due, allowing for batching; infinity if none."""
         if not self._clients:
             return _NEVER
         if at_once or self._released or self.crowd is None:
@@ -222,9 +226,10 @@ class Inbox:
         return now
 
     def _lend_turn(self, seconds: float | None) -> None:
-        """Wait for news. Guests may handle messages meanwhile; then wait until they have finished.
+        """Release the role lock while waiting for a wake-up, then reacquire it.
 
-        When the node is shut down, do not wait for a guest that writes: its disk may hang.
+        Other threads may handle messages inline in the meantime. During shutdown, return without
+        the lock if its holder is blocked in a disk write, which may never finish.
         """
         self.turn.lend(seconds)
         while not self.turn.take_back():
@@ -233,57 +238,57 @@ class Inbox:
             self.turn.wait(None)
 
     def note_left(self, count: int) -> None:
-        """Note that a group of clients was heard, and has no answer yet."""
+        """Notify the batcher that `count` client requests were dispatched."""
         if self.crowd is not None:
             self.crowd.left(count)
 
     def note_answered(self, count: int) -> None:
-        """Have clients wait for callers who get their answers now, if they come back soon."""
+        """Notify the batcher that `count` requests completed, so their callers may return soon."""
         if self.crowd is not None and count:
             self.crowd.answered(count, len(self._clients))
             if self._clients:
-                self.turn.wake()  # they may have to leave earlier now
+                self.turn.wake()  # the queued requests may now be due earlier
 
     def put_back(self, rpc: RPC) -> None:
-        """Have a request heard first, by the role that comes next."""
+        """Return an RPC to the front of the queue, for the next role to handle."""
         self._rpcs.appendleft(rpc)
         self._rpcs_turn = True
 
     def put_clients_back(self, messages: Sequence[ClientMessage]) -> None:
-        """Have these heard first, in this order, once the main thread takes clients again."""
+        """Return client requests to the front of the queue, preserving their order."""
         self._clients.extendleft(reversed(messages))
         self._refuse_if_closed()
 
     def take_applies(self, limit: int, max_bytes: int) -> list[Apply]:
-        """Return the applies that stand in front, without waiting: group commit."""
+        """Dequeue consecutive `Apply` requests for a group commit, within limits. Never blocks."""
         batch: list[Apply] = []
         size = 0
         in_front = self._take_front(Apply)
         while len(batch) < limit and size < max_bytes and (message := next(in_front, None)):
             batch.append(message)
-            size += len(message.data) + len(message.extensions)  # no call: there may be hundreds
+            size += len(message.data) + len(message.extensions)  # `Apply.size`, inlined for speed
         self._note_taken(len(batch))
         return batch
 
     def take_reads(self) -> list[VerifyLeader | ReadBarrier]:
-        """Return the reads that stand in front, without waiting: one round confirms them all."""
+        """Dequeue consecutive reads, for one heartbeat round to confirm. Never blocks."""
         batch = list(self._take_front(VerifyLeader | ReadBarrier))
         self._note_taken(len(batch))
         return batch
 
     def _take_front(self, kind: Any) -> Iterator[Any]:
-        """Take out clients' messages as long as they are of this kind."""
+        """Dequeue and yield client requests for as long as the first one is of type `kind`."""
         while self._clients:
             try:
                 message = self._clients.popleft()
             except IndexError:
-                return  # the inbox is being closed, and somebody else has answered it
+                return  # the inbox is closing, and another thread has failed the message
             if not isinstance(message, kind):
                 self._clients.appendleft(message)
                 return
             yield message
 
     def _note_taken(self, count: int) -> None:
-        """Let as many clients in as were taken out."""
+        """Account for `count` dequeued requests, and wake as many callers blocked in `submit`."""
         self._released = max(0, self._released - count)
         self._room.wake(count)

@@ -1,4 +1,4 @@
-"""`CountingReader` under its earlier name: it stands in `raft.engine.fsm.streams`."""
+"""Backward-compatible import path for `raft.engine.fsm.streams.CountingReader`."""
 
 from raft.engine.fsm.streams import CountingReader
 

@@ -1,9 +1,9 @@
-"""Who decides for a node: one thread at a time, and mostly the main thread.
+"""The role lock, which lets one thread at a time read and change a node's Raft state.
 
-The role loops and all that they own belong to the thread that has the *turn*. The main thread has
-it, and lends it out while it waits for news. Then a thread of the node that brings news may take
-the turn, and handle them itself as the main thread would. Such a thread is a *guest*. To wake the
-main thread, and to be woken by it, would take longer than the work (docs/architecture.md).
+The main thread normally holds the lock, and releases it only while it waits for messages. Another
+of the node's threads can then take the lock and handle its own message inline, as the main thread
+would. This avoids two thread switches, which would take longer than the work itself (see
+docs/architecture.md).
 """
 
 from __future__ import annotations
@@ -12,55 +12,60 @@ from raft.runtime import Runtime
 
 
 class Turn:
-    """The right to decide. A guest gets it at once, or not at all; only the main thread waits.
+    """The lock that guards the state of the current role, `Core` and `Membership`.
 
-    Law: what a role, `Core` or `Membership` holds is read and changed by who has the turn, and by
-    nobody else.
+    Only the holder may read or change that state. Only the main thread ever waits for the lock;
+    other threads either get it immediately or queue their message.
     """
 
     def __init__(self, runtime: Runtime) -> None:
-        self._lock = runtime.lock()  # held by who has the turn
-        self._lock.acquire()  # the main thread's from the beginning, before there is one
-        self._news = runtime.gate()  # the main thread waits here
-        self._is_lent = False  # the main thread waits for news, so a guest may come
-        self.has_guest = False  # who has the turn is not the main thread
-        # The guest waits for the disk, perhaps for ever. Shutdown may end the main thread first.
-        # The guest then changes nothing more (`Core.write`).
+        self._lock = runtime.lock()
+        self._lock.acquire()  # acquired on behalf of the main thread, which has not started yet
+        self._news = runtime.gate()  # the main thread waits on this signal
+        # True while the main thread is idle, so other threads may take the lock.
+        self._is_lent = False
+        self.has_guest = False  # True while a thread other than the main thread holds the lock
+        # True while an inline handler is blocked in a disk write, which may never finish. Shutdown
+        # may then end the main thread first, and the handler must not change any more state (see
+        # `Core.write`).
         self.guest_writes = False
 
     def wake(self) -> None:
-        """Tell the main thread that there are news; any thread, a signal handler's included."""
+        """Wake the main thread. Safe to call from any thread, and from a signal handler."""
         self._news.open()
 
-    # ---- main thread ----
+    # ---- methods for the main thread ----
 
     def wait(self, seconds: float | None) -> None:
-        """Wait for news, and keep the turn."""
+        """Block until `wake` is called or the timeout expires, without releasing the lock."""
         self._news.wait(seconds)
 
     def lend(self, seconds: float | None) -> None:
-        """Wait for news, and let guests decide meanwhile."""
+        """Release the lock, and block until `wake` is called or the timeout expires."""
         self._is_lent = True
         self._lock.release()
         self._news.wait(seconds)
         self._is_lent = False
 
     def take_back(self) -> bool:
-        """Take the turn after `lend`. False if a guest has it, who wakes us when it is done."""
+        """Try to reacquire the lock after `lend`.
+
+        Return False if an inline handler holds it. That thread wakes the main thread on release.
+        """
         return self._lock.acquire(False)
 
-    # ---- guests ----
+    # ---- methods for threads that handle a message inline ----
 
     def take(self) -> bool:
-        """Take the turn if the main thread waits and nobody else has it."""
+        """Acquire the lock without blocking if the main thread is idle. Return True on success."""
         if self._is_lent and self._lock.acquire(False):
             self.has_guest = True
             return True
         return False
 
     def give_back(self) -> None:
-        """End a guest's turn."""
+        """Release the lock after handling a message inline."""
         self.has_guest = False
         self._lock.release()
-        if not self._is_lent:  # the main thread wants it: it may have looked while we had it
+        if not self._is_lent:  # the main thread woke up, and may be waiting to reacquire the lock
             self._news.open()

@@ -13,20 +13,22 @@ from raft.engine.inbox_messages import ConfigReloaded
 from raft.engine.snapshotting.snapshotter import Snapshotter
 from raft.errors import DeadlockError, InvalidConfigError
 
-_PATIENCE = 5.0  # seconds; a change takes microseconds, unless the thread waits for itself
+# Seconds to wait for the settings lock. A change takes microseconds, so a timeout means that a
+# signal handler has interrupted the thread that holds the lock.
+_PATIENCE = 5.0
 
 
 class Settings:
-    """Validates and applies a change, then wakes the threads that depend on it. Any thread."""
+    """Validates and applies setting changes, and wakes the affected threads. Thread-safe."""
 
     def __init__(self, world: World, inbox: Inbox, snapshotter: Snapshotter) -> None:
         self._config, self._logger = world.config, world.logger
         self._inbox = inbox
         self._snapshotter = snapshotter
-        self._lock = world.runtime.lock()  # one change at a time
+        self._lock = world.runtime.lock()  # serializes changes
 
     def change(self, changes: Mapping[str, Any], *, may_wait: bool = True) -> None:
-        """Change some settings of this node, all or none; see `Raft.reload_config`."""
+        """Apply all of `changes`, or none if one is invalid; see `Raft.reload_config`."""
         config = self._config
         if unknown := changes.keys() - set(ReloadableConfig.__slots__):
             names = ", ".join(sorted(unknown))

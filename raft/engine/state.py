@@ -1,4 +1,4 @@
-"""The numbers of a node: the durable vote record, and what everybody may read."""
+"""A node's state: the records in the stable store, and the values that any thread may read."""
 
 from __future__ import annotations
 
@@ -31,23 +31,24 @@ CLUSTER_ID_KEY = b"ClusterID"
 RESTORE_KEY = b"RestoreBegun"
 COMMITTED_CONFIGURATION_KEY = b"CommittedConfiguration"
 
-# The original's keys, read once when a store was filled by an importer.
+# The keys that hashicorp/raft uses. They are read only if an imported store has no vote record.
 LEGACY_TERM_KEY = b"CurrentTerm"
 LEGACY_VOTE_TERM_KEY = b"LastVoteTerm"
 
 T = TypeVar("T")
 
-_MOST_READINGS = 10  # of all numbers, until two are alike
+_MOST_READINGS = 10  # maximum retries to get two identical readings of the published state
+# Number of leadership events kept for `Raft.history`.
 _MOST_EVENTS = 50
 
 UNKNOWN_CANDIDATE = "\x00unknown"
-"""Stands for a vote whose candidate cannot be told: no server has this id."""
+"""Placeholder for a vote whose candidate is unknown. No real server has this id."""
 
 
 def read_value(stable: StableStore, key: bytes, decode: Callable[[bytes], T], default: T) -> T:
-    """Return a value of the stable store, decoded; `default` if the store has none.
+    """Read and decode a value from the stable store. Return `default` if the key is missing.
 
-    Raises `StoreError` for a value that this library has not written.
+    Raises `StoreError` if the value cannot be decoded.
     """
     try:
         data = stable.get(key)
@@ -63,37 +64,37 @@ def read_value(stable: StableStore, key: bytes, decode: Callable[[bytes], T], de
 
 
 def encode_entry_id(entry: EntryID) -> bytes:
-    """Return the bytes that `decode_entry_id` reads."""
+    """Encode an entry's term and index for the stable store."""
     return b"%d %d" % (entry.term, entry.index)
 
 
 def decode_entry_id(data: bytes) -> EntryID:
-    """Return the term and index of an entry; `ValueError` for anything else."""
+    """Decode the output of `encode_entry_id`. Raises `ValueError` for malformed data."""
     term, index = data.split()
     return EntryID(int(term), int(index))
 
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """Term and vote: one durable record, written before any answer that rests on it (§5.2).
+    """The current term and vote, stored as one record before any response depends on them (§5.2).
 
-    A vote belongs to its term: a record with a new term and no vote is how the vote is cleared.
+    A vote is valid only in its term. Storing a newer term without a vote clears the vote.
     """
 
     term: int = NO_TERM
     voted_for: ServerID = ""
     voted_for_address: ServerAddress = ""
-    # Where the log ended when this was written. No entry up to there is of a later term.
+    # The last log entry when this record was written. No entry up to that index has a later term.
     log_end: EntryID = field(default=NO_ENTRY, compare=False)
-    nonce: int = field(default=0, compare=False)  # of the request that has got the vote
+    nonce: int = field(default=0, compare=False)  # identifies the vote request that was granted
 
     @classmethod
     def voting_for(cls, request: RequestVoteRequest) -> HardState:
-        """Return the record that gives a candidate the vote of its term."""
+        """Return the record of a vote for the candidate of `request`, in the request's term."""
         return cls(request.term, request.header.id, request.header.address, nonce=request.nonce)
 
     def latest_term_at(self, index: int) -> int:
-        """Return the latest term that an entry can have which cannot be read."""
+        """Return an upper bound for the term of the unreadable entry at `index`."""
         return self.log_end.term if index <= self.log_end.index else self.term
 
     def save(self, stable: StableStore) -> None:
@@ -105,7 +106,7 @@ class HardState:
 
     @classmethod
     def load(cls, stable: StableStore) -> HardState:
-        """Return the durable record; that of a blank store has term 0."""
+        """Read the record from the stable store. An empty store yields term 0."""
         none: tuple[int, str, str, EntryID, int] | None = None
         fields = read_value(
             stable, HARD_STATE_KEY, lambda data: decode_hard_state(data) if data else none, none
@@ -114,7 +115,10 @@ class HardState:
 
     @classmethod
     def _load_legacy(cls, stable: StableStore) -> HardState:
-        """Read the original's three keys. Its vote names an address only: cast for nobody known."""
+        """Read the term and vote from the keys that hashicorp/raft uses.
+
+        hashicorp/raft records a vote by address instead of id, so the candidate is unknown.
+        """
         term = _get_uint64(stable, LEGACY_TERM_KEY)
         if term and _get_uint64(stable, LEGACY_VOTE_TERM_KEY) == term:
             return cls(term, UNKNOWN_CANDIDATE)
@@ -129,45 +133,46 @@ def _get_uint64(stable: StableStore, key: bytes) -> int:
 
 
 def load_cluster_id(stable: StableStore) -> str | None:
-    """Return the id of the cluster this data belongs to, None when it has none yet."""
+    """Return the stored cluster id, or None if the node does not have one yet."""
     return read_value(stable, CLUSTER_ID_KEY, bytes.decode, "") or None
 
 
 def note_committed_configuration(stable: StableStore, index: int) -> None:
-    """Keep up to where configurations are known to be committed; runs on the disk thread.
+    """Persist the index of the latest committed configuration. Runs on the disk thread.
 
-    Else a server that starts would take the voters of the one before for voters still (4.1).
+    Without it, a restarted server would still treat the voters of the previous configuration as
+    voters (thesis 4.1).
     """
     stable.set_uint64(COMMITTED_CONFIGURATION_KEY, index)
 
 
 def note_restore(stable: StableStore, snapshot: EntryID) -> None:
-    """Remember that the state machine is about to take over a snapshot; the disk thread.
+    """Persist that the state machine is about to restore a snapshot. Runs on the disk thread.
 
-    Until that has ended its own state is neither the old one nor the new one. So the next start
-    restores the newest snapshot, whatever the settings say.
+    A crash during the restore leaves the state machine partly restored. If this marker is present
+    at startup, the node restores the newest snapshot regardless of its settings.
     """
     stable.set(RESTORE_KEY, encode_entry_id(snapshot))
 
 
 def end_restore(stable: StableStore, snapshot: EntryID) -> None:
-    """Forget it, unless another restore has begun meanwhile; the disk thread."""
+    """Clear the restore marker, unless another restore has started. Runs on the disk thread."""
     if restore_under_way(stable) == snapshot != NO_ENTRY:
         stable.set(RESTORE_KEY, encode_entry_id(NO_ENTRY))
 
 
 def restore_under_way(stable: StableStore) -> EntryID:
-    """Return which snapshot the state machine was taking over, or `NO_ENTRY`."""
+    """Return the last entry of the snapshot whose restore has not finished, or `NO_ENTRY`."""
     return read_value(stable, RESTORE_KEY, decode_entry_id, NO_ENTRY)
 
 
 def load_committed_configuration(stable: StableStore) -> int:
-    """Return up to where configurations are known to be committed."""
+    """Return the stored index of the latest committed configuration, or 0."""
     return _get_uint64(stable, COMMITTED_CONFIGURATION_KEY)
 
 
 class Published(NamedTuple):
-    """What a node says about itself at one moment."""
+    """An immutable copy of a node's published state."""
 
     role: RaftState = RaftState.FOLLOWER
     term: int = NO_TERM
@@ -183,37 +188,39 @@ class Published(NamedTuple):
 
 
 class NodeState:
-    """The published numbers. The main thread writes; any thread reads, without a lock.
+    """The state that a node publishes. The main thread writes; any thread reads without a lock.
 
-    Exceptions to the one writer: `contact` (a transport's thread) and `set_applied` (the FSM
-    thread). A signal handler may read, too: nobody waits for the lock but threads of the node.
-    Invariants: term and commit index never fall; nor does the last snapshot, unless it was a user
-    restore that turned out never to have happened.
+    There are two other writers: a transport thread calls `contact`, and the FSM thread calls
+    `set_applied`. Only the node's own threads take the lock, so a signal handler may read too.
+
+    Invariants: the term and the commit index never decrease. Neither does the last snapshot, unless
+    it came from a user restore that was never committed.
     """
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._lock = runtime.lock()  # held while role, term, leader or contact change
         self.role = RaftState.FOLLOWER
-        self.term = NO_TERM  # the latest that is durable
+        self.term = NO_TERM  # the latest durable term
         self.commit_index = NO_INDEX
-        self.applied_index = NO_INDEX  # how far the FSM has really got
-        self.last_contact: float | None = None  # when the leader was last heard; None for never
+        self.applied_index = NO_INDEX  # the last index that the FSM has finished applying
+        self.last_contact: float | None = None  # time of the last leader contact; None if never
         self._leader: tuple[ServerAddress, ServerID] = ("", "")
-        self.leader_since = runtime.monotonic()  # since when that is so
-        # Whom this server has promised to vote for nobody else, and until when (`Promise`).
+        self.leader_since = runtime.monotonic()  # when the known leader last changed
+        # The lease promise: the only server that this one may vote for, and when that restriction
+        # expires (see `Promise`).
         self.promised: tuple[ServerID, float] = ("", 0.0)
         self._last_log = NO_ENTRY
         self._last_snapshot = NO_ENTRY
         self._latest: tuple[Configuration, int] = (EMPTY_CONFIGURATION, NO_INDEX)
-        self._waiters = Waiters(runtime)  # for a leader
+        self._waiters = Waiters(runtime)  # threads blocked in `wait_for_leader`
         self.history: deque[LeadershipEvent] = deque(maxlen=_MOST_EVENTS)
 
     def published(self) -> Published:
-        """Return everything as of one moment.
+        """Return a copy of the published state, without taking a lock.
 
-        That is what two readings in a row agree on; somebody who writes all the time gets no more
-        than a few of them.
+        The fields are read repeatedly until two consecutive readings agree. If they keep changing,
+        the last reading is returned after a bounded number of attempts.
         """
         now = self._read()
         for _ in range(_MOST_READINGS):
@@ -243,11 +250,11 @@ class NodeState:
         return self._leader
 
     def leaderless_seconds(self) -> float:
-        """Return for how long no leader has been known, 0 while one is."""
+        """Return how many seconds the node has been without a known leader, or 0 if it has one."""
         return 0.0 if self._leader[1] else self._runtime.monotonic() - self.leader_since
 
     def set_role(self, role: RaftState) -> bool:
-        """Change the role; the known leader is forgotten always. Tell whether the role changed."""
+        """Set the role, and always forget the known leader. Return True if the role changed."""
         with self._lock:
             changed = self.role is not role
             self.role = role
@@ -258,7 +265,7 @@ class NodeState:
         return changed
 
     def set_leader(self, server_id: ServerID, address: ServerAddress) -> bool:
-        """Change the known leader; tell whether it is another one."""
+        """Set the known leader. Return True if it changed."""
         with self._lock:
             if self._leader == (address, server_id):
                 return False
@@ -268,33 +275,33 @@ class NodeState:
         return True
 
     def note(self, text: str) -> None:
-        """Keep what has happened to the leadership."""
+        """Add an event to the leadership history."""
         now = self._runtime.wall_time_ns() / 1e9
         self.history.append(LeadershipEvent(now, self.term, text))
 
     def set_term(self, term: int) -> None:
-        """Publish a term that is durable."""
+        """Publish the current term, which must already be durable."""
         with self._lock:
             if term < self.term:
                 raise RaftInternalError(f"term would fall from {self.term} to {term}")
             self.term = term
 
     def set_commit_index(self, index: int) -> None:
-        """Publish how far the log is committed."""
+        """Publish the commit index, which must never decrease."""
         if index < self.commit_index:
             raise RaftInternalError(f"commit index would fall: {self.commit_index} to {index}")
         self.commit_index = index
 
     def set_applied(self, index: int) -> None:
-        """Publish how far the FSM has really got; a failed restore takes it back to 0."""
+        """Publish the last index that the FSM has applied. A failed restore resets it to 0."""
         self.applied_index = index
 
     def set_last_log(self, last: EntryID) -> None:
-        """Publish the end of the log."""
+        """Publish the term and index of the last log entry."""
         self._last_log = last
 
     def set_last_snapshot(self, last: EntryID, *, replaces: bool = False) -> None:
-        """Publish the newest snapshot; an older one changes nothing, unless it `replaces` it."""
+        """Publish the newest snapshot. An older snapshot is ignored unless `replaces` is True."""
         if replaces or last.index > self._last_snapshot.index:
             self._last_snapshot = last
 
@@ -303,7 +310,7 @@ class NodeState:
         self._latest = (configuration, index)
 
     def touch(self, now: float) -> None:
-        """Note contact with the leader."""
+        """Record `now` as the time of the last contact with the leader."""
         with self._lock:
             self.last_contact = now
 
@@ -315,9 +322,10 @@ class NodeState:
         now: float,
         promised_until: float = 0.0,
     ) -> bool:
-        """Note a heartbeat, and a promise, if nothing else would change by it; any thread.
+        """Record a heartbeat and its lease promise without involving the main thread. Thread-safe.
 
-        False means that the main thread must look at it: other term, other role, other leader.
+        Return False, and record nothing, unless this node already follows that leader in that term.
+        The main thread must then handle the heartbeat.
         """
         with self._lock:
             if self.role is not RaftState.FOLLOWER or self.term != term:
@@ -330,7 +338,7 @@ class NodeState:
             return True
 
     def wait_for_leader(self, timeout: float | None) -> tuple[ServerAddress, ServerID] | None:
-        """Wait until a leader is known; None when there was none in time, or the node is down."""
+        """Block until a leader is known, and return it. Return None on timeout or shutdown."""
 
         def is_unknown() -> bool:
             return not self._leader[1] and self.role is not RaftState.SHUTDOWN

@@ -1,7 +1,8 @@
-"""Reading the stores anew: after a leadership, after a write that failed, and around damage.
+"""Reloads a node's state from its stores after stepping down, a failed write or corruption.
 
-Nothing is decided until this has ended: see law 5, end of a leadership, and departures 8, failing
-disks, and 16, checksums. Main thread only, but for what `write` is given.
+The node makes no decision until the reload has finished (see "stepping down", "disk failure
+handling" and "entry checksums" in docs/architecture.md). Everything here runs on the main thread,
+except for the actions passed to `write`.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from raft.errors import LogCorruptError, LogGapError, RaftInternalError
 from raft.types import NO_INDEX, EntryID
 
 WriteNow = Callable[[str, Callable[[], None]], None]
-"""Writes to the stores, and returns when that is durable."""
+"""A function that runs a named write to the stores, and returns once it is durable."""
 
 
 def wait_for_writes(core: Core) -> None:
-    """Wait until all writes have ended, and forget what is not durable (law 5)."""
+    """After stepping down, drop unwritten entries, wait for the disk, and reload the state."""
     core.raft_log.drop_tail()
     core.wait_for(core.disk.submit("settle", lambda: None, core.write_done))
     if core.fault is None:
@@ -29,7 +30,7 @@ def wait_for_writes(core: Core) -> None:
 
 
 def recover_disk(core: Core) -> bool:
-    """Probe an unfit disk and read everything anew; tell whether it is fit now."""
+    """Probe a failed disk with a test write, and reload the state. Return True if it recovered."""
     write = core.wait_for(core.disk.probe(core.stable, core.write_done))
     if write.error is not None:
         core.logger.warning("disk probe failed error=%s", write.error)
@@ -42,21 +43,22 @@ def recover_disk(core: Core) -> bool:
 
 
 def _try_reread(core: Core, *, has_failed: bool = True) -> Exception | None:
-    """Read everything anew; return what is wrong with the stores, to be tried again later."""
+    """Reload the state from the stores. Return the error if that should be retried, else None."""
     try:
         _reread(core, has_failed)
     except (RaftInternalError, LogGapError, StoppingError):
         raise
-    except Exception as error:  # noqa: BLE001 - a store is foreign code
+    except Exception as error:  # noqa: BLE001 - a custom store may raise anything
         core.logger.warning("stores cannot be read error=%s", error)
         return error
     return None
 
 
 def _reread(core: Core, has_failed: bool) -> None:
-    """Take last index, cluster id, vote and latest configuration from the stores.
+    """Reload the last index, cluster id, vote and latest configuration from the stores.
 
-    Raises `LogCorruptError` while a spoiled entry waits for a snapshot to cover it.
+    Raises `LogCorruptError` for a corrupt entry that cannot be dropped or fetched again, such as
+    one that the next snapshot will cover.
     """
     if isinstance(core.fault, LogCorruptError):
         mend(core, core.fault, core.write)
@@ -69,7 +71,7 @@ def _reread(core: Core, has_failed: bool) -> None:
 
 
 class Remedy(Enum):
-    """What becomes of a spoiled entry (departure 16)."""
+    """How the node recovers from a corrupt log entry."""
 
     DROP = "a snapshot covers it: it is deleted, with what is before it"
     SNAPSHOT = "the state machine has it: the next snapshot covers it"
@@ -78,9 +80,9 @@ class Remedy(Enum):
 
 
 def knows_others(core: Core) -> bool:
-    """Tell whether another voter may have what is gone here.
+    """Return True if another voter exists that may have the data that this node has lost.
 
-    The members may be gone, too. Then the notes on other voters say that there are some.
+    If the configuration is lost too, the incarnation records show whether other voters exist.
     """
     members = core.membership.latest
     return (
@@ -89,11 +91,11 @@ def knows_others(core: Core) -> bool:
 
 
 def remedy_for(core: Core, index: int) -> Remedy:
-    """Decide what becomes of a spoiled entry, at the start of a node and later."""
+    """Choose how to recover from the corrupt entry at `index`, at startup or while running."""
     has_others = knows_others(core)
     if NO_INDEX < index <= core.raft_log.boundary().index:
         return Remedy.DROP
-    # If the state machine cannot write a snapshot, another server has to help.
+    # If taking snapshots fails, fetch the entry from another voter instead.
     if NO_INDEX < index <= core.state.applied_index and not (
         has_others and core.snapshotter.failure
     ):
@@ -102,11 +104,11 @@ def remedy_for(core: Core, index: int) -> Remedy:
 
 
 def mend(core: Core, error: LogCorruptError, write: WriteNow) -> None:
-    """Have the log do without a spoiled entry, or raise the error; `write` writes to the disk.
+    """Remove a corrupt entry from the log, or raise `error` if that is not possible yet.
 
-    The log is to be read anew then.
+    `write` performs the disk writes. The caller must reload the log afterwards.
     """
-    index = error.index  # 0 if the store does not say which one
+    index = error.index  # 0 if the store cannot identify the corrupt entry
     found = remedy_for(core, index)
     if found is Remedy.DROP:
         write("drop spoiled entries", lambda: core.raft_log.drop_upto(index))
@@ -119,9 +121,9 @@ def mend(core: Core, error: LogCorruptError, write: WriteNow) -> None:
 
 
 def _end_before(core: Core, spoiled: int) -> None:
-    """Let the log end before a spoiled entry; the disk thread, or before the node runs.
+    """Make the log end just before a corrupt entry, so that a leader resends the rest.
 
-    It may have come again meanwhile.
+    Do nothing if the entry has been replaced in the meantime. Runs as a disk write, or at startup.
     """
     if not core.raft_log.is_spoiled(spoiled):
         return
@@ -135,11 +137,11 @@ def _end_before(core: Core, spoiled: int) -> None:
 
 
 def _read_stores(core: Core, has_failed: bool) -> None:
-    """Read everything anew.
+    """Reload the log position, cluster id, vote and configuration from the stores.
 
-    The log is searched for configurations only if the latest one is gone, or if a write has
-    failed: then there may be more than this server knows. That takes as long as the log is, and
-    no vote is given meanwhile.
+    The log is scanned for configurations only if the latest one was dropped, or if a write failed
+    and may have stored one that this server does not know about. The scan takes time proportional
+    to the length of the log, and the node cannot vote until it ends.
     """
     core.raft_log.reload()
     core.publish_cluster_id(load_cluster_id(core.stable))
@@ -147,7 +149,7 @@ def _read_stores(core: Core, has_failed: bool) -> None:
     if hard_state.term < core.hard_state.term:
         raise RaftInternalError("the vote record fell back: the disk lost a durable write")
     core.publish_hard_state(hard_state)
-    if hard_state.term < core.raft_log.last().term:  # a bootstrap was cut short
+    if hard_state.term < core.raft_log.last().term:  # a bootstrap stopped before storing the term
         core.save_hard_state(HardState(core.raft_log.last().term))
     if core.raft_log.must_drop():
         core.drop_log(core.raft_log.boundary())
@@ -160,23 +162,24 @@ def _read_stores(core: Core, has_failed: bool) -> None:
         try:
             scan_configurations(core, members.committed_index + 1)
         finally:
-            # The disk may have spoiled the entry, and this server still knows what it said.
+            # If the latest configuration entry is corrupt on disk, keep the copy from memory.
             if members.latest_index < index and core.raft_log.is_spoiled(index):
                 members.append(index, latest)
     core.publish_log()
 
 
 def scan_configurations(core: Core, first: int) -> None:
-    """Take configurations over from the log, from an index on; checks every entry it reads."""
+    """Load the configurations in the log from index `first` on. Raise if an entry is corrupt."""
     spoiled = learn_configurations(core, first)
     if NO_INDEX < spoiled <= core.raft_log.durable_index():
         raise spoiled_entry(spoiled)
 
 
 def learn_configurations(core: Core, first: int) -> int:
-    """Take configurations over from all that is on disk; return the first spoiled entry, or 0.
+    """Load the configurations on disk from `first` on. Return the first corrupt index, or 0.
 
-    What is behind that counts, too: it may have removed the only other voter.
+    Configurations after a corrupt entry are loaded too, because one of them may have removed the
+    only other voter.
     """
     spoiled = NO_INDEX
     for log in core.raft_log.on_disk(max(first, core.raft_log.boundary().index + 1)):

@@ -1,8 +1,8 @@
-"""What no honest server sends: refused before anything is decided by it.
+"""Sanity checks that reject impossible peer requests before the node acts on them.
 
-Terms and indexes travel as unsigned 64-bit numbers, but a term near the end of that range would
-leave no later one to elect a leader in, and stores count in signed ones. So a term may be ahead of
-ours by as much as no absence can explain, and no more: the end of the range is out of reach.
+Terms and indexes are sent as unsigned 64-bit integers, but stores use signed ones, and a term near
+the maximum would leave no later term for an election. So a request's term may exceed the local term
+only by as much as a long outage could explain, which keeps the maximum out of reach.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from raft.messages import (
 from raft.types import NO_INDEX, NO_TERM
 
 FURTHEST_AHEAD = 2**24
-"""Terms that a server may have missed: half a year of elections, one a second without a pause."""
+"""The most terms that a server can have missed: half a year at one election per second."""
 LARGEST_TERM = 2**62
-"""The largest term that a blank server believes."""
+"""The largest term accepted by a server that has no term yet."""
 LARGEST_INDEX = 2**62
-"""The largest index that is believed: at a million entries a second, 146,000 years."""
+"""The largest index accepted: 146,000 years of writes at a million entries per second."""
 
 _WITHOUT_NUMBERS = (
     TimeoutNowRequest,
@@ -37,16 +37,16 @@ _WITHOUT_NUMBERS = (
 
 
 def check_term(own_term: int, term: int) -> None:
-    """Raise `RemoteError` for a term that the cluster cannot have reached meanwhile.
+    """Raise `RemoteError` if `term` is implausibly far ahead of `own_term`.
 
-    A blank server has seen none of its terms, and believes more.
+    A server in term 0 knows nothing about the cluster, so it accepts any term up to `LARGEST_TERM`.
     """
     if term > (own_term + FURTHEST_AHEAD if own_term else LARGEST_TERM):
         raise RemoteError(f"term {term} is too far ahead: this server is in term {own_term}")
 
 
 def check_request(own_term: int, request: Request) -> None:
-    """Raise `RemoteError` for a request that contradicts itself, or has impossible numbers."""
+    """Raise `RemoteError` if a request is inconsistent, or has an impossible term or index."""
     if isinstance(request, _WITHOUT_NUMBERS):
         return
     check_term(own_term, request.term)
