@@ -1,1 +1,1 @@
-"""How a node begins and ends: its data, its parts, its threads and its numbers."""
+"""The lifecycle of a node: bootstrap, assembly, startup, shutdown and cluster recovery."""

@@ -1,4 +1,4 @@
-"""The first configuration of a cluster (bootstrap): what is written, and in which order."""
+"""Bootstrapping: validates the first configuration of a cluster and writes it to the stores."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ BOOTSTRAP_ADVICE = (
 
 
 def has_existing_state(logs: LogStore, stable: StableStore, snapshots: SnapshotStore) -> bool:
-    """Tell whether these stores hold anything: a term, an entry, or a snapshot."""
+    """Return True if the stores contain a term, a log entry or a snapshot."""
     return bool(HardState.load(stable).term or logs.last_index() or snapshots.list())
 
 
 def check_bootstrap(configuration: Configuration) -> None:
-    """Raise `InvalidConfigurationError` if no cluster could begin like this."""
+    """Raise `InvalidConfigurationError` if `configuration` is not valid for a new cluster."""
     try:
         check_configuration(configuration)
     except ValueError as exc:
@@ -49,7 +49,7 @@ def check_bootstrap(configuration: Configuration) -> None:
 
 
 def check_offline(configuration: Configuration, local_id: ServerID) -> None:
-    """Raise `InvalidConfigurationError` if no cluster with this server could begin like this."""
+    """Validate `configuration` as `check_bootstrap` does, and require it to include `local_id`."""
     check_bootstrap(configuration)
     if configuration.server(local_id) is None:
         raise InvalidConfigurationError(
@@ -62,18 +62,20 @@ def check_offline(configuration: Configuration, local_id: ServerID) -> None:
 def is_begun_alike(
     held: Configuration, held_id: str | None, configuration: Configuration, cluster_id: str | None
 ) -> bool:
-    """Tell whether a server that holds one configuration has what a bootstrap asks for.
+    """Return True if the stored configuration and cluster id match a bootstrap request.
 
-    Another server may have been faster, and its entry be here. No id given is any id.
+    This happens when another server was bootstrapped first and has already replicated its
+    configuration. A missing cluster id on either side matches any id.
     """
     has_id = not cluster_id or held_id is None or held_id == cluster_id
     return has_id and set(held.servers) == set(configuration.servers)
 
 
 def choose_cluster_id(runtime: Runtime, configuration: Configuration, given: str | None) -> str:
-    """Return the id of a new cluster (departure 15).
+    """Return the id for a new cluster: `given` if it is set, and otherwise a generated one.
 
-    One voter invents it; several, bootstrapped alike but apart, must derive the same one.
+    A single server picks a random id. Several servers that are bootstrapped separately must agree
+    on the id, so they derive it from the configuration.
     """
     if given:
         return given
@@ -88,13 +90,13 @@ def write_first_state(
     stable: StableStore,
     configuration: Configuration,
     cluster_id: str,
-    hard_state: HardState = HardState(FIRST_TERM),  # noqa: B008 - it never changes
+    hard_state: HardState = HardState(FIRST_TERM),  # noqa: B008 - `HardState` is immutable
 ) -> None:
-    """Write cluster id, entry 1 and term 1, durably and in this order.
+    """Durably write the cluster id, the first log entry and the term, in that order.
 
-    A blank server may have given a vote: that is the `hard_state` to keep. A crash in between
-    leaves either a blank store or a whole configuration; the term that is then missing is made up
-    for at start, from the term of the log's last entry.
+    An uninitialized server may already have voted; pass its `hard_state` to preserve that vote. A
+    crash between the writes leaves either an empty log or a complete configuration. If the term is
+    missing, startup recovers it from the last log entry.
     """
     stable.set(CLUSTER_ID_KEY, cluster_id.encode())
     data = encode_configuration(configuration)
@@ -103,9 +105,9 @@ def write_first_state(
 
 
 def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | None) -> None:
-    """Bootstrap the running node; it must be blank, and a voter of the configuration.
+    """Bootstrap a running node, which must be uninitialized and a voter in `configuration`.
 
-    Or hold that configuration already: then nothing is left to do.
+    Do nothing if the node already has this configuration.
     """
     check_bootstrap(configuration)
     if isinstance(core.transport, WithAddressCheck):
@@ -121,7 +123,8 @@ def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | N
             "bootstrap only works on new clusters: this node has state, of cluster"
             f" {core.cluster_id} with {core.membership.latest}. {BOOTSTRAP_ADVICE}"
         )
-    # One that was bootstrapped before this one may have asked for a vote already.
+    # Keep any existing term and vote: a server that was bootstrapped earlier may already have
+    # requested this node's vote.
     hard_state = core.hard_state if core.hard_state.term else HardState(FIRST_TERM)
 
     def action() -> None:
@@ -138,7 +141,9 @@ def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | N
 
 def _check_addresses(configuration: Configuration, check: Callable[[ServerAddress], None]) -> None:
     if len(configuration.servers) == 1:
-        return  # nobody dials it: `Raft.add_voter` looks at it when another one comes
+        # No peer connects to a sole server. `Raft.add_voter` checks its address when a second
+        # server is added.
+        return
     for server in configuration.servers:
         try:
             check(server.address)

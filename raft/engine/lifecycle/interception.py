@@ -30,18 +30,18 @@ class NodeParts(NamedTuple):
 
     config: Config
     fsm: FSM
-    storage: Path | Stores  # the folder given to `open_node`, or the stores given to `Raft`
+    storage: Path | Stores  # the data directory of `open_node`, or the stores given to `Raft`
     address: ServerAddress
     members: Mapping[ServerID, ServerAddress]  # as given to `open_node`; empty for `Raft`
-    transport: Transport | None  # still open
+    transport: Transport | None  # not closed yet when the handler runs
 
 
 class Interrupted(BaseException):
-    """Ends the user's function. It is no `Exception`, so that the function does not catch it."""
+    """Aborts the user's function. It is a `BaseException`, so `except Exception` lets it pass."""
 
 
 Handler = Callable[[NodeParts | None], None]
-"""Gets the parts of the node, or None if the function calls `recover_cluster` itself."""
+"""A callback that receives the node's arguments, or None if the user calls `recover_cluster`."""
 
 _handlers: list[Handler] = []
 
@@ -52,7 +52,7 @@ def is_active() -> bool:
 
 
 def interrupt(parts: NodeParts | None) -> NoReturn:
-    """Pass the parts to the handler while the stores are open, then end the user's function."""
+    """Call the handler while the stores are still open, then abort the user's function."""
     _handlers[-1](parts)
     raise Interrupted
 

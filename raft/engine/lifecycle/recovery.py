@@ -1,8 +1,8 @@
-"""Recovery of a cluster that has lost its majority for good: what is done to one survivor's stores.
+"""Rewrites a surviving server's stores after its cluster has permanently lost its majority.
 
-Everything is looked at and replayed before anything is written. Then, in this order, each step
-durable before the next: the new cluster id, the snapshot, the end of the log. Whatever a crash
-leaves of that can be started, and recovered once more.
+The stores are checked and the log is replayed before anything is written. Recovery then stores the
+new cluster id, writes the snapshot and drops the log, making each step durable before the next.
+After a crash at any point, the server can still be started, or recovered again.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from raft.types import NO_ENTRY, NO_INDEX, Configuration, EntryID, SnapshotMeta
 
 RECOVERY_KEY = b"Recovery"
 
-_REPLAY_COUNT = 1024  # entries read at once
+_REPLAY_COUNT = 1024  # maximum entries read per batch during replay
 _REPLAY_BYTES = 4 * 1024 * 1024
 
 _log = get_logger(__name__)
@@ -51,9 +51,9 @@ def recover(
     configuration: Configuration,
     cluster_id: str | None,
 ) -> None:
-    """Make one snapshot of all there is, with a configuration of the caller's, in place of the log.
+    """Replace the log with a snapshot of the entire state that has the given configuration.
 
-    Raises what `raft.recover_cluster` says.
+    See `raft.recover_cluster` for the errors that this raises.
     """
     log = RaftLog(THREADS, logs, memory_bytes=0)
     machine = StateMachine(_OnlyCommands(fsm), snapshots, config.fsm_halt_on, program=Program(fsm))
@@ -63,10 +63,12 @@ def recover(
     if gone > last:
         _log.warning("going on without a lost snapshot term=%d index=%d", gone.term, gone.index)
     if isinstance(fsm, ConfigurationStore):
-        fsm.store_configuration(last.index, configuration)  # before the view: it may be part of it
+        # Before the snapshot, which may include it.
+        fsm.store_configuration(last.index, configuration)
     view = machine.program.stamp(take_view(fsm))
     try:
-        # In force as of the snapshot's own index: no older entry can claim to be newer.
+        # Use the snapshot's own index as the configuration index, so that no configuration entry in
+        # the old log can appear newer.
         meta = SnapshotMeta("", last.index, last.term, configuration, last.index)
 
         def fill(sink: SnapshotSink) -> None:
@@ -78,7 +80,9 @@ def recover(
         release_view(view)
     for meta in snapshots.list():
         if meta.unsettled:
-            snapshots.remove(meta.id)  # a user restore: part of the new one, or never happened
+            # An uncommitted user restore is either included in the new snapshot or never took
+            # effect.
+            snapshots.remove(meta.id)
     if [meta.id for meta in snapshots.list()[:1]] != [taken.id]:
         raise SnapshotError(
             f"the store does not list snapshot {taken.id} as its newest: check the clock, and"
@@ -95,7 +99,10 @@ def recover(
 
 
 class _OnlyCommands:
-    """The FSM as it is seen here: no batches and no configurations, which are replaced anyway."""
+    """Wraps an FSM to hide its batch and configuration interfaces during replay.
+
+    The old configurations need not be applied, because recovery replaces them.
+    """
 
     def __init__(self, fsm: FSM) -> None:
         self.apply = fsm.apply
@@ -110,7 +117,10 @@ def _replay(
     usable: Sequence[SnapshotMeta],
     newest: EntryID,
 ) -> EntryID:
-    """Bring the FSM to the end of the log, committed or not; return that end."""
+    """Restore the newest snapshot and apply the whole log, including uncommitted entries.
+
+    Return the id of the last entry that the state machine now covers.
+    """
     if restore_newest(usable, machine.restore, logs) is not None:
         log.set_boundary(machine.position)
     log.reload()
@@ -133,18 +143,18 @@ def _replay(
 
 
 def _forget_damage(stable: StableStore) -> None:
-    """Let a server vote that waited for spoiled entries: who could have sent them is given up."""
+    """Clear the corruption marker, since no server is left to resend the lost entries."""
     upto = read_damage(stable).index
     if upto:
         _log.warning("recovered a log that was damaged, and whole up to index=%d before", upto)
         stable.set(DAMAGE_KEY, b"0")
 
 
-# ---- the next cluster id (departure 15) ----
+# ---- the cluster id after recovery ----
 
 
 def derive_cluster_id(old: str, configuration: Configuration) -> str:
-    """Return the id of the cluster that goes on with these members: the same on each of them."""
+    """Derive the recovered cluster's id. Every server with the same inputs gets the same id."""
     in_order = Configuration(sorted(configuration.servers, key=lambda server: server.id))
     content = b"recovered\0" + old.encode() + b"\0" + encode_configuration(in_order)
     return hashlib.sha256(content).hexdigest()[:32]
@@ -153,11 +163,11 @@ def derive_cluster_id(old: str, configuration: Configuration) -> str:
 def _change_cluster_id(
     stable: StableStore, last: EntryID, configuration: Configuration, given: str | None
 ) -> None:
-    """Store the next id, before the snapshot with the next configuration can be seen.
+    """Store the new cluster id. Call this before the new snapshot becomes visible.
 
-    A server with the new id and the old configuration finds nobody to talk to but servers that
-    were recovered likewise. One with the old id and the new configuration would still be heard by
-    the servers left behind.
+    The order matters after a crash. A server with the new id and the old configuration can talk
+    only to other recovered servers. A server with the old id and the new configuration would still
+    be accepted by the servers of the old cluster.
     """
     old = _id_before(stable, last)
     stable.set(RECOVERY_KEY, dumps([old, last.term, last.index]))
@@ -165,10 +175,10 @@ def _change_cluster_id(
 
 
 def _id_before(stable: StableStore, last: EntryID) -> str:
-    """Return the id that the cluster had before it was recovered.
+    """Return the id that the cluster had before this recovery.
 
-    As long as nothing was appended since, recovering once more counts as the same recovery: it
-    gives the id that it gives on a server where it is done only once.
+    If nothing was appended since the previous recovery, return the id from before that one. A
+    server that is recovered twice then gets the same new id as a server that is recovered once.
     """
     try:
         old, term, index = loads(stable.get(RECOVERY_KEY))

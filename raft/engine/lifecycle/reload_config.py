@@ -13,17 +13,18 @@ from raft.types import Peer, RaftState, ServerID
 
 
 def change_all(core: Core, changes: Mapping[str, float]) -> dict[ServerID, str]:
-    """Change settings of all members; return who has not confirmed that, and why."""
+    """Apply `changes` on all members. Return the error for each peer that did not confirm."""
     if core.state.role is not RaftState.LEADER:
         raise core.not_leader()
     core.settings.change(changes)
-    # Those that answer come first: they hear the leader at its new pace already.
+    # Update reachable peers first, because the leader already sends heartbeats at the new interval.
     peers = sorted(describe_peers(core), key=lambda peer: peer.failures)
     refusals = {peer.id: _refusal(core, peer, changes) for peer in peers}
     return {server_id: reason for server_id, reason in refusals.items() if reason}
 
 
 def _refusal(core: Core, peer: Peer, changes: Mapping[str, float]) -> str:
+    """Send `changes` to one peer. Return the error text, or "" if the peer confirmed them."""
     if not isinstance(core.transport, WithSettings):
         return "the transport cannot take settings to other servers"
     request = SettingsRequest(core.header, tuple(changes.items()))

@@ -1,4 +1,4 @@
-"""What a node does before its threads run: snapshot into the FSM, log, vote, configuration."""
+"""Loads a node's snapshot, log, vote and configuration from its stores before its threads start."""
 
 from __future__ import annotations
 
@@ -38,16 +38,16 @@ _log = get_logger(__name__)
 
 
 def load_state(core: Core) -> None:
-    """Bring a new node's memory to what its stores hold; the constructing thread.
+    """Load a new node's state from its stores. Runs on the thread that constructs the node.
 
     Raises:
-        IncompatibleLogStoreError: the log store cannot do what `restore_committed_logs` needs.
-        SnapshotError: there are snapshots, but none can be read, or only one older than what this
-            node went on from, and there is no other voter.
-        LogGapError: the log does not join the newest snapshot that can be read, and there is no
-            other voter.
+        IncompatibleLogStoreError: the log store does not support `restore_committed_logs`.
+        SnapshotError: snapshots exist but none can be restored, or the snapshot that replaced the
+            log is lost and there is no other voter.
+        LogGapError: entries are missing between the newest readable snapshot and the log, and there
+            is no other voter.
         LogCorruptError: an entry does not match its checksum, and there is no other voter.
-        TooOldError: the program is too old for the state, and there is no other voter.
+        TooOldError: the stored state needs a newer application, and there is no other voter.
         FSMFailedError: the FSM halted at an entry that is known to be committed.
     """
     if core.config.restore_committed_logs:
@@ -64,7 +64,7 @@ def load_state(core: Core) -> None:
         if meta.unsettled:
             core.pending_restore.meta = meta
         else:
-            core.state.set_commit_index(meta.index)  # what a snapshot covers is committed
+            core.state.set_commit_index(meta.index)  # every entry in this snapshot is committed
             _replace_restores(core, meta)
     core.damage.load()
     core.told.load()
@@ -99,11 +99,12 @@ def load_state(core: Core) -> None:
 
 
 def _replace_restores(core: Core, meta: SnapshotMeta) -> None:
-    """Finish what a crash interrupted: this snapshot takes the place of an older user restore.
+    """Discard uncommitted user restores that the snapshot `meta` supersedes.
 
-    If it ends before that, it is a later leader's. So the restore never happened (departure 19),
-    nor did what came behind it, and with an entry of that leader at its end the snapshot has all
-    that was committed before.
+    This finishes a cleanup that a crash interrupted. If `meta` ends at a lower index than such a
+    restore, it came from a later leader. The restore and the entries after it were then never
+    committed, and are deleted. That is safe: `meta` ends with an entry of the later leader, so it
+    contains everything that was committed before.
     """
     last = meta.last
     for other in core.snapshots.list():
@@ -115,7 +116,7 @@ def _replace_restores(core: Core, meta: SnapshotMeta) -> None:
 
 
 def _load_log(core: Core, meta: SnapshotMeta | None) -> None:
-    """Read log and vote record; every entry behind the snapshot is looked at."""
+    """Load the log, vote record and configuration, verifying every entry after the snapshot."""
     _start_members(core, meta)
     core.raft_log.reload()
     if core.raft_log.must_drop():
@@ -134,7 +135,7 @@ def _start_members(core: Core, meta: SnapshotMeta | None) -> None:
 
 
 def _explain_gap(error: LogGapError, lost: EntryID | None) -> LogGapError:
-    """Name the snapshot that could not be restored, where that is why the log has a gap."""
+    """Return `error`, extended to name the lost snapshot if that is what caused the log gap."""
     if lost is None:
         return error
     return LogGapError(
@@ -144,16 +145,18 @@ def _explain_gap(error: LogGapError, lost: EntryID | None) -> LogGapError:
 
 
 def _mend(core: Core, meta: SnapshotMeta | None, error: LogCorruptError) -> None:
-    """Have the log do without a spoiled entry, or raise if no other server can have it."""
+    """Recover from a corrupt entry at startup, or raise if no other server can resend it."""
     _start_members(core, meta)
-    learn_configurations(core, NO_INDEX)  # the error may have come before all were known
+    learn_configurations(core, NO_INDEX)  # the error may have interrupted the configuration scan
     mend(core, error, lambda _, action: action())
 
 
 def _fall_back(core: Core, lost: EntryID) -> None:
-    """Go on from an older snapshot without a log: the newest stood for all that was acknowledged.
+    """Continue from an older snapshot when the newest one is lost and the log is empty.
 
-    A log that is not empty either reaches as far, or was never dropped in favour of the newest.
+    The lost snapshot held acknowledged entries, so the node records them as missing and waits for a
+    leader. A non-empty log needs no such handling: it either reaches as far as the lost snapshot,
+    or was never replaced by it.
     """
     if not knows_others(core):
         raise SnapshotError(
@@ -167,7 +170,7 @@ def _fall_back(core: Core, lost: EntryID) -> None:
 
 
 def _load_term(core: Core) -> None:
-    """Read the vote record. It may lack behind the log only when a bootstrap was cut short."""
+    """Load the vote record. Its term is behind the log only after an interrupted bootstrap."""
     hard_state = HardState.load(core.stable)
     last_term = core.raft_log.last().term
     if hard_state.term < last_term:
@@ -177,7 +180,7 @@ def _load_term(core: Core) -> None:
 
 
 def _apply_committed(core: Core) -> None:
-    """Apply what the store says was committed, before anybody reads the FSM."""
+    """Apply entries up to the stored commit index, before the application can read the FSM."""
     upto = core.raft_log.tracked_commit_index()
     if upto > core.state.commit_index:
         try:
@@ -188,10 +191,15 @@ def _apply_committed(core: Core) -> None:
 
 
 def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
-    """Return the snapshot that was restored, and where the newest ends, if that could not be."""
+    """Restore the newest readable snapshot, and return `(restored, lost)`.
+
+    `restored` is None if there is no snapshot. `lost` is the last entry of a newer snapshot that is
+    missing or unreadable, or None if there is no such snapshot.
+    """
     under_way = restore_under_way(core.stable)
     read = not core.config.no_snapshot_restore_on_start or under_way != NO_ENTRY
-    # Listed once: a difference between two looks must not remove anything.
+    # List the snapshots only once, so that a difference between two listings cannot cause a
+    # deletion.
     listed = core.snapshots.list()
     usable = usable_snapshots(listed, core.log_store, replaced_by(core.stable))
     for meta in listed:
@@ -201,7 +209,7 @@ def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
     restored = restore_newest(
         usable, lambda meta: core.fsm.start_from(meta, read=read), core.log_store
     )
-    if core.fsm.restores.poison is None:  # else it is left to the newer program
+    if core.fsm.restores.poison is None:  # otherwise keep the marker for a newer application
         end_restore(core.stable, under_way)
     newest = max(newest_end(usable, core.snapshots), replaced_by(core.stable))
     is_newest = restored is not None and restored.last >= newest
@@ -211,10 +219,11 @@ def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
 def usable_snapshots(
     listed: Sequence[SnapshotMeta], logs: LogStore, replaced: EntryID | None = None
 ) -> list[SnapshotMeta]:
-    """Return those of the listed snapshots that a node may start from, newest first.
+    """Return the listed snapshots that a node may start from, newest first.
 
-    A restore by hand counts once the log has given way to it (departure 19). An empty log may have
-    given way to an earlier snapshot, which `replaced` names.
+    An uncommitted user restore is usable only if it has already replaced the log. An empty log does
+    not prove that, because an earlier snapshot may have replaced it. `replaced` is the last entry
+    of the snapshot that did.
     """
     first = logs.first_index()
 
@@ -227,7 +236,7 @@ def usable_snapshots(
 
 
 def newest_end(usable: Sequence[SnapshotMeta], snapshots: SnapshotStore) -> EntryID:
-    """Return where the newest snapshot ends, whether or not it can be read; or `NO_ENTRY`."""
+    """Return the last entry of the newest snapshot, even an unreadable one, or `NO_ENTRY`."""
     ends = [meta.last for meta in usable]
     if isinstance(snapshots, WithLostSnapshots):
         ends += snapshots.lost()
@@ -237,14 +246,17 @@ def newest_end(usable: Sequence[SnapshotMeta], snapshots: SnapshotStore) -> Entr
 def restore_newest(
     listed: Sequence[SnapshotMeta], restore: Callable[[SnapshotMeta], None], logs: LogStore
 ) -> SnapshotMeta | None:
-    """Restore the first of these snapshots that can be read; None when there is none at all."""
+    """Restore the first readable snapshot in `listed`, and return it.
+
+    Return None if the list is empty. Raises `SnapshotError` if every restore fails.
+    """
     failures: list[Exception] = []
     for meta in listed:
         try:
             restore(meta)
         except TooOldError:
-            raise  # an older snapshot leads to the same entry
-        except Exception as error:  # noqa: BLE001 - stores and user code: the next older one may do
+            raise  # starting from an older snapshot would need the same missing feature
+        except Exception as error:  # noqa: BLE001 - after any failure, try the next older snapshot
             _log.exception("failed to restore snapshot id=%s", meta.id)
             failures.append(error)
         else:
@@ -252,14 +264,15 @@ def restore_newest(
     if not listed:
         return None
     problem = f"none of {len(listed)} snapshots can be restored, the newest is {listed[0].id}"
-    if not isinstance(failures[0], (RaftError, OSError)):  # the store raises these
+    if not isinstance(failures[0], (RaftError, OSError)):  # so the FSM failed, not the store
         raise SnapshotError(
             f"{problem}: the state machine's method restore raised {shown(failures[0])}. Correct"
             " it, or start the version of your program that wrote the snapshot. Delete nothing:"
             " `raft inspect` says whether the snapshot is whole"
         )
     if logs.first_index() == 1 and logs.last_index() >= listed[0].index:
-        # The state machine may hold half of one by now: only a fresh one can begin with the log.
+        # The failed restore may have left the FSM partly restored, so the log can be replayed only
+        # after a restart.
         raise SnapshotError(
             f"{problem}: the log above shows why. The log of this node reaches back to its first"
             " entry, so nothing is lost: move the directory of the snapshots away, and start again"

@@ -1,7 +1,8 @@
-"""Which stores the nodes of this process use: a store has one node, and one program at a time.
+"""A process-wide registry that prevents two nodes from using the same store object.
 
-Two nodes over one store, or a recovery beside a running node, delete what the other has
-acknowledged. `SQLiteStore` locks its file against other processes; this is for the objects.
+Two nodes that share a store, or a recovery that runs alongside a node, would delete acknowledged
+entries. `SQLiteStore` locks its file against other processes; this registry covers a single
+process.
 """
 
 from __future__ import annotations
@@ -13,20 +14,22 @@ from typing import Any
 from raft.errors import StoreLockedError
 from raft.interfaces import WithStoreBelow
 
-_claims: dict[int, Claim] = {}  # by the identity of a store; each step is one, without a lock
+# Claims by `id(store)`. Each dict operation is atomic, so no lock is needed.
+_claims: dict[int, Claim] = {}
 
 
 class Claim:
-    """A node's claim to its stores, until `release`; stores that are gone are nobody's.
+    """A node's exclusive claim on its stores, held until `release` or until a store is collected.
 
-    Raises `StoreLockedError` for a store that a node uses.
+    The constructor raises `StoreLockedError` if another node has claimed one of the stores.
     """
 
     def __init__(self, owner: str, *stores: object) -> None:
         self.owner = owner
         self._pid = os.getpid()
         self._stores: dict[int, weakref.ref[Any]] = {}
-        for key in list(_claims):  # of keys alone: no other thread runs while this list is made
+        # Copying only the keys is atomic, so other threads cannot interfere.
+        for key in list(_claims):
             claim = _claims.get(key)
             if claim is not None and claim.is_void(key):
                 _claims.pop(key, None)
@@ -42,7 +45,9 @@ class Claim:
         try:
             ref = weakref.ref(store)
         except TypeError:
-            return  # of a class whose objects nobody can watch: it may be another one later
+            # Without a weak reference, the registry could not detect that the id was reused by
+            # another object. Leave the store unclaimed.
+            return
         if key not in self._stores:
             self._stores[key] = ref
             other = _claims.setdefault(key, self)
@@ -54,12 +59,12 @@ class Claim:
                 )
 
     def is_void(self, key: int) -> bool:
-        """Tell whether a store is gone, or the node, in the process before a fork."""
+        """Return True if the store was garbage collected, or the claim predates a fork."""
         ref = self._stores.get(key)
         return ref is None or ref() is None or self._pid != os.getpid()
 
     def release(self) -> None:
-        """Give the stores back; may be called twice."""
+        """Release all claimed stores. Safe to call more than once."""
         for key in list(self._stores):
             if _claims.get(key) is self:
                 del _claims[key]
