@@ -337,7 +337,10 @@ def recover(stopped: NodeParts, *, is_sure: bool) -> Answer:
     check_fsm(stopped.fsm)
     check_offline(Configuration([own]), own.id)
     with _writable(stopped.storage) as stores:
-        recover_stores(stopped.config, stopped.fsm, stores, Configuration([own]))
+        # A program that builds its own node often completes its state machine after `Raft(...)`,
+        # and that part of it has not run.
+        strict = isinstance(stopped.storage, Stores)
+        recover_stores(stopped.config, stopped.fsm, stores, Configuration([own]), strict=strict)
     found = _look_at(stopped.storage)
     if is_damaged(found) or found["members"] != [_member(own)]:
         raise RaftError(f"the recovery has failed, look at it:\n{describe(found)}")

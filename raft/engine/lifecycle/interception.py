@@ -36,8 +36,8 @@ class NodeParts(NamedTuple):
     transport: Transport | None  # not closed yet when the handler runs
 
 
-class Interrupted(BaseException):
-    """Aborts the user's function. It is a `BaseException`, so `except Exception` lets it pass."""
+class Interrupted(SystemExit):
+    """Ends the user's function. `except Exception` misses it, and threads exit silently."""
 
 
 Handler = Callable[[NodeParts | None], None]

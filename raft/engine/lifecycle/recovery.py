@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from raft.codec import dumps, encode_configuration, loads
 from raft.config import Config
+from raft.encoding.results import Raised
 from raft.engine.disk_loss.incarnations import forget_copy, forget_incarnations, forget_told
 from raft.engine.fsm.state_machine import StateMachine, release_view
 from raft.engine.fsm.versions import Program
@@ -20,7 +21,7 @@ from raft.engine.log.corruption import DAMAGE_KEY, note_replaced, read_damage, r
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.snapshotting.writer import persist, write_snapshot
 from raft.engine.state import CLUSTER_ID_KEY, load_cluster_id, note_committed_configuration
-from raft.errors import CantRecoverError, KeyNotFoundError, SnapshotError
+from raft.errors import CantRecoverError, KeyNotFoundError, RaftError, SnapshotError, origin
 from raft.interfaces import (
     FSM,
     ConfigurationStore,
@@ -50,6 +51,8 @@ def recover(
     snapshots: SnapshotStore,
     configuration: Configuration,
     cluster_id: str | None,
+    *,
+    strict: bool = False,
 ) -> None:
     """Replace the log with a snapshot of the entire state that has the given configuration.
 
@@ -58,7 +61,8 @@ def recover(
     log = RaftLog(THREADS, logs, memory_bytes=0)
     machine = StateMachine(_OnlyCommands(fsm), snapshots, config.fsm_halt_on, program=Program(fsm))
     usable = usable_snapshots(snapshots.list(), logs, replaced_by(stable))
-    last = _replay(log, logs, machine, usable, newest_end(usable, snapshots))
+    last, failures = _replay(log, logs, machine, usable, newest_end(usable, snapshots))
+    failures.report(strict=strict)
     gone = replaced_by(stable)
     if gone > last:
         _log.warning("going on without a lost snapshot term=%d index=%d", gone.term, gone.index)
@@ -98,6 +102,42 @@ def recover(
     _log.info("recovered index=%d term=%d configuration=%s", last.index, last.term, configuration)
 
 
+class _Failures:
+    """The commands that raised during the replay.
+
+    They may have raised on the running node, too. But if the state machine was set up differently
+    for the recovery, they are acknowledged writes that the new snapshot would lack.
+    """
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._first: BaseException | None = None
+
+    def add(self, results: Sequence[object]) -> None:
+        for result in results:
+            if isinstance(result, Raised) and not isinstance(result.error, RaftError):
+                self._count += 1
+                self._first = result.error if self._first is None else self._first
+
+    def report(self, *, strict: bool) -> None:
+        """Log a warning if any command has raised, or raise `CantRecoverError` if `strict`."""
+        if self._first is None:
+            return
+        first = f"{self._first!r} at {origin(self._first)}"
+        if strict:
+            raise CantRecoverError(
+                f"{self._count} commands of the log raised an exception, the first {first}. Nothing"
+                " was changed. The state machine may lack what its program sets up after creating"
+                " the node: set it up in a script that calls recover_cluster (`raft help tutorial`)"
+            )
+        _log.warning(
+            "commands raised during recovery; check that they also failed on the running node"
+            " count=%d first=%s",
+            self._count,
+            first,
+        )
+
+
 class _OnlyCommands:
     """Wraps an FSM to hide its batch and configuration interfaces during replay.
 
@@ -116,18 +156,19 @@ def _replay(
     machine: StateMachine,
     usable: Sequence[SnapshotMeta],
     newest: EntryID,
-) -> EntryID:
+) -> tuple[EntryID, _Failures]:
     """Restore the newest snapshot and apply the whole log, including uncommitted entries.
 
-    Return the id of the last entry that the state machine now covers.
+    Return the id of the last entry that the state machine now covers, and the failed commands.
     """
     if restore_newest(usable, machine.restore, logs) is not None:
         log.set_boundary(machine.position)
     log.reload()
     end = machine.position.index if log.must_drop() else log.durable_index()
+    failures = _Failures()
     while machine.position.index < end:
         found = log.entries(machine.position.index + 1, _REPLAY_COUNT, _REPLAY_BYTES)
-        machine.apply(machine.program.known_part(found))
+        failures.add(machine.apply(machine.program.known_part(found)))
     last = machine.position
     if last == NO_ENTRY:
         raise CantRecoverError(
@@ -139,7 +180,7 @@ def _replay(
             f" before it, at {last.index}: what is between would be lost. Recover from another"
             " server; if there is none, move that snapshot away to go on without"
         )
-    return last
+    return last, failures
 
 
 def _forget_damage(stable: StableStore) -> None:

@@ -6,7 +6,7 @@ import textwrap
 import pytest
 
 from examples.kv.tour import free_address
-from raft import Config, Configuration, Log, Raft, Server, bootstrap_cluster
+from raft import Config, Configuration, Log, Raft, Server, bootstrap_cluster, recover_cluster
 from raft.cli.main import main
 from raft.cli.offline import look_into
 from raft.snapshots import FileSnapshotStore
@@ -129,3 +129,35 @@ def test_a_function_that_builds_no_node_is_reported(recover, capsys):
     assert recover("make_node = lambda: None") == 1
 
     assert "must call raft.Raft or open_node" in capsys.readouterr().err
+
+
+OWNS_ITS_NODE = """
+    class Machine(RecordingFSM):
+        def apply(self, log):
+            self.node.state()
+            return super().apply(log)
+
+    def make_node():
+        fsm = Machine()
+        fsm.node = Raft(config, fsm, *stores, TCPTransport(ADDRESS))
+        return fsm.node
+"""
+
+
+def test_a_state_machine_that_is_not_set_up_yet_loses_no_writes(recover, tmp_path, capsys):
+    before = look_into(tmp_path)
+
+    assert recover(OWNS_ITS_NODE, "--yes") == 1
+
+    assert "1 commands of the log raised an exception, the first Attr" in capsys.readouterr().err
+    assert look_into(tmp_path) == before
+
+
+def test_a_recovery_script_is_warned_of_commands_that_raise(address, tmp_path, caplog):
+    fsm, alone = RecordingFSM(), Configuration([Server("n1", address)])
+    fsm.apply = lambda log: 1 / 0
+
+    with SQLiteStore(tmp_path / "raft.db") as store:
+        recover_cluster(Config("n1"), fsm, store, store, FileSnapshotStore(tmp_path), alone)
+
+    assert "count=1 first=ZeroDivisionError" in caplog.text
