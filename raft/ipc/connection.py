@@ -95,7 +95,7 @@ class Link:
         self._wait_for_room(deadline)
         number, data = next(self._numbers), dump_value([method, *arguments])
         try:
-            self._enqueue(number, data, future)
+            self._enqueue(number, data, future, may_block=False)
         except BaseException:  # raised by a signal handler
             if not self._take_back(number):
                 self._put_out(-number)
@@ -118,10 +118,12 @@ class Link:
                     f"{MOST_REQUESTS} requests of this client have no answer yet: the node is busy"
                 )
 
-    def _enqueue(self, number: int, data: bytes, future: Future[Any]) -> None:
+    def _enqueue(
+        self, number: int, data: bytes, future: Future[Any], *, may_block: bool = True
+    ) -> None:
         self._waiting[number] = future
         self._unsent[number] = frame(number, data)
-        self._put_out(number)
+        self._put_out(number, may_block=may_block)
         self._thread.start()
         if not self.is_open:
             self._lose()
@@ -147,9 +149,9 @@ class Link:
         self._room.wake()
         return True
 
-    def _put_out(self, number: int) -> None:
+    def _put_out(self, number: int, *, may_block: bool = True) -> None:
         self._outbox.items.append(number)
-        if self._stream is None or may_run_handlers(THREADS):
+        if not may_block or self._stream is None or may_run_handlers(THREADS):
             self._news.open()
         else:
             self._outbox.do()
@@ -213,7 +215,7 @@ class Link:
             if self._take_back(number):
                 error: RaftError = NotServedError(self._why)
             else:
-                error = LinkLostError("the process of the node has gone")
+                error = LinkLostError("the node's process has ended, or the client was closed")
             self._waiting.pop(number, None)
             if future is not None:
                 future.fail(error)

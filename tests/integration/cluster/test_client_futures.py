@@ -193,3 +193,17 @@ def test_a_forked_child_cannot_wait_for_its_parents_request(client, monkeypatch)
         patch.setattr(future._host, "pid", os.getpid() + 1)
         with pytest.raises(ForkedProcessError):
             future.result()
+
+
+def test_apply_does_not_block_a_thread_on_a_node_that_reads_nothing(client, monkeypatch):
+    client.barrier().result(ANSWER)
+    resume = threading.Event()
+    monkeypatch.setattr(_Connection, "take", lambda *_: resume.wait(ANSWER))
+
+    with futures.ThreadPoolExecutor(1) as pool:
+        try:
+            pending = pool.submit(client.apply, bytes(4 << 20), 0.1).result(5)
+        finally:
+            resume.set()
+
+    assert not pending.done()
