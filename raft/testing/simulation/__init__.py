@@ -1,10 +1,14 @@
-"""Whole clusters of the shipped code, one task at a time, everything from one seed.
+"""Deterministic simulation of whole clusters, running the real Raft code in virtual time.
 
-`runtime` has the scheduler and the simulated `Runtime`, `primitives` its locks and queues,
-`network` and `disk` the twins of transport and stores, `cluster` nodes that crash and come back,
-`scenario` what happens to them, `service` and `programs` what is added by `--service`. `python -m
-raft.testing.simulation --help` replays a seed. Needs `greenlet` (the extra `simulation`).
-`simulate` runs your own state machine in such clusters.
+One task runs at a time, and a single seed determines every scheduling decision and fault. Use
+`simulate` to test your own state machine, or `python -m raft.testing.simulation` to run or replay
+seeds. Requires `greenlet` (install the `simulation` extra).
+
+- `runtime` and `primitives`: the scheduler, and simulated locks and queues.
+- `network`, `transport` and `disk`: the simulated network and storage.
+- `cluster`: servers that crash and restart.
+- `nemesis`: chooses the faults to inject.
+- `scenario`: one complete run, with clients and final checks.
 """
 
 from raft.testing.simulation.user_machine import simulate

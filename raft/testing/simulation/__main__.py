@@ -1,4 +1,4 @@
-"""`python -m raft.testing.simulation`: see `campaign`."""
+"""Entry point of `python -m raft.testing.simulation`. The command is in `campaign`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""The program: run seeds, one to look at, or many for the figures.
+"""Run the cluster simulation: replay one seed, or run many seeds and print statistics.
 
 python -m raft.testing.simulation --seed 17 --nodes 3 --verbose
 python -m raft.testing.simulation --count 300 --jobs 2
@@ -6,7 +6,7 @@ python -m raft.testing.simulation --count 20 --verify-determinism
 python -m raft.testing.simulation --count 60 --service
 python -m raft.testing.simulation --count 60 --forgetting
 
-Exit status: 0 when all seeds passed, 1 when one failed.
+Exit status: 0 if all seeds passed, 1 if any seed failed.
 """
 
 from __future__ import annotations
@@ -28,19 +28,21 @@ from raft.testing.simulation.nemesis import Topic
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.scenario import SECONDS, Result, run_seed
 
-# Voters at the start, of seeds in turn: as many as go into no other draw by the seed's number.
+# Initial voter counts, indexed by the seed modulo 7. No other choice that is derived from the seed
+# number has a period of 7, so the cluster size is independent of those choices.
 _NODES = (3, 5, 2, 3, 5, 1, 4)
 _TOPICS = {
     "service": "add late state machines, small disks, slow backups and different programs",
     "forgetting": "add older copies of disks, harm to clusters of two, and wrong removals",
 }
-_HASH_SEEDS = ("1", "2")  # of the two interpreters whose traces must be equal
-_MANY = 50  # seeds in which every fault must have struck
-_BUSY = {"faults": 10.0, "leader_changes": 2.0, "acknowledged": 200.0}  # an average seed, at least
+_HASH_SEEDS = ("1", "2")  # PYTHONHASHSEED values used by --verify-determinism
+_MANY = 50  # With --strict, every fault must occur at least once in a campaign of this many seeds.
+# Minimum averages per seed that --strict requires.
+_BUSY = {"faults": 10.0, "leader_changes": 2.0, "acknowledged": 200.0}
 
 
 class Run(NamedTuple):
-    """One seed to run."""
+    """The parameters of one simulation run."""
 
     seed: int
     nodes: int
@@ -49,7 +51,7 @@ class Run(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """What came of it: a result, or a failure as text."""
+    """The outcome of one run: its result if it passed, or the failure message."""
 
     run: Run
     result: Result | None
@@ -57,7 +59,7 @@ class Outcome(NamedTuple):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the seeds asked for; 1 when one of them failed."""
+    """Run the seeds selected on the command line, and return the exit status."""
     given = list(sys.argv[1:] if arguments is None else arguments)
     options = _parser().parse_args(given)
     if options.verify_determinism:
@@ -120,11 +122,11 @@ def _parser() -> argparse.ArgumentParser:
 def _log_to_stdout(is_verbose: bool) -> None:
     level = logging.DEBUG if is_verbose else logging.CRITICAL + 1
     logging.basicConfig(level=level, format="%(message)s", stream=sys.stdout)
-    write_directly(is_verbose)  # in the order of events, and all of them
+    write_directly(is_verbose)  # log synchronously, so no record is dropped or reordered
 
 
 def _outcomes(runs: Sequence[Run], jobs: int) -> Iterator[Outcome]:
-    """Run seeds one after the other, or in several processes; yield what came of each, in order."""
+    """Run the seeds in `jobs` processes, and yield their outcomes in the order of `runs`."""
     if jobs == 1:
         yield from map(_run, runs)
         return
@@ -141,7 +143,7 @@ def _run(run: Run) -> Outcome:
 
 
 def summary(results: Sequence[Result], failed: int, seconds: float) -> str:
-    """Return the averages of many runs in one line."""
+    """Return a one-line summary of a campaign, with averages per seed."""
     count = max(len(results), 1)
     virtual = sum(r.seconds for r in results)
     return (
@@ -161,7 +163,10 @@ def summary(results: Sequence[Result], failed: int, seconds: float) -> str:
 
 
 def too_quiet(results: Iterable[Result]) -> list[str]:
-    """Return what happened too rarely in an average seed, and what did not happen in so many."""
+    """Return a message for each sign that the runs exercised the cluster too little.
+
+    Reports averages below their minimum and, in a large campaign, faults that never occurred.
+    """
     found = list(results)
     means = {name: sum(getattr(r, name) for r in found) / max(len(found), 1) for name in _BUSY}
     quiet = [
@@ -180,7 +185,10 @@ def too_quiet(results: Iterable[Result]) -> list[str]:
 
 
 def verify_determinism(arguments: Sequence[str]) -> bool:
-    """Run seeds in two interpreters with different hash seeds; tell whether all is equal."""
+    """Run the seeds in two interpreters with different hash seeds, and compare the output.
+
+    Return True if every seed passed and produced the same trace in both.
+    """
     command = [sys.executable, "-m", "raft.testing.simulation", *arguments]
     started = [
         subprocess.Popen(

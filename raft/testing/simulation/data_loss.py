@@ -1,8 +1,8 @@
-"""Servers that have forgotten something, and operators on a bad day: the runs about forgetting.
+"""Data-loss trials for `--forgetting` runs: rolled-back or wiped disks, and operator mistakes.
 
-Each trial arranges what makes the forgetting matter, and then leaves the judgement to the
-invariants, or waits for service. None of them reads what the engine has noted. What the library
-promises is said in seconds of peace and in the true ends of logs.
+Each trial sets up a situation in which the lost data matters. It then relies on the invariant
+checks, or waits for the cluster to commit again. No trial reads the engine's incarnation records:
+preconditions are expressed in fault-free seconds and actual log positions.
 """
 
 from __future__ import annotations
@@ -19,19 +19,21 @@ from raft.testing.simulation.faults import Faults
 from raft.testing.simulation.operations import Action, Operations, add_voter, transfer_to
 from raft.types import Configuration, ServerID
 
-_HEARD = 4.0  # seconds of peace after which all have heard of a start, or of another leader
-_ARRANGING = 4.0  # seconds for one step towards a trial; it is given up then
-_SERVICE = 30.0  # seconds: ten heartbeat timeouts for a stranger, and many contested elections
-_WRITES = 0.6  # seconds in which clients write
-_ELECTIONS = 3.0  # seconds in which those who may not elect anybody try to
-_SILENT = 1.5  # seconds after which a crash is no news any more
-_BOOT = 1.5  # seconds by which one machine may start later than another
+_HEARD = 4.0  # fault-free seconds until all servers know of a restart or a new leader
+_ARRANGING = 4.0  # seconds allowed for one setup step before the trial is abandoned
+# Seconds allowed for the cluster to commit again. Covers the ten heartbeat timeouts of the
+# non-member check, and many contested elections.
+_SERVICE = 30.0
+_WRITES = 0.6  # seconds that a trial waits so that clients can write
+_ELECTIONS = 3.0  # seconds given to servers to attempt an election that must fail
+_SILENT = 1.5  # seconds until the other servers have noticed a crash
+_BOOT = 1.5  # maximum seconds between the restarts of two machines
 _MOMENT = 0.001
 
 
 @dataclass(frozen=True, slots=True)
 class _Copy:
-    """The disk of a server at some time, and who had a vote then."""
+    """A copy of a server's disk, and the set of voters when the copy was made."""
 
     server: SimServer
     content: Content
@@ -39,7 +41,7 @@ class _Copy:
 
 
 class Stage:
-    """Brings a cluster into the shape that a trial needs. Each step may fail."""
+    """Puts a cluster into the state that a trial requires. Any step may time out."""
 
     def __init__(
         self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
@@ -49,9 +51,10 @@ class Stage:
         self._repair = repair
 
     def set(self, count: int) -> SimServer | None:
-        """Return the leader of so many whole voters, beside which all others are blank.
+        """Resize the cluster to `count` healthy voters, and wipe all running non-members.
 
-        Not where strangers have been: a blank server rightly joins those that name it.
+        Return the leader, or None if the setup failed. It always fails if a second cluster shares
+        the network, because an empty server would legitimately join that cluster.
         """
         cluster = self._cluster
         self._repair()
@@ -75,14 +78,17 @@ class Stage:
         return None
 
     def spare(self, voters: Collection[SimServer]) -> SimServer:
-        """Return a running server that has no vote."""
+        """Return a running server that is not in `voters`, creating one if necessary."""
         others = [each for each in self._cluster.up() if each not in voters]
         server = others[0] if others else self._cluster.add()
         server.start()
         return server
 
     def peace(self, seconds: float = 0.0) -> SimServer | None:
-        """Return the leader once all members have been whole, and with it, for so many seconds."""
+        """Wait until the cluster is healthy, then for another `seconds`, and return the leader.
+
+        Return None if the leader changed or a member failed to catch up.
+        """
         cluster, scheduler = self._cluster, self._cluster.scheduler
         if not self.until(self._is_well) or (leader := cluster.leader()) is None:
             return None
@@ -105,7 +111,7 @@ class Stage:
         )
 
     def until(self, predicate: Callable[[], object], period: float = 0.05) -> bool:
-        """Wait for something; tell whether it came."""
+        """Poll `predicate` every `period` seconds. Return False if the setup step times out."""
         scheduler = self._cluster.scheduler
         give_up = scheduler.now + _ARRANGING
         while not predicate():
@@ -116,7 +122,7 @@ class Stage:
 
 
 class Forgetting(Faults):
-    """Runs on the nemesis' own task."""
+    """Trials in which a member loses data or is removed by mistake. Run on the nemesis task."""
 
     def __init__(
         self,
@@ -125,12 +131,12 @@ class Forgetting(Faults):
         repair: Callable[[], None],
         commits: Callable[[], bool],
     ) -> None:
-        """Take the parts of a run, what undoes every fault, and what tries a write."""
+        """`repair` undoes all faults, and `commits` returns True if a test write commits."""
         super().__init__(cluster)
         self._operations = operations
         self._stage = Stage(cluster, operations, repair)
         self._commits = commits
-        self._known: list[_Copy] = []  # all voters have heard of a later time than theirs
+        self._known: list[_Copy] = []  # disk copies that every voter can recognize as outdated
         self.deck = [
             (30, self.let_copy_decide),
             (30, self.go_back),
@@ -148,12 +154,12 @@ class Forgetting(Faults):
     def _expect_service(self, what: str) -> None:
         self._cluster.wait_for(self._commits, _SERVICE, f"service {what}")
 
-    # ---- older copies of one of three, or of five ----
+    # ---- rolled-back disks in clusters of three or five ----
 
     def let_copy_decide(self) -> bool:
-        """Have a bare majority commit and crash. One of it comes back over an older copy.
+        """Commit on a bare majority, crash it, and restart one of its servers from an older disk.
 
-        Since the copy was made its server has restarted, or the leader has changed.
+        After the disk copy is made, either its server restarts or the leader changes.
         """
         cluster, pick = self._cluster, self._scheduler.pick
         leader = None if cluster.keeps_states else self._stage.set(3 if pick(4) else 5)
@@ -185,7 +191,7 @@ class Forgetting(Faults):
         return True
 
     def go_back(self) -> bool:
-        """Have a server come back over an older copy, amid whatever else is wrong."""
+        """Roll a server back to an older disk copy while other faults remain active."""
         cluster = self._cluster
         if not self._known or not self._operations.is_quiet():
             return False
@@ -201,7 +207,7 @@ class Forgetting(Faults):
     # ---- two voters ----
 
     def lose_one_of_two(self) -> bool:
-        """Have one of two come back empty, or old, while the other often restarts. That has all."""
+        """Wipe or roll back one of two voters. The other keeps its data, but often restarts."""
         cluster, pick = self._cluster, self._scheduler.pick
         if (leader := self._stage.set(2)) is None:
             return False
@@ -216,14 +222,15 @@ class Forgetting(Faults):
         return True
 
     def _expect_both(self, victim: SimServer, what: str) -> None:
-        """Wait until a server of two counts again. Nobody has to rebuild it."""
+        """Wait until a two-voter cluster commits again, and mark `victim` as recovered."""
         self._expect_service(what)
         victim.disk.content.was_replaced = False
 
     def add_third_unheard(self) -> bool:
-        """Give a third server its vote while one of two hears nothing, and then empty the other.
+        """Add a third voter while the follower is partitioned, then wipe the leader's disk.
 
-        The one that is left takes the cluster for one of two. So nothing may have been committed.
+        The follower still sees a two-voter cluster, so the leader must not have committed anything
+        without it.
         """
         cluster = self._cluster
         if (leader := self._stage.set(2)) is None:
@@ -247,9 +254,11 @@ class Forgetting(Faults):
         return True
 
     def spoil_after_orderly_stop(self) -> bool:
-        """Stop all as `with` does, the leader first. One finds damage then, and a third stays down.
+        """Stop all servers after a leadership transfer, then restart two, one with corruption.
 
-        Of two the whole one can lead always. Of three, if its log is not the shorter one.
+        The transfer imitates an orderly shutdown. With two voters, the intact server can always
+        lead. With three, the third stays down, and the intact server can lead unless its log is
+        shorter.
         """
         pick = self._scheduler.pick
         if (leader := self._stage.set(2 if pick(2) else 3)) is None:
@@ -272,9 +281,9 @@ class Forgetting(Faults):
         if is_longer or pick(2):
             victim.disk.spoil(max(logs))
         elif victim.disk.content.snapshots:
-            victim.disk.lose_snapshots()  # and the members with them, mostly
+            victim.disk.lose_snapshots()  # this usually loses the configuration too
         else:
-            victim.disk.spoil(min(logs))  # the members of the first day
+            victim.disk.spoil(min(logs))  # typically the bootstrap configuration
         for server in pair:
             server.start()
         self._expect_service(f"by {whole} and the damaged {victim}")
@@ -283,9 +292,9 @@ class Forgetting(Faults):
     # ---- the first server of a cluster ----
 
     def return_alone(self) -> bool:
-        """Have a server come back over a copy of the time when it was alone, beside its cluster.
+        """Roll a member back to a disk copy from when it was the only voter.
 
-        Often the power of all was cut, and the others start later.
+        Half of the time, all servers crash together and the others restart later.
         """
         cluster, pick = self._cluster, self._scheduler.pick
         if cluster.keeps_states or (first := self._stage.set(1)) is None:
@@ -306,10 +315,10 @@ class Forgetting(Faults):
             self._expect_both(first, f"by {others[0]} and the old {first}")
         return True
 
-    # ---- operators ----
+    # ---- operator mistakes ----
 
     def remove_the_wrong_one(self) -> bool:
-        """While a voter is down, ask to remove the healthy ones; often just after an election."""
+        """Try to remove healthy voters while another is down, often just after an election."""
         cluster, pick = self._cluster, self._scheduler.pick
         if (leader := self._stage.set(3 + pick(2))) is None:
             return False

@@ -1,4 +1,4 @@
-"""What servers say and delete, held against all disks of their cluster."""
+"""Checks servers' messages and log deletions against the actual contents of their disks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raft.types import NO_INDEX, EntryID, Log, LogType, RaftState, ServerID
 
 
 class Seen(Protocol):
-    """What is looked at of a server."""
+    """The attributes of a simulated server that the durability checks read."""
 
     disk: SimDisk
     node: Raft | None
@@ -22,14 +22,14 @@ class Seen(Protocol):
 
 
 class ServerWitness(Witness):
-    """Knows the disks and the nodes of a cluster's servers."""
+    """A `Witness` that answers the network's checks by inspecting the servers' disks and nodes."""
 
     def __init__(self, servers: Mapping[ServerID, Seen], invariants: Invariants) -> None:
         self._servers = servers
         self._invariants = invariants
 
     def sends(self, server_id: ServerID) -> None:
-        """Report what a leader has just committed: what it sends may rest on that."""
+        """Report a leader's latest commit before it sends a request that may depend on it."""
         server = self._servers[server_id]
         if server.node is not None:
             state, (term, commit_index, role) = server.node._core.state, server.last_seen
@@ -38,25 +38,26 @@ class ServerWitness(Witness):
                 self._invariants.committed_own(term)
 
     def has_term(self, server_id: ServerID, term: int) -> bool:
-        """Look into the vote record."""
+        """Return True if the server has stored `term` or a later term."""
         return self._servers[server_id].disk.content.vote().term >= term
 
     def has_cluster_id(self, server_id: ServerID) -> bool:
-        """Look for it among the values."""
+        """Return True if the server has stored a cluster id."""
         return CLUSTER_ID_KEY in self._servers[server_id].disk.content.values
 
     def has_durably(self, server_id: ServerID, index: int, term: int) -> bool:
-        """Look into log and snapshots."""
+        """Return True if the entry is in the server's log or covered by one of its snapshots."""
         return self._servers[server_id].disk.has_durably(index, term)
 
     def last_entry(self, server_id: ServerID) -> EntryID:
-        """Look at the end of the log."""
+        """Return the last entry on the server's disk."""
         return self._servers[server_id].disk.last_entry()
 
     def stored_own(self, leader_id: ServerID, index: int, term: int) -> None:
-        """Report an entry that a quorum has: it is committed, though nobody may know yet (§5.4.2).
+        """Report an entry of the leader's term as committed once a quorum has stored it (§5.4.2).
 
-        If a change of the members is under way, both majorities must have it.
+        The leader may not know this yet. During a membership change, the entry must be on a quorum
+        of both configurations.
         """
         node = self._servers[leader_id].node
         if node is None or node._core.state.role is not RaftState.LEADER:
@@ -70,7 +71,10 @@ class ServerWitness(Witness):
             self._invariants.replicated(EntryID(term, index))
 
     def wrong_members(self, server_id: ServerID, index: int) -> str:
-        """Compare with log and snapshots: the latest configuration there is in use (§4.1)."""
+        """Check that the server uses the latest configuration on its disk (§4.1).
+
+        Return a description of the mismatch, or an empty string if there is none.
+        """
         server = self._servers[server_id]
         if server.node is None:
             return ""
@@ -81,7 +85,8 @@ class ServerWitness(Witness):
         if used < latest:
             return f"uses the configuration of entry {used}, and has that of {latest}"
         if log is None:
-            # Or known to be committed by the others alone, or behind a spoiled entry until now.
+            # The entry may also be missing because it is known to be committed on other servers, or
+            # because it was dropped together with a corrupt entry.
             known = max(core.state.commit_index, server.disk.damaged_end().index)
             is_there = server.disk.covers(used) or used <= known
         else:
@@ -99,7 +104,7 @@ class ServerWitness(Witness):
         return max(there, default=NO_INDEX)
 
     def deleted(self, server_id: ServerID, logs: Sequence[Log]) -> None:
-        """Look for entries that a node has deleted on all disks."""
+        """Report deleted entries to the invariant checker, which looks for other copies."""
         own = self._servers[server_id].disk
         if own.covers(logs[-1].index):
             return  # compacted

@@ -1,8 +1,8 @@
-"""What may be done to a cluster without breaking more than the library promises to survive.
+"""Predicates that keep injected faults within what the library promises to survive.
 
-Single entries may be spoiled anywhere: such a server votes, and others lead. An emptied disk,
-whether its server is back or not, leaves one that must not vote until it is rebuilt. So disks are
-emptied only while those that are whole make a majority of every configuration that may be in force.
+Individual entries may be corrupted on any server, because that server can still vote for another. A
+server whose disk was wiped must not vote until it is rebuilt. A disk is therefore wiped only if the
+intact servers form a majority of every configuration that may be in effect.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raft.types import EMPTY_CONFIGURATION, NO_INDEX, Configuration, LogType, Se
 
 
 def is_lacking(server: SimServer) -> bool:
-    """Tell whether a server has lost more than single entries, or may have to give some back."""
+    """Return True if the server lost its disk or a snapshot, or has an uncommitted user restore."""
     disk = server.disk
     return bool(server.lost) or (
         disk.content.was_replaced or disk.lacks_snapshot() or disk.has_unsettled()
@@ -25,7 +25,7 @@ def is_lacking(server: SimServer) -> bool:
 
 
 def is_whole(server: SimServer) -> bool:
-    """Tell whether a server has all that it ever acknowledged, and may say so."""
+    """Return True if the server still has all the data it acknowledged, without corruption."""
     return (
         not is_lacking(server)
         and not server.disk.is_damaged()
@@ -34,12 +34,12 @@ def is_whole(server: SimServer) -> bool:
 
 
 def is_any_lacking(cluster: SimCluster) -> bool:
-    """Tell whether a server is to be rebuilt, or a user restore not known to be committed."""
+    """Return True if any server needs rebuilding or has an uncommitted user restore."""
     return any(is_lacking(server) for server in cluster.servers.values())
 
 
 def may_harm(cluster: SimCluster, victim: SimServer) -> bool:
-    """Tell whether one more server may be harmed: a majority of the others stays whole."""
+    """Return True if a majority of every possible configuration is intact without `victim`."""
     whole = [s.id for s in cluster.servers.values() if s is not victim and is_whole(s)]
     return all(
         sum(voter.id in whole for voter in configuration.voters()) * 2 > len(configuration.voters())
@@ -48,11 +48,12 @@ def may_harm(cluster: SimCluster, victim: SimServer) -> bool:
 
 
 def can_go_on(cluster: SimCluster, left: Collection[SimServer]) -> bool:
-    """Tell whether these servers can elect one of them, and so have all that is committed.
+    """Return True if the servers in `left` can elect a leader that has all committed entries.
 
-    It has a whole log, which ends no earlier than those of a majority. The others may have damaged
-    entries: they vote by where their logs once ended. Of two voters, though, a damaged one knows
-    that what the other lacks was never committed.
+    The leader needs an intact log that is at least as up to date as those of a majority. A voter
+    with corrupt entries votes according to where its log ended before the corruption. With only two
+    voters, the corrupt one can always vote, because an entry that the other lacks was never
+    committed.
     """
     there = {server.id: server for server in left if not is_lacking(server)}
     in_force = configurations(cluster)
@@ -84,12 +85,12 @@ def _would_vote(voter: SimServer, leader: SimServer, configuration: Configuratio
 
 
 def may_forget(cluster: SimCluster, victim: SimServer) -> bool:
-    """Tell whether everybody who may count on a server's vote knows by which directory it counts.
+    """Return True if disk-loss detection would catch `victim` restarting with an empty disk.
 
-    One that has neither counted on it nor heard of anybody who has takes an emptied directory for
-    that of a new cluster, and so does one that believes to be one of two: the limits of departure
-    21, emptied voters. Nor may there be strangers: a blank server rightly joins those that take it
-    for a member of theirs.
+    Every server that counts the victim as a voter must have an incarnation record for it, and must
+    know of more than two voters. Otherwise it would accept the empty data directory as that of a
+    new cluster. No second cluster may share the network, because an empty server would legitimately
+    join it.
     """
 
     def knows(content: Content) -> bool:
@@ -102,7 +103,7 @@ def may_forget(cluster: SimCluster, victim: SimServer) -> bool:
 
 
 def _has_heard_of(content: Content, voter: ServerID) -> bool:
-    """Tell whether a disk has a note on a voter, of the time since that one last got its vote."""
+    """Return True if the disk has an incarnation record from the voter's current membership."""
     notes = loads(content.values.get(NOTES_KEY, b"\x80"))
     since = next((note[2] for note in notes if note[0] == voter), None)
     return since is not None and all(
@@ -111,29 +112,32 @@ def _has_heard_of(content: Content, voter: ServerID) -> bool:
 
 
 def configurations(cluster: SimCluster) -> list[Configuration]:
-    """Return every configuration that may be in force, or come into force."""
+    """Return every configuration that may be in effect now or may take effect later."""
     committed_index = NO_INDEX
     found: list[tuple[int, Configuration]] = []
     for server in cluster.servers.values():
         if server.lost:
             continue
         if server.node is not None:
-            members = server.node._core.membership  # nobody is inside between switch points
+            members = server.node._core.membership  # no lock needed: only one task runs at a time
             committed_index = max(committed_index, members.committed_index)
             found.append((members.latest_index, members.latest))
             found.append((members.committed_index, members.committed))
         found.append(_latest_on_disk(server.disk.content))
-    # One that is older than a committed one is history.
+    # A configuration older than a committed one can never take effect again.
     return [configuration for index, configuration in found if index >= max(committed_index, 1)]
 
 
 def _latest_on_disk(content: Content) -> tuple[int, Configuration]:
-    """Return the latest configuration. A crash may leave an old log beside a leader's snapshot."""
+    """Return the latest configuration on a disk, with its index.
+
+    It may be in the snapshot, because a crash can leave a stale log next to an installed snapshot.
+    """
     return max(_on_disk(content), key=lambda each: each[0], default=(NO_INDEX, EMPTY_CONFIGURATION))
 
 
 def _on_disk(content: Content) -> Iterator[tuple[int, Configuration]]:
-    """Yield the configurations in the log, the latest first, and that of the newest snapshot."""
+    """Yield (index, configuration) from the log, newest first, then from the newest snapshot."""
     for log in sorted(content.logs.values(), key=lambda log: log.index, reverse=True):
         if log.type is LogType.CONFIGURATION and log.is_intact():
             yield log.index, decode_configuration(log.data)

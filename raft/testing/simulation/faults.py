@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated cluster, and how each fault is undone."""
+"""The basic network, disk and process faults, and the code that repairs them."""
 
 from __future__ import annotations
 
@@ -11,61 +11,65 @@ from raft.testing.simulation.fault_limits import can_go_on, may_forget, may_harm
 from raft.testing.simulation.runtime import SimRuntime, SimTask
 from raft.types import ServerID
 
-# A fault says False when there was nothing it could do.
+# A fault returns False if it could not be injected in the cluster's current state.
 Fault: TypeAlias = Callable[[], bool | None]
-Deck: TypeAlias = list[tuple[int, Fault]]  # with how often each is drawn
+Deck: TypeAlias = list[tuple[int, Fault]]  # (weight, fault) pairs to choose from at random
 
 _STORM_SECONDS = 3.0
-_ALIGNING_SECONDS = 0.8  # longer than anybody waits for a leader
-_LONGEST_PAUSE = 3.0  # seconds that all stand still
-_LONGEST_SUCCESSION = 3.0  # seconds that a paused leader is given to be succeeded
-_LONGEST_ABSENCE = 1.0  # seconds that it stays away then
+_ALIGNING_SECONDS = 0.8  # seconds; long enough for every election timer to expire
+_LONGEST_PAUSE = 3.0  # maximum seconds for which all processes are paused
+_LONGEST_SUCCESSION = 3.0  # seconds to wait for a paused leader to be replaced
+_LONGEST_ABSENCE = 1.0  # maximum seconds that a leader stays paused after it is replaced
 _SLOW_BEFORE = 20.0
-_LONGEST_SLOWNESS = 0.3  # seconds that messages are slow before
+_LONGEST_SLOWNESS = 0.3  # maximum seconds of slow network before the leader is paused
 _MOST_STUTTERS = 8
-_LONGEST_STUTTER = 0.6  # seconds that a held GIL stops a process: that must be survived
-_NEWEST = 3  # entries at the end of a log that a power cut may spoil
-_SHORT_BREAK = 0.4  # seconds; two power cuts may come before anybody leads
-_WILDEST = 2.0  # by which a clock may be too fast or too slow
-_BETWEEN_WRITES = 0.002  # seconds; the next write has hardly begun
-_SLOWEST_VOTE = 0.4  # seconds: the election timeout
-_LONGEST_STALL = 12.0  # seconds; six times as long as a slow clock takes for the timeout
-_HANGING_SNAPSHOT = 10.0  # seconds more, by a slow clock: until it has failed it is progress
-_LARGEST_JUMP = 86_400.0  # seconds by which the time of day jumps
+_LONGEST_STUTTER = 0.6  # maximum seconds of one pause that imitates a held GIL
+_NEWEST = 3  # number of entries at the end of the log that a power cut may corrupt
+_SHORT_BREAK = 0.4  # maximum seconds between two power cuts; often too short for an election
+_WILDEST = 2.0  # maximum factor by which a clock runs fast or slow
+_BETWEEN_WRITES = 0.002  # seconds; short enough that the next write has barely started
+_SLOWEST_VOTE = 0.4  # maximum extra seconds to write a vote; equals the election timeout
+# Seconds that a leader gets to step down when it cannot commit. This is six times the commit stall
+# timeout on the slowest clock.
+_LONGEST_STALL = 12.0
+# Extra seconds for a stalled leader to step down, because a snapshot transfer counts as progress
+# until it times out.
+_HANGING_SNAPSHOT = 10.0
+_LARGEST_JUMP = 86_400.0  # maximum jump of a wall clock, in seconds
 
 
 class Targets:
-    """Draws whom something happens to."""
+    """Chooses the servers that a fault affects."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
 
     def one(self) -> SimServer:
-        """Return any server that is not lost."""
+        """Return a random server that is not lost."""
         servers = [s for s in self._cluster.servers.values() if not s.lost]
         return servers[self._cluster.scheduler.pick(len(servers))]
 
     def some(self, count: int) -> list[SimServer]:
-        """Return so many of them, each another."""
+        """Return up to `count` distinct random servers that are not lost."""
         servers = [s for s in self._cluster.servers.values() if not s.lost]
         return self._cluster.scheduler.chance.sample(servers, min(count, len(servers)))
 
     def voters(self, leader: SimServer) -> list[SimServer]:
-        """Return the voters that a server knows, nobody where its node is gone."""
+        """Return the voters in the leader's configuration, or an empty list if it is down."""
         if leader.node is None:
             return []
         voters = leader.node.get_configuration().result().voters()
         return [self._cluster.servers[voter.id] for voter in voters]
 
     def bare_majority(self, leader: SimServer) -> list[SimServer]:
-        """Return a leader and as few other voters as it needs to commit."""
+        """Return the leader and just enough random voters to form a quorum."""
         voters = self.voters(leader)
         others = [voter for voter in voters if voter is not leader]
         count = min(len(voters) // 2, len(others))
         return [leader, *self._cluster.scheduler.chance.sample(others, count)]
 
     def leader(self) -> SimServer:
-        """Return the leader, or any server where there is none."""
+        """Return the leader, or a random server if there is no leader."""
         return self._cluster.leader() or self.one()
 
 
@@ -78,7 +82,7 @@ def cut_power(cluster: SimCluster) -> None:
 
 
 class Faults:
-    """A group of faults. They run on the nemesis' own task."""
+    """Base class for a group of related faults. The faults run on the nemesis task."""
 
     deck: Deck
 
@@ -87,14 +91,14 @@ class Faults:
         self._scheduler = cluster.scheduler
         self._targets = Targets(cluster)
         self._world = SimRuntime(cluster.scheduler, "world")
-        self.tasks: list[SimTask] = []  # that go on beside other faults
+        self.tasks: list[SimTask] = []  # background tasks that the nemesis joins at the end
 
     def repair(self) -> None:
-        """Undo nothing: it is over by itself, or for others to repair."""
+        """Undo this group's faults. The default does nothing."""
 
 
 class NetworkFaults(Faults):
-    """Messages do not arrive, or late, or twice."""
+    """Faults that drop, delay or duplicate messages."""
 
     def __init__(self, cluster: SimCluster) -> None:
         super().__init__(cluster)
@@ -113,7 +117,7 @@ class NetworkFaults(Faults):
         ]
 
     def repair(self) -> None:
-        """Let all messages through, once and in good time."""
+        """Restore normal message delivery."""
         self._network.heal()
         self._network.loss = self._network.duplication = 0.0
         self._network.slowness = self._network.snapshot_slowness = 1.0
@@ -126,53 +130,53 @@ class NetworkFaults(Faults):
         return sides
 
     def partition(self) -> None:
-        """Cut the cluster in two."""
+        """Partition the servers into two random groups."""
         self._network.partition(*self._sides())
 
     def isolate_leader(self) -> None:
-        """Cut the leader off."""
+        """Partition the leader from all other servers."""
         self._cluster.cut_off([self._targets.leader()])
 
     def bridge(self) -> None:
-        """Cut the cluster in two, but for one server that is heard by all."""
+        """Partition the cluster in two, leaving one server connected to both sides."""
         middle = self._targets.leader() if self._scheduler.pick(2) else self._targets.one()
         self._network.bridge(middle.address, *self._sides())
 
     def close_one_way(self) -> None:
-        """Let one server not be heard by another."""
+        """Block two links in one direction only. One of them starts at the leader."""
         self._network.close_way(self._targets.leader().address, self._targets.one().address)
         self._network.close_way(self._targets.one().address, self._targets.one().address)
 
     def cut_link(self) -> None:
-        """Cut the link between the leader and another; both reach the rest."""
+        """Block the link between the leader and one other server, in both directions."""
         one, other = self._targets.leader().address, self._targets.one().address
         self._network.close_way(one, other)
         self._network.close_way(other, one)
 
     def lose_messages(self) -> None:
-        """Lose and repeat some of all messages."""
+        """Drop and duplicate a random fraction of all messages."""
         self._network.loss = 0.2 * self._scheduler.chance.random()
         self._network.duplication = 0.3 * self._scheduler.chance.random()
 
     def slow_network(self) -> None:
-        """Let every message take longer."""
+        """Increase the latency of all messages."""
         self._network.slowness = 1.0 + 30.0 * self._scheduler.chance.random()
 
     def slow_snapshots(self) -> None:
-        """Let snapshots take as long to send as if they were large."""
+        """Slow down snapshot transfers to imitate large snapshots."""
         self._network.snapshot_slowness = 10.0 ** (3.0 * self._scheduler.chance.random())
 
     def throttle(self) -> None:
-        """Let little pass from one server, or all, in a second: heartbeats wait behind entries."""
+        """Limit the bandwidth of the leader or all servers, so heartbeats queue behind entries."""
         rate = 10.0 ** (2.5 + 2.0 * self._scheduler.chance.random())
         servers = list(self._cluster.servers.values())
         for server in servers if self._scheduler.pick(2) else [self._targets.leader()]:
             self._network.ways.rates[server.address] = rate
 
     def swallow_entries(self) -> bool:
-        """Let all that is large vanish behind the leader: heartbeats pass, and entries do not.
+        """Drop the leader's entries and snapshots, but deliver its heartbeats.
 
-        It must let go, unless there is nothing to commit, or it does so alone.
+        The leader must step down, unless it has nothing to commit or can commit on its own.
         """
         leader = self._cluster.leader()
         if leader is None or leader.node is None:
@@ -194,7 +198,7 @@ class NetworkFaults(Faults):
 
 
 class DiskFaults(Faults):
-    """Disks are slow, full, fail, forget and spoil what they hold."""
+    """Faults that make disks slow, full or failing, or that corrupt or erase their data."""
 
     def __init__(self, cluster: SimCluster, may_harm_now: Callable[[], bool]) -> None:
         super().__init__(cluster)
@@ -213,7 +217,7 @@ class DiskFaults(Faults):
         ]
 
     def repair(self) -> None:
-        """Let disks be fast and have room; what is lost, or has forgotten, is to be rebuilt."""
+        """Restore normal disk behavior, and mark wiped or rolled-back servers for rebuilding."""
         for server in self._cluster.servers.values():
             server.disk.slowness = 1.0
             server.disk.vote_seconds = 0.0
@@ -225,19 +229,20 @@ class DiskFaults(Faults):
             self._mend()
 
     def slow_disk(self) -> None:
-        """Let one disk take long for each write, up to stalls."""
+        """Slow down all writes on one disk, by a factor of up to 1,000."""
         self._targets.one().disk.slowness = 10.0 ** (3.0 * self._scheduler.chance.random())
 
     def slow_votes(self) -> None:
-        """Let each vote take up to an election timeout to be written, on all disks."""
+        """Delay writes of the vote record on all disks, by up to one election timeout."""
         seconds = _SLOWEST_VOTE * self._scheduler.chance.random()
         for server in self._cluster.servers.values():
             server.disk.vote_seconds = seconds
 
     def fail_disk(self) -> None:
-        """Let the next writes of one disk fail; often it tries for long before it says so.
+        """Fail the next one or two writes on a disk, often after a long delay.
 
-        Often it is that of a leader that hears no more than a majority: its own disk decides then.
+        The target is often a leader that can reach only a bare majority, so that a commit depends
+        on its own disk.
         """
         server = self._targets.leader() if self._scheduler.pick(2) else self._targets.one()
         if server.is_leader() and self._scheduler.pick(2):
@@ -247,25 +252,25 @@ class DiskFaults(Faults):
         server.disk.failures = 1 + self._scheduler.pick(2)
 
     def fill_disk(self) -> None:
-        """Let one disk have hardly any room."""
+        """Make the leader's disk report that it is almost full."""
         self._targets.leader().disk.is_full = True
 
     def _mend(self) -> None:
-        """Let all disks return again what they had, as nobody has it all who could lead.
+        """Undo all injected corruption, because no server that could lead has a complete log.
 
-        That is not for the library to save. What it deleted stays away.
+        The library does not promise to recover from that. Entries that it deleted stay deleted.
         """
         servers = self._cluster.servers.values()
         for server in servers:
             if server.disk.mend() and not server.disk.content.was_replaced:
                 if server.lost and sum(each.address == server.address for each in servers) > 1:
-                    continue  # another one has taken its place
+                    continue  # a replacement server now uses this address
                 server.crash()
                 server.lost = ""
                 server.start()
 
     def spoil(self) -> bool:
-        """Change an entry on a disk; often the server restarts, or a write fails next."""
+        """Corrupt a random entry on one disk, often followed by a restart or a failed write."""
         server = self._targets.one()
         indexes = list(server.disk.content.logs)
         if not indexes:
@@ -279,7 +284,7 @@ class DiskFaults(Faults):
         return True
 
     def spoil_all(self) -> None:
-        """Change an entry on each disk, mostly at different places, and cut the power often."""
+        """Corrupt a random entry on every disk, and restart all servers half of the time."""
         for server in self._cluster.servers.values():
             indexes = list(server.disk.content.logs)
             if indexes:
@@ -288,9 +293,9 @@ class DiskFaults(Faults):
             cut_power(self._cluster)
 
     def spoil_in_power_cut(self) -> bool:
-        """Cut the power of all, once or twice; one disk spoils some of the newest it has stored.
+        """Corrupt one of the newest entries on a disk, then restart all servers once or twice.
 
-        Nobody leads when that comes to light, so the server that lacks something is asked to vote.
+        There is no leader when the corruption is found, so the affected server is asked to vote.
         """
         server, chance = self._targets.one(), self._scheduler.chance.random
         newest = sorted(server.disk.content.logs)[-_NEWEST:]
@@ -303,7 +308,7 @@ class DiskFaults(Faults):
         return True
 
     def wipe(self) -> bool:
-        """Lose a disk with all that is on it, where enough others are whole."""
+        """Erase a server's disk and mark the server as lost, if enough others are intact."""
         server = self._targets.one()
         if not self._may_harm(server):
             return False
@@ -312,9 +317,10 @@ class DiskFaults(Faults):
         return True
 
     def come_back_empty(self) -> bool:
-        """Lose a disk; the server comes back over an empty one, and nobody is told (departure 21).
+        """Restart a member with an empty disk, to test disk-loss detection.
 
-        Often the others are cut off from each other then, so that its vote would decide.
+        The leader is often partitioned at the same time, so that this server's vote would be
+        decisive.
         """
         server = self._targets.one()
         if not self._may_harm(server) or not may_forget(self._cluster, server):
@@ -325,9 +331,9 @@ class DiskFaults(Faults):
         return True
 
     def lose_snapshots(self) -> bool:
-        """Lose all snapshots of a server, or the newest; most often of the leader.
+        """Delete the newest snapshot or all snapshots of a server, usually the leader.
 
-        Another server may need them soon.
+        A lagging follower may need them soon afterwards.
         """
         server = self._targets.leader() if self._scheduler.pick(3) else self._targets.one()
         if not server.disk.content.snapshots or not self._may_harm(server):
@@ -340,7 +346,7 @@ class DiskFaults(Faults):
 
 
 class ServerFaults(Faults):
-    """Processes crash, stop for a while, and have wrong clocks."""
+    """Faults that crash or pause processes, or skew their clocks."""
 
     def __init__(self, cluster: SimCluster) -> None:
         super().__init__(cluster)
@@ -366,7 +372,7 @@ class ServerFaults(Faults):
         ]
 
     def repair(self) -> None:
-        """Have all processes run."""
+        """Resume or restart all processes, and reset their clock rates."""
         self._storms_until = self._fragile_until = 0.0
         self._fragile.clear()
         self._scheduler.spread = 1.0
@@ -379,21 +385,21 @@ class ServerFaults(Faults):
         self._cluster.revive()
 
     def crash_one(self) -> None:
-        """Crash a server; often it comes back at once."""
+        """Crash a random server, and restart it immediately half of the time."""
         server = self._targets.one()
         server.crash()
         if self._scheduler.pick(2):
             server.start()
 
     def crash_leader(self) -> None:
-        """Crash the leader; sometimes it comes back at once."""
+        """Crash the leader, and restart it immediately one time in three."""
         server = self._targets.leader()
         server.crash()
         if not self._scheduler.pick(3):
             server.start()
 
     def crash_all(self) -> None:
-        """Cut the power of all servers, and give it back."""
+        """Crash and restart all servers, as in a power cut."""
         cut_power(self._cluster)
 
     def pause_one(self) -> None:
@@ -402,15 +408,15 @@ class ServerFaults(Faults):
         self._pause(server, 2.0 * self._scheduler.chance.random())
 
     def pause_all(self) -> None:
-        """Stop all processes for a while, as when the machine under them is suspended."""
+        """Pause all processes for the same time, as if their host were suspended."""
         seconds = _LONGEST_PAUSE * self._scheduler.chance.random()
         for server in self._cluster.servers.values():
             self._pause(server, seconds)
 
     def outlive_leader(self) -> bool:
-        """Stop the leader until another one leads: what it then believes is out of date.
+        """Pause the leader until another is elected, so that it resumes as a stale leader.
 
-        Often all messages are slow before, so that answers come while it is stopped.
+        The network is often slowed first, so that responses arrive during the pause.
         """
         leader, network = self._cluster.leader(), self._cluster.network
         if leader is None or leader.process is None:
@@ -430,7 +436,7 @@ class ServerFaults(Faults):
         return True
 
     def stutter(self) -> None:
-        """Stop a process again and again for a moment, as a held GIL does."""
+        """Pause the leader briefly several times, imitating a thread that holds the GIL."""
         server, chance = self._targets.leader(), self._scheduler.chance.random
         at = 0.0
         for _ in range(1 + self._scheduler.pick(_MOST_STUTTERS)):
@@ -445,7 +451,7 @@ class ServerFaults(Faults):
             self._scheduler.call_later(seconds, process.resume)
 
     def jump_clock(self) -> bool:
-        """Set a server's time of day; nothing may depend on it."""
+        """Move a server's wall clock by up to a day. Raft's behavior must not depend on it."""
         process = self._targets.one().process
         if process is None:
             return False
@@ -453,9 +459,9 @@ class ServerFaults(Faults):
         return True
 
     def run_clocks_wild(self) -> None:
-        """Let every server's clock run at its own speed, from half to twice the right one.
+        """Run each server's clock at a random rate between half and twice the normal rate.
 
-        Often that of the leader is the slowest: it believes for long that it leads.
+        The leader often gets the slowest clock, so it is late to notice that it was deposed.
         """
         for server in self._cluster.servers.values():
             server.run_clock(_WILDEST ** (2.0 * self._scheduler.chance.random() - 1.0))
@@ -463,7 +469,7 @@ class ServerFaults(Faults):
             self._targets.leader().run_clock(1.0 / _WILDEST)
 
     def fail_restores(self) -> bool:
-        """Let a state machine, or each, fail half way through the next snapshots."""
+        """Make the next one or two snapshot restores fail halfway, on one FSM or on all."""
         machines = [s.fsm for s in self._cluster.servers.values() if s.fsm is not None]
         if not machines:
             return False
@@ -473,14 +479,14 @@ class ServerFaults(Faults):
             fsm.fails_to_restore = 1 + self._scheduler.pick(2)
         return True
 
-    # ---- crashes at a certain moment ----
+    # ---- precisely timed crashes ----
 
     def crash_at_snapshots(self) -> None:
-        """For a while, crash many a server that has just made a snapshot durable."""
+        """For a few seconds, randomly crash servers right after they store a snapshot."""
         self._fragile_until = self._scheduler.now + 2 * _STORM_SECONDS
 
     def crash_at_next_snapshot(self, server: SimServer) -> None:
-        """Crash this server before it can do much with its next snapshot."""
+        """Crash `server` right after its next snapshot becomes durable."""
         self._fragile[server.id] = None
 
     def _on_snapshot(self, server: SimServer) -> None:
@@ -491,9 +497,10 @@ class ServerFaults(Faults):
             self._bounce(server, self._scheduler.chance.choice((_BETWEEN_WRITES, 0.02)), 1.0)
 
     def storm(self) -> None:
-        """For a while, crash each winner of an election, and many that vote: Figure 3.7, again and
-        again, and votes that are asked for twice. Often all who campaign do so at once, and what
-        is written takes as long as a message.
+        """For a few seconds, crash every election winner and many of the servers that vote.
+
+        This provokes the scenario of thesis Figure 3.7, and duplicate vote requests. Often all
+        candidates campaign at the same moment, and disk writes take as long as messages.
         """
         scheduler, network = self._scheduler, self._cluster.network
         network.slowness = 1.0 + 15.0 * scheduler.chance.random()
@@ -503,7 +510,7 @@ class ServerFaults(Faults):
         self._targets.leader().crash()
         if scheduler.pick(2):
             for server in self._cluster.servers.values():
-                self._pause(server, _ALIGNING_SECONDS)  # all wake up at once, and wait once more
+                self._pause(server, _ALIGNING_SECONDS)  # synchronize the election timers
         self._storms_until = scheduler.now + _STORM_SECONDS
         for _ in range(2):
             scheduler.sleep(_STORM_SECONDS / 2)
@@ -525,7 +532,10 @@ class ServerFaults(Faults):
             self._bounce(self._cluster.servers[server_id], 0.005, 0.02)
 
     def _bounce(self, server: SimServer, seconds: float, pause: float) -> None:
-        """Crash a server within so many seconds, and start it again; may be called on no task."""
+        """Schedule a crash within `seconds`, and a restart within `pause` seconds after it.
+
+        Does not block, so it can be called outside a task.
+        """
         chance, process = self._scheduler.chance.random, server.process
 
         def strike() -> None:

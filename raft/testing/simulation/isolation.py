@@ -1,7 +1,8 @@
-"""One server's trouble must stay its own: state machines hang, disks and memory have a size.
+"""Faults and trials for `--service` runs: one server's problem must not affect the others.
 
-`Troubles` strike beside all other faults, and the usual checks look at what comes of it.
-`ServiceTrials` strike a cluster that is otherwise well, and say what its clients are owed.
+`Troubles` slows down state machines and shrinks disks while other faults are active, and relies on
+the usual invariant checks. `ServiceTrials` injects such faults into an otherwise healthy cluster,
+and checks that clients are still served in time.
 """
 
 from __future__ import annotations
@@ -21,36 +22,36 @@ from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.sizes import KEPT_FREE, MIB, Volume
 
 _LOOK_PERIOD = 0.1  # seconds
-_SETTLING = 6.0  # seconds that a cluster gets to recover from earlier faults, before a trial
-_PROMPT = 1.5  # seconds for an answer, as long as the same server leads
-RECOVERY = 12.0  # seconds for an answer in any case: elections, handovers, making room
-_WATCHED = 6.0  # seconds for which service must last
-_SLOW_COMMAND = 1.0  # seconds; clients send more than one command in that time
-_SLOW_MEMBER = 100.0  # times as long as usual for each write: a quarter of a second
-_HANGING_DISK = 2000.0  # the same: five seconds
+_SETTLING = 6.0  # seconds for the cluster to recover from earlier faults before a trial
+_PROMPT = 1.5  # seconds allowed for a response while the leader does not change
+RECOVERY = 12.0  # seconds allowed for a response, including elections and log compaction
+_WATCHED = 6.0  # seconds for which a trial checks that clients are served
+_SLOW_COMMAND = 1.0  # seconds to apply one command; slower than clients send them
+_SLOW_MEMBER = 100.0  # disk slowdown factor: about a quarter of a second per write
+_HANGING_DISK = 2000.0  # disk slowdown factor: about five seconds per write
 _LARGE_VALUE = 4 * MIB
 _LARGE_STATE = 400 * MIB
-_SLOW_SNAPSHOT = 4.0  # times as long as usual: four seconds for a large state
+_SLOW_SNAPSHOT = 4.0  # transfer slowdown factor: about four seconds for a large state
 _WRITERS = 2
-_WRITERS_PAUSE = 0.05  # seconds; together they write more than 100 MiB a second
+_WRITERS_PAUSE = 0.05  # seconds between writes; the writers total over 100 MiB per second
 
 
 def delay(servers: Sequence[SimServer], seconds: float) -> None:
-    """Let state machines take so long for each command, view and restore, until a restart."""
+    """Delay every apply, snapshot and restore by `seconds` until the servers restart."""
     for server in servers:
         if server.fsm is not None:
             server.fsm.delay = seconds
 
 
 class Troubles(Faults):
-    """Faults that last until the next repair."""
+    """Faults that slow down state machines or limit disk space until the next repair."""
 
     def __init__(self, cluster: SimCluster) -> None:
         super().__init__(cluster)
         self.deck = [(6, self.delay_machine), (2, self.delay_all_machines), (4, self.shrink_disk)]
 
     def repair(self) -> None:
-        """Let state machines be fast and small, and disks have room for everything."""
+        """Remove the FSM delays, the snapshot padding and the disk size limits."""
         for server in self._cluster.servers.values():
             server.disk.volume = None
             if server.fsm is not None:
@@ -60,16 +61,16 @@ class Troubles(Faults):
         return math.inf if self._scheduler.pick(2) else self._scheduler.chance.random()
 
     def delay_machine(self) -> None:
-        """Let one state machine hang, or be slow."""
+        """Make one state machine hang or run slowly."""
         server = self._targets.leader() if self._scheduler.pick(2) else self._targets.one()
         delay([server], self._draw_delay())
 
     def delay_all_machines(self) -> None:
-        """Let all state machines hang, or be slow."""
+        """Make all state machines hang or run slowly."""
         delay(self._cluster.up(), self._draw_delay())
 
     def shrink_disk(self) -> None:
-        """Leave one disk, or each, room for a few seconds of commands at most."""
+        """Leave the leader's disk, or every disk, space for at most a few seconds of commands."""
         servers = self._cluster.up() if self._scheduler.pick(2) else [self._targets.leader()]
         for server in servers:
             is_small = self._scheduler.pick(2) > 0
@@ -78,24 +79,24 @@ class Troubles(Faults):
 
 
 class Callers(Faults):
-    """Trials whose clients use the node of their own host, and expect service from it.
+    """Base class for trials that send client requests to specific servers.
 
-    They run on the nemesis' own task, and fail the run if clients do not get what they are owed.
+    The trials run on the nemesis task, and fail the run if a request is not served in time.
     """
 
-    _name = b"s"  # begins their commands
+    _name = b"s"  # prefix of the commands that these trials send
 
     def __init__(
         self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
     ) -> None:
-        """Take the parts of a run, and what undoes every fault."""
+        """`repair` is a callback that undoes all faults."""
         super().__init__(cluster)
         self._operations = operations
         self._repair = repair
         self._numbers = itertools.count(1)
 
     def write(self, server: SimServer, size: int = 0) -> bool:
-        """Send a command with so many bytes more; tell whether it was answered promptly."""
+        """Send a command padded with `size` bytes. Return True if it succeeded in time."""
         command = b"%s-%d" % (self._name, next(self._numbers))
         _, answer = server.call(
             lambda node: node.call(command, _PROMPT, extensions=bytes(size)), 2 * _PROMPT
@@ -103,7 +104,7 @@ class Callers(Faults):
         return isinstance(answer, int)
 
     def read(self, server: SimServer) -> bool:
-        """Tell whether a consistent read is answered promptly."""
+        """Return True if a linearizable read on `server` succeeds in time."""
 
         def read(node: Raft) -> int:
             return node.read_barrier(_PROMPT).result(_PROMPT)
@@ -111,7 +112,7 @@ class Callers(Faults):
         return isinstance(server.call(read, 2 * _PROMPT)[1], int)
 
     def expect_service(self, servers: Sequence[SimServer], seconds: float, why: str) -> None:
-        """Read and write on each server for a while: only a change of the leader may delay that."""
+        """Read and write on each server for `seconds`. Only a leader change may delay a request."""
         cluster, until = self._cluster, self._scheduler.now + seconds
         requests: dict[str, Callable[[SimServer], bool]] = {
             "a read": self.read,
@@ -131,7 +132,7 @@ class Callers(Faults):
 
     @contextmanager
     def writing(self, servers: Sequence[SimServer]) -> Iterator[None]:
-        """Have large values written on these servers meanwhile."""
+        """Write large values to `servers` in the background for the duration of the block."""
         is_over = False
 
         def run() -> None:
@@ -147,7 +148,10 @@ class Callers(Faults):
             is_over = True
 
     def _settle(self) -> list[SimServer]:
-        """Repair everything; return the members, the leader first, or nobody if one is not well."""
+        """Repair all faults and wait until every member is healthy.
+
+        Return the members with the leader first, or an empty list if the cluster does not recover.
+        """
         self._repair()
         until = self._scheduler.now + _SETTLING
         while self._scheduler.now < until and not is_any_lacking(self._cluster):
@@ -173,7 +177,7 @@ class Callers(Faults):
         return servers[self._scheduler.pick(len(servers))]
 
     def _dispensable(self, members: list[SimServer]) -> list[SimServer]:
-        """Return the members of which the others can do without any one."""
+        """Return each member whose loss would leave the others able to elect a leader."""
         cluster = self._cluster
         return [s for s in members if can_go_on(cluster, [m for m in members if m is not s])]
 
@@ -183,7 +187,7 @@ def _follows(server: SimServer, leader: SimServer) -> bool:
 
 
 class ServiceTrials(Callers):
-    """Trials of state machines that are late, of small disks, and of slow snapshots."""
+    """Trials that check availability with slow state machines, small disks and slow snapshots."""
 
     def __init__(
         self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
@@ -201,7 +205,7 @@ class ServiceTrials(Callers):
     # ---- state machines ----
 
     def serve_beside_late_machine(self) -> bool:
-        """Let one state machine hang or be slow: the others serve, and one of them leads."""
+        """Stall or slow one FSM, and check that the other servers serve and one of them leads."""
         members = self._settle()
         if len(members) < 2:
             return False
@@ -219,7 +223,7 @@ class ServiceTrials(Callers):
         return True
 
     def lead_with_late_machines(self) -> bool:
-        """Let all state machines hang or be slow: there is a leader, and it stays the same."""
+        """Stall or slow all FSMs, and check that the cluster keeps a stable leader."""
         members, cluster = self._settle(), self._cluster
         if len(members) < 2:
             return False
@@ -241,9 +245,9 @@ class ServiceTrials(Callers):
     # ---- disks and memory ----
 
     def serve_with_small_disks(self) -> bool:
-        """Write more than the disks hold: writes go on, and each server makes room by itself.
+        """Write more than the disks can hold, and check that each server frees space by itself.
 
-        One follower may be late meanwhile, by its disk or by its state machine.
+        One follower may lag during the trial because of a slow disk or a stalled FSM.
         """
         members, cluster = self._settle(), self._cluster
         if not members:
@@ -255,7 +259,7 @@ class ServiceTrials(Callers):
         for server in members:
             used = server.disk.used(has_small_state=is_small)
             own = max(size, used + KEPT_FREE)
-            # Entries that no snapshot covers can go only after a snapshot, so that must fit.
+            # Compacting the uncovered entries requires a new snapshot, so leave space for one.
             logs = server.disk.content.logs.values()
             covered = sum(log.size() for log in logs if server.disk.covers(log.index))
             is_hopeless = not is_small and used - covered + state + KEPT_FREE > own
@@ -285,12 +289,13 @@ class ServiceTrials(Callers):
         self._cluster.wait_for(partial(self.write, server), RECOVERY, what)
 
     def bound_memory(self) -> bool:
-        """Let the leader's disk hang while the others commit: its memory stays bounded."""
+        """Stall the leader's disk while followers commit, and check that its memory is bounded."""
         members = self._settle()
         if len(members) < 3 or (node := members[0].node) is None:
             return False
         leader, config = members[0], members[0].config
-        # The newest entries, those without an answer, and as many that wait for the disk.
+        # The limit covers the recent-entry cache, the pending commands, and the same amount again
+        # for entries that are queued for the disk.
         most = config.recent_log_bytes + 2 * (config.max_pending_bytes + config.max_command_bytes)
         leader.disk.slowness = _HANGING_DISK
         with self.writing(members), self.writing(members):
@@ -302,13 +307,13 @@ class ServiceTrials(Callers):
                         f"memory: {leader} holds {held // MIB} MiB of entries while its disk hangs"
                     )
         leader.disk.slowness = 1.0
-        leader.crash()  # the write under way would outlast the repair
+        leader.crash()  # the write in progress would still be stalled after the repair
         return True
 
-    # ---- snapshots that take their time ----
+    # ---- slow snapshots ----
 
     def serve_while_backup_comes(self) -> bool:
-        """Begin a restore whose backup does not come for a while: reads and writes go on."""
+        """Start a user restore from a slow reader, and check that reads and writes continue."""
         members = self._settle()
         if not members:
             return False
@@ -319,7 +324,7 @@ class ServiceTrials(Callers):
         return ask is not None
 
     def catch_up_with_large_state(self) -> bool:
-        """Have a follower need a large snapshot while large values are written: it catches up."""
+        """Check that a follower catches up from a large snapshot under heavy write load."""
         members, cluster = self._settle(), self._cluster
         dispensable = [server for server in self._dispensable(members) if server is not members[0]]
         if not dispensable:

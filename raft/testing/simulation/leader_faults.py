@@ -1,4 +1,4 @@
-"""Faults that take a leader from its cluster at a bad moment, until the others have another one."""
+"""Faults that remove the leader at a critical moment, so that another server takes over."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from raft.testing.simulation.faults import Faults, ServerFaults
 from raft.testing.simulation.operations import Action, Operations
 from raft.types import EntryID
 
-_LONGEST_SUCCESSION = 3.0  # seconds that the others are given to elect somebody
-_LONGEST_STORING = 1.0  # seconds that a leader is given to store what it is to restore
-_LONGEST_SHOW = 0.2  # seconds that an uncommitted restore is there before its leader is lost
-_MOST_BARRIERS = 6  # that a leader appends in vain
+_LONGEST_SUCCESSION = 3.0  # seconds to wait for the other servers to elect a leader
+_LONGEST_STORING = 1.0  # seconds to wait for a snapshot or an entry to be stored
+_LONGEST_SHOW = 0.2  # maximum seconds between storing uncommitted data and losing the leader
+_MOST_BARRIERS = 6  # barrier entries submitted to extend the leader's log
 _LONGEST_ANSWER = 3.0
-_LONGEST_DELUSION = 1.0  # seconds that a leader believes to lead beside another one
-_FAST, _SLOW = 2.0, 0.2  # speeds of clocks
+_LONGEST_DELUSION = 1.0  # maximum seconds that a stale leader coexists with its successor
+_FAST, _SLOW = 2.0, 0.2  # clock rate multipliers
 _LONGEST_LEASE = 0.4  # seconds
-_HASTE = 0.1  # seconds; a timeout that is shorter than what was promised before
-_LATE = 0.15  # seconds; less than a lease
-_LOOK_PERIOD = 0.02  # seconds between two looks
+_HASTE = 0.1  # election timeout in seconds; shorter than the earlier lease promise
+_LATE = 0.15  # extra message latency in seconds; shorter than a lease
+_LOOK_PERIOD = 0.02  # seconds between checks of a condition
 
 
 class Succession(Faults):
-    """What it takes to have others lead: parts of faults."""
+    """Base class with helpers for faults that force a leader change."""
 
     def __init__(self, cluster: SimCluster, operations: Operations) -> None:
         super().__init__(cluster)
         self._operations = operations
 
     def _ask_soon(self, server: SimServer, action: Action) -> None:
-        """Ask a node for something, without waiting."""
+        """Run `action` on the server's node in the background."""
 
         def ask() -> None:
             server.call(action, _LONGEST_ANSWER)
@@ -40,7 +40,7 @@ class Succession(Faults):
         self._world.spawn("nemesis-ask", ask)
 
     def _minority(self, leader: SimServer) -> list[SimServer]:
-        """Draw who shares a leader's fate: too few to elect anybody."""
+        """Return the leader and random other voters, too few to elect a leader by themselves."""
         voters = self._targets.voters(leader)
         others = [voter for voter in voters if voter is not leader]
         most = max(1, (len(voters) - 1) // 2)
@@ -51,7 +51,7 @@ class Succession(Faults):
         return [server for server in self._cluster.servers.values() if server not in side]
 
     def _lose(self, side: list[SimServer]) -> None:
-        """Cut these off, or crash them."""
+        """Either partition or crash the servers in `side`, chosen at random."""
         if self._scheduler.pick(2):
             self._cluster.cut_off(side)
             return
@@ -59,7 +59,7 @@ class Succession(Faults):
             server.crash()
 
     def _bring_back(self, side: list[SimServer]) -> None:
-        """Have them run, often from the start, and sometimes heard again."""
+        """Bring the servers in `side` back up, randomly restarting them and healing the network."""
         if self._scheduler.pick(2):
             for server in side:
                 server.crash()
@@ -79,7 +79,7 @@ class Succession(Faults):
 
 
 class Successions(Succession):
-    """Each is one fault, so that nothing else strikes before it is over."""
+    """Multi-step leader faults. The nemesis injects no other fault until one has finished."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Successions(Succession):
         *,
         is_forgetful: bool = False,
     ) -> None:
-        """Take the parts of a run; only in one that `is_forgetful` disks are lost with leaders."""
+        """`is_forgetful` enables the fault that wipes a voter's disk during a leader change."""
         super().__init__(cluster, operations)
         self._servers = servers
         self.deck = [
@@ -104,10 +104,11 @@ class Successions(Succession):
             self.deck.append((6, self.forget_what_counted))
 
     def restore_in_vain(self) -> bool:
-        """Lose a leader between a user's restore and its commit, as often with those who have it.
+        """Remove the leader after it stores a user restore but before the restore commits.
 
-        Either it is cut off before, or what it restores takes long to send, so that the others
-        hear it lead while they do not have that. Afterwards who was lost may start once more.
+        Followers that already have the snapshot are often removed too. The majority never receives
+        it, because the leader is partitioned or the transfer is dropped or slow. The removed
+        servers return afterwards, sometimes with a restart.
         """
         leader, chance = self._cluster.leader(), self._scheduler.chance.random
         plan = self._operations.plan_restore
@@ -115,7 +116,7 @@ class Successions(Succession):
         if leader is None or restore is None:
             return False
         side = self._minority(leader)
-        if len(side) > 1:  # the others hear it lead, and do not get what it sends
+        if len(side) > 1:  # the majority gets the leader's heartbeats, but not its snapshot
             ways = self._cluster.network.ways
             for other in self._others(side):
                 ways.swallowing[leader.address, other.address] = None
@@ -135,11 +136,11 @@ class Successions(Succession):
         return True
 
     def outdate_leader(self) -> bool:
-        """Cut a leader off while it appends what nobody else gets, and compact the others' logs.
+        """Partition the leader while it appends entries, and compact the other servers' logs.
 
-        It needs a snapshot then that ends where it has entries of its own. That may come twice, the
-        second time late, or fail to be restored at first; and often a server that has stored one
-        crashes before the log is dropped.
+        The old leader then needs a snapshot that overlaps its own conflicting entries. The snapshot
+        may arrive twice or fail to restore at first, and the server often crashes between storing
+        the snapshot and discarding its log.
         """
         leader, network = self._cluster.leader(), self._cluster.network
         if leader is None:
@@ -164,9 +165,9 @@ class Successions(Succession):
         return True
 
     def delude_leader(self) -> bool:
-        """Let all to a leader with a slow clock come late, and the others have fast ones.
+        """Slow the leader's clock and delay messages to it, while the other clocks run fast.
 
-        They have another leader before it hears what they have answered to it as followers.
+        The followers elect a new leader before their earlier responses reach the old one.
         """
         leader, chance = self._cluster.leader(), self._scheduler.chance.random
         if leader is None:
@@ -181,9 +182,9 @@ class Successions(Succession):
         return True
 
     def lose_needed_snapshots(self) -> bool:
-        """Have a leader lose its snapshots while somebody needs one: it must take another.
+        """Delete the leader's snapshots while a follower needs one, so it must take a new one.
 
-        Nobody else does, where nobody takes any without being asked.
+        In runs without automatic snapshots, the follower cannot catch up in any other way.
         """
         leader = self._cluster.leader()
         if leader is None or not self._operations.is_quiet() or not may_harm(self._cluster, leader):
@@ -193,7 +194,8 @@ class Successions(Succession):
         self._cluster.cut_off([laggard])
         for _ in range(_MOST_BARRIERS):
             self._ask_soon(leader, lambda node: node.barrier(1.0).result(1.0))
-        # Until it knows that the other does not answer, it keeps what that needs.
+        # The leader retains the entries that a follower needs until it finds the follower
+        # unreachable.
         self._wait(lambda: _misses(leader, laggard), _LONGEST_SUCCESSION)
         self._operations.compact(leader)
         self._wait(lambda: _lacks_what_follows(leader, laggard), _LONGEST_STORING)
@@ -202,9 +204,10 @@ class Successions(Succession):
         return True
 
     def break_promises(self) -> bool:
-        """Cut a leader off, and restart all others with shorter timeouts.
+        """Partition the leader, and restart all other servers with shorter timeouts.
 
-        They could elect another one while it still counts on what they promised before.
+        If they forgot their lease promises, they would elect a new leader while the old lease is
+        valid.
         """
         leader = self._cluster.leader()
         if leader is None:
@@ -213,14 +216,14 @@ class Successions(Succession):
         self._cluster.cut_off([leader])
         for server in others:
             _restart(server, _HASTE)
-            self._scheduler.sleep(_LOOK_PERIOD)  # it asks those that run who the voters are
+            self._scheduler.sleep(_LOOK_PERIOD)  # a starting node asks running peers for the voters
         self._scheduler.sleep(_LONGEST_LEASE)
         for server in others:
             _restart(server, server.config.heartbeat_timeout)
         return True
 
     def succeed_unheard(self) -> bool:
-        """Have a leader hand over that hears everything late, also that another one leads."""
+        """Transfer leadership while messages to the old leader, and so the outcome, are delayed."""
         leader, lag = self._cluster.leader(), self._cluster.network.ways.lag
         if leader is None:
             return False
@@ -232,9 +235,10 @@ class Successions(Succession):
         return True
 
     def forget_what_counted(self) -> bool:
-        """Have a majority store entries, and leave one of it with those who lack them: emptied.
+        """Store entries on a bare majority, then wipe one of its servers and partition the rest.
 
-        Those and the emptied one are a majority, too. They must elect nobody (departure 21).
+        The wiped server and the servers that lack the entries also form a majority. Disk-loss
+        detection must prevent them from electing a leader.
         """
         leader, cluster = self._cluster.leader(), self._cluster
         if leader is None or leader.node is None or not self._operations.is_quiet():
@@ -259,7 +263,7 @@ class Successions(Succession):
 
 
 def _restart(server: SimServer, timeout: float) -> None:
-    """Crash a server, and start it with a heartbeat and election timeout of so many seconds."""
+    """Restart a server with its heartbeat and election timeouts set to `timeout` seconds."""
     usual = server.config
     server.config = replace(
         usual,
@@ -273,28 +277,28 @@ def _restart(server: SimServer, timeout: float) -> None:
 
 
 def _misses(leader: SimServer, other: SimServer) -> bool:
-    """Tell whether a leader knows that another server does not answer."""
+    """Return True if the leader has recorded failed requests to `other`."""
     peers = leader.node.peers() if leader.node is not None else ()
     return any(peer.failures for peer in peers if peer.id == other.id)
 
 
 def _lacks_what_follows(leader: SimServer, laggard: SimServer) -> bool:
-    """Tell whether a leader can bring a server up by a snapshot alone."""
+    """Return True if `laggard` is so far behind that the leader must send it a snapshot."""
     content = leader.disk.content
     first = min(content.logs, default=leader.disk.last_entry().index + 1)
     return bool(content.snapshots) and first > laggard.disk.last_entry().index + 1
 
 
 def _holds_what(leader: SimServer, other: SimServer) -> bool:
-    """Tell whether a server has the snapshot that a leader was given."""
+    """Return True if `other` has the leader's uncommitted user restore, or there is none."""
     ends = [(m.term, m.index) for m, _ in other.disk.content.snapshots.values() if m.unsettled]
     given = [(m.term, m.index) for m, _ in leader.disk.content.snapshots.values() if m.unsettled]
     return not given or given[0] in ends or other.disk.last_entry() >= EntryID(*given[0])
 
 
 def _has_committed(server: SimServer) -> bool:
-    """Tell whether a leader has committed an entry of its own term."""
+    """Return True if the leader has committed an entry of its own term, or is down."""
     if server.node is None:
-        return True  # it is gone
+        return True  # the server crashed, so stop waiting
     log = server.disk.content.logs.get(server.node.commit_index())
     return log is not None and log.term == server.node.current_term()

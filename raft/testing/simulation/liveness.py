@@ -1,4 +1,4 @@
-"""Trials: nothing else is wrong for a while, and something must happen in time all the same."""
+"""Liveness trials: repair all faults, inject one, and require progress within a deadline."""
 
 from __future__ import annotations
 
@@ -12,29 +12,31 @@ from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import SimulationError
 from raft.types import NO_INDEX, NO_TERM
 
-_LED_WHILE_FULL = 10  # election timeouts that a leader with a full disk has led when it hands over
-_PATIENCE = 10  # heartbeat timeouts after which a server believes a leader that it does not know
-_ECHO = 8.0  # seconds after which a heartbeat of a leader that is gone may still arrive
-_ELECTIONS = 10  # each takes up to twice the election timeout
-_CONTESTED = 40  # without pre-votes: who cannot win, as it has old members, raises the term
-_LONGEST_GAP = 8  # election timeouts without service, once there was some
-_CALM_SECONDS = 10.0  # in which service goes on
-_SLOW_SNAPSHOT = 2.0  # seconds that one takes to be sent; meanwhile the next is taken
-_LOST_SNAPSHOT = 5.0  # seconds after which it is noticed that one was sent into nothing
-_ENTRIES_ALONE = 20  # after which a lone voter takes another snapshot
-_SLOW_WRITES = 40.0  # how many times as long they take: a tenth of a second
-_LONGEST_CHORE = 12.0  # seconds that a leader has for what it does beside its clients
+_LED_WHILE_FULL = 10  # election timeouts before a leader with a full disk transfers leadership
+_PATIENCE = 10  # heartbeat timeouts until a server accepts a leader outside its configuration
+_ECHO = 8.0  # maximum seconds that a crashed leader's heartbeat can remain in flight
+_ELECTIONS = 10  # elections allowed, each taking up to twice the election timeout
+# Elections allowed when pre-vote is disabled. A server with an outdated configuration cannot win,
+# but disrupts the others by raising the term.
+_CONTESTED = 40
+_LONGEST_GAP = 8  # maximum election timeouts without a commit, after service has resumed
+_CALM_SECONDS = 10.0  # seconds for which the cluster must keep committing
+_SLOW_SNAPSHOT = 2.0  # seconds per snapshot transfer; long enough for the next snapshot to be taken
+_LOST_SNAPSHOT = 5.0  # seconds until a sender notices that a snapshot transfer was lost
+_ENTRIES_ALONE = 20  # snapshot threshold, in entries, for a single-voter cluster
+_SLOW_WRITES = 40.0  # disk slowdown factor: about a tenth of a second per write
+_LONGEST_CHORE = 12.0  # seconds that a busy leader gets to compact its log or update a follower
 _WRITE_SECONDS = 1.0
 _LOOK_PERIOD = 0.1
 
 
 class Trials(Faults):
-    """Runs on the nemesis' own task, and fails the run if the time is over."""
+    """Liveness trials, which run on the nemesis task and fail the run after a deadline."""
 
     def __init__(
         self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
     ) -> None:
-        """Take the parts of a run, and what undoes every fault."""
+        """`repair` is a callback that undoes all faults."""
         super().__init__(cluster)
         self._operations = operations
         self._repair = repair
@@ -44,18 +46,18 @@ class Trials(Faults):
             (2, self.compact_slowly),
         ]
 
-    # ---- service ----
+    # ---- availability ----
 
     def do_without_some(self) -> bool:
-        """Crash as many servers as the others can do without; a leader of those must commit.
+        """Crash as many servers as the cluster can tolerate, and check that the rest can commit.
 
-        Often the disk of one that is left is full: then another one has to lead, and to go on.
+        One survivor's disk is often full. Another survivor must then lead and keep committing.
         """
         self._repair()
         cluster, scheduler = self._cluster, self._scheduler
         left = cluster.up()
         drawn = scheduler.chance.sample(left, len(left))
-        # Servers that were removed may run on, and say what they know.
+        # Sometimes crash only voters, so removed servers keep running with outdated configurations.
         for server in drawn if scheduler.pick(2) else filter(self._has_vote, drawn):
             others = [each for each in left if each is not server]
             if can_go_on(cluster, others):
@@ -75,7 +77,7 @@ class Trials(Faults):
         seconds = _PATIENCE * config.heartbeat_timeout + 2 * elections * timeout
         seconds += _ECHO
         if is_any_full:
-            seconds += _LED_WHILE_FULL * timeout  # it may be elected first, and hands over then
+            seconds += _LED_WHILE_FULL * timeout  # the full server may be elected first
         cluster.wait_for(self.commits, seconds, f"a leader that commits among {names}")
         calm_until = scheduler.now + (_CALM_SECONDS if is_any_full else 0.0)
         while scheduler.now < calm_until:
@@ -87,7 +89,7 @@ class Trials(Faults):
         return any(each.has_vote(server.id) for each in configurations(self._cluster))
 
     def commits(self) -> bool:
-        """Tell whether a leader takes an entry, and commits it; one with room on its disk."""
+        """Return True if a leader whose disk is not full commits a test entry."""
 
         def write(node: Raft) -> None:
             node.barrier(_WRITE_SECONDS).result(_WRITE_SECONDS)
@@ -95,16 +97,16 @@ class Trials(Faults):
         leader = self._cluster.leader()
         if leader is None:
             return False
-        # Also where the disk is full: a server looks at that when somebody writes.
+        # Write even if the disk is full, because a server checks its disk space only on a write.
         has_committed = leader.call(write, 2 * _WRITE_SECONDS) == (True, None)
         return has_committed and not leader.disk.is_full
 
-    # ---- chores of a leader that has much to do ----
+    # ---- background work of a busy leader ----
 
     def catch_up_slowly(self) -> bool:
-        """Have a server need a snapshot that takes long to be sent, and then what comes behind it.
+        """Check that a follower catches up through a slow snapshot and the entries after it.
 
-        Meanwhile the leader takes snapshots again and again.
+        The leader keeps taking new snapshots during the transfer.
         """
         self._repair()
         cluster, leader = self._cluster, self._cluster.leader()
@@ -123,12 +125,13 @@ class Trials(Faults):
         def has_caught_up() -> bool:
             return laggard.disk.has_durably(end, NO_TERM) and bool(laggard.disk.content.logs)
 
-        # The first snapshot may have left before the network was whole. The next one is longer.
+        # Allow time for a first transfer that started before the partition healed, and for a
+        # second, larger snapshot.
         seconds = _LONGEST_CHORE + 2 * _LOST_SNAPSHOT
         return self._expect(leader, has_caught_up, f"{laggard} to catch up with {leader}", seconds)
 
     def compact_slowly(self) -> bool:
-        """Let a leader's disk be slow while clients write: it must find time to compact its log."""
+        """Check that a leader with a slow disk compacts its log while clients keep writing."""
         self._repair()
         leader = self._cluster.leader()
         if leader is None or not self._operations.is_quiet():
@@ -138,14 +141,14 @@ class Trials(Faults):
             s.disk.last_entry().index <= first + 1 or s.disk.has_unsettled()
             for s in self._others(leader)
         ):
-            return False  # it keeps what they need
+            return False  # the leader retains entries that a follower still needs
         if leader.node is None or leader.node.applied_index() <= first:
-            return False  # it has just started, and has nothing to take a snapshot of
+            return False  # the leader has just started, and has nothing to snapshot
         leader.disk.slowness = _SLOW_WRITES
-        # Without another voter it keeps what follows the snapshot before the newest one.
+        # A sole voter retains the entries after its second-newest snapshot.
         is_alone = not leader.node.get_configuration().result().has_other_voter(leader.id)
         self._operations.compact(leader, threshold=_ENTRIES_ALONE if is_alone else None)
-        # So it needs two snapshots, and between them that many commands of slow clients.
+        # A sole voter needs two snapshots, and slow clients must reach the threshold between them.
         seconds = 2 * _LONGEST_CHORE if is_alone else _LONGEST_CHORE
 
         def has_compacted() -> bool:
@@ -168,7 +171,10 @@ class Trials(Faults):
         what: str,
         seconds: float = _LONGEST_CHORE,
     ) -> bool:
-        """Wait for something, as long as the same server leads; tell whether it came."""
+        """Wait until `predicate` holds and return True, or return False if `leader` is deposed.
+
+        Raises `SimulationError` if neither happens within `seconds`.
+        """
         scheduler, term = self._scheduler, leader.last_led
         until = scheduler.now + seconds
         while not predicate():

@@ -1,7 +1,8 @@
-"""State machines of the simulation: they know which restore of a user's their state goes back to.
+"""The simulation's state machines, which record commands and track user restores.
 
-A user restore replaces the state of the whole cluster, so what clients may conclude from their
-commands depends on it. Each restore has a mark of its own, kept in the state and in its snapshots.
+A user restore replaces the state of the whole cluster, so it changes which earlier commands a
+client can expect to see. Each restore has a unique tag, called its mark, that is kept in the state
+and in every snapshot of it.
 """
 
 from __future__ import annotations
@@ -18,46 +19,49 @@ from raft.testing.fsm import BatchingRecordingFSM, RecordingFSM
 from raft.types import NO_INDEX, Log
 
 NO_MARK = b""
-"""The mark of a state that no user has restored."""
+"""The mark of a state that does not descend from any user restore."""
 
 FATAL_MARK = b"fatal"
-"""The mark of a backup that ends each process that restores it."""
+"""The mark of a backup that crashes every process that restores it."""
 
 _READ_BYTES = 4096
-_DELAY_STEP = 0.1  # seconds between two looks whether a state machine goes on
-# The scenario's commands that the state machine answers with an exception: one in ten.
+_DELAY_STEP = 0.1  # seconds between checks of whether the injected delay has ended
+# Matches the one in ten client commands for which the state machine raises an exception.
 _REFUSED = re.compile(rb"[cd]\d+-\d*7")
 
 
 class CommandRefusedError(Exception):
-    """The answer to a command that this state machine takes in, and raises on."""
+    """Raised by the simulated FSM after it records a command, to test exceptions as results."""
 
 
 class Program(NamedTuple):
-    """What a server runs."""
+    """The version and features of the application that a simulated server runs."""
 
-    version: int = 0  # of the state machine
-    has_sessions: bool = True  # it is in `ExactlyOnce`, in runs that use sessions
+    version: int = 0  # FSM version; 0 means that the FSM is not a `VersionedFSM`
+    has_sessions: bool = True  # whether the FSM is wrapped in `ExactlyOnce`, in runs with sessions
 
 
 def pack_state(mark: bytes, logs: Sequence[Log], ballast: int = 0) -> bytes:
-    """Return a state as a snapshot holds it, with so many bytes more."""
+    """Serialize a state for a snapshot, adding `ballast` bytes of padding."""
     state = [mark, [[log.index, log.term, log.data] for log in logs]]
     return dumps([*state, bytes(ballast)] if ballast else state)
 
 
 def unpack_state(data: bytes) -> tuple[bytes, list[Log]]:
-    """Return the mark and the commands of a state."""
+    """Deserialize a snapshot into its restore mark and its commands."""
     mark, logs, *_ = loads(data)
     return mark, [Log(index, term, data=content) for index, term, content in logs]
 
 
 class MarkedFSM(RecordingFSM):
-    """A `RecordingFSM` with the mark of the user restore that it goes back to.
+    """A `RecordingFSM` that tracks which user restore its state descends from.
 
-    `on_mark` is told the mark of every state restored, before it counts. Invariants: indexes of
-    commands ascend; a snapshot with the same mark is no older than the state, unless that is what
-    a failed restore has left. `on_disorder` is told of what breaks them.
+    `on_mark` is called with a snapshot's mark just before the snapshot replaces the state.
+    `on_disorder` is called if either of these invariants is violated:
+
+    - Commands are applied in increasing index order.
+    - A snapshot with the current mark is not older than the state, unless a failed restore left the
+      state incomplete.
     """
 
     def __init__(
@@ -68,17 +72,17 @@ class MarkedFSM(RecordingFSM):
         on_disorder: Callable[[str], None],
     ) -> None:
         super().__init__(on_apply, on_restore)
-        self.fails_to_restore = 0  # so many restores fail half way
-        self._is_whole = True  # the latest restore did not
+        self.fails_to_restore = 0  # number of upcoming restores that fail halfway
+        self._is_whole = True  # False if the next restore may legitimately move the state back
         self._on_mark = on_mark
         self._on_disorder = on_disorder
         self.mark = NO_MARK
-        self.wrecked = 0  # how often a restore has failed, and has left a part of a state
+        self.wrecked = 0  # number of restores that failed and left a partial state
         self.end_process: Callable[[], None] = lambda: None
-        self._is_durable = False  # commands that it has already may come again
+        self._is_durable = False  # if True, already applied commands may be replayed
         self.version_in_use = 0
-        self.ballast = 0  # bytes by which its snapshots are larger
-        self.delay = 0.0  # seconds for each command, view and restore; infinite while it hangs
+        self.ballast = 0  # bytes of padding added to each snapshot
+        self.delay = 0.0  # seconds per apply, snapshot and restore; infinity makes them hang
         self.sleep: Callable[[float], None] = lambda _: None
 
     def _take_time(self) -> None:
@@ -89,16 +93,16 @@ class MarkedFSM(RecordingFSM):
             taken += step
 
     def go_on_from(self, former: MarkedFSM | None) -> None:
-        """Keep the state durably, beginning with what the former incarnation has left.
+        """Act as a durable FSM, starting from the state of the previous incarnation's FSM.
 
-        The node does not know how far that is, so the next snapshot may be older.
+        The node does not know how recent that state is, so it may restore an older snapshot.
         """
         self._is_durable, self._is_whole = True, False
         if former is not None:
             self._logs, self.mark = former._logs, former.mark
 
     def last_index(self) -> int:
-        """Return the index of the newest command, 0 without any."""
+        """Return the index of the last applied command, or 0 if there is none."""
         return self._logs[-1].index if self._logs else NO_INDEX
 
     def count(self) -> int:
@@ -118,12 +122,12 @@ class MarkedFSM(RecordingFSM):
         return count
 
     def snapshot(self) -> FSMSnapshot:
-        """Return the state as of now."""
+        """Return a snapshot of the current state."""
         self._take_time()
         return MarkedSnapshot(self.mark, list(self._logs), self.ballast)
 
     def restore(self, reader: SnapshotReader) -> None:
-        """Replace the state by a snapshot's."""
+        """Replace the state with a snapshot, or simulate a failure partway through."""
         self._take_time()
         pieces = []
         while piece := reader.read(_READ_BYTES):
@@ -131,11 +135,11 @@ class MarkedFSM(RecordingFSM):
         try:
             mark, logs = unpack_state(b"".join(pieces))
         except (ValueError, RaftError):
-            self._logs, self._is_whole = [], False  # what it had is gone: the worst there is
+            self._logs, self._is_whole = [], False  # worst case: the previous state is lost too
             self.wrecked += 1
             raise
         if mark == FATAL_MARK:
-            self._logs = logs[: len(logs) // 2]  # one that keeps its state is left half restored
+            self._logs = logs[: len(logs) // 2]  # leaves a durable FSM half restored
             self.end_process()
         if self.fails_to_restore:
             self.fails_to_restore -= 1
@@ -163,14 +167,14 @@ MakeMachine = Callable[
     ],
     MarkedFSM,
 ]
-"""Makes a machine from what it reports to, as `MarkedFSM` does."""
+"""A factory that takes the four callbacks of `MarkedFSM` and returns a state machine."""
 
 
 class MarkedBatchingFSM(MarkedFSM, BatchingRecordingFSM):
-    """The same, which takes commands in batches."""
+    """A `MarkedFSM` that applies commands in batches."""
 
     def apply_batch(self, logs: Sequence[Log]) -> Sequence[Any]:
-        """Record a batch; what a command raises is its answer, as a batch must not raise."""
+        """Apply a batch, returning exceptions as results because `apply_batch` must not raise."""
         answers: list[Any] = []
         for log in logs:
             try:
@@ -181,23 +185,23 @@ class MarkedBatchingFSM(MarkedFSM, BatchingRecordingFSM):
 
 
 class VersionedMarkedFSM(MarkedFSM, VersionedFSM):
-    """The state machine of a program that has a version."""
+    """A `MarkedFSM` that implements `VersionedFSM`, for simulating rolling upgrades."""
 
     version = 1
 
     def use_version(self, version: int) -> None:
-        """Note by which version the next commands are applied."""
+        """Switch to `version` for later commands. Reports a violation if it is unsupported."""
         if version > self.version:
             self._on_disorder(f"is to use version {version}, and knows {self.version}")
         self.version_in_use = version
 
 
 class VersionedBatchingFSM(VersionedMarkedFSM, MarkedBatchingFSM):
-    """The same, which takes commands in batches."""
+    """A `VersionedMarkedFSM` that applies commands in batches."""
 
 
 class MarkedSnapshot:
-    """A state as of one moment."""
+    """A point-in-time snapshot of a `MarkedFSM`."""
 
     def __init__(self, mark: bytes, logs: list[Log], ballast: int = 0) -> None:
         self._mark = mark
@@ -205,7 +209,7 @@ class MarkedSnapshot:
         self._logs = logs
 
     def persist(self, sink: SnapshotSink) -> None:
-        """Write mark and commands, in two pieces."""
+        """Write the snapshot in two chunks, so that other tasks can run in between."""
         data = pack_state(self._mark, self._logs, self._ballast)
         sink.write(data[: len(data) // 2])
         sink.write(data[len(data) // 2 :])

@@ -1,4 +1,4 @@
-"""Faults in which a server misses who belongs to the cluster by now: others joined and lead."""
+"""Faults in which a voter misses membership changes, and a server unknown to it becomes leader."""
 
 from __future__ import annotations
 
@@ -16,29 +16,32 @@ from raft.testing.simulation.operations import (
     transfer_to_anybody,
 )
 
-_LONGEST_SUCCESSION = 3.0  # seconds that the others are given to elect somebody
-_LONGEST_WELCOME = 6.0  # seconds until a new server has the log, its vote, and leads
+_LONGEST_SUCCESSION = 3.0  # seconds to wait for the other servers to elect a leader
+_LONGEST_WELCOME = 6.0  # seconds for a new server to catch up, become a voter and take over
 _LONGEST_STORING = 1.0
-_LOOK_PERIOD = 0.02  # seconds that a server has to begin something
-_MOST_BARRIERS = 50  # that it appends in vain: others go back by doubling steps to look for more
-_MOST_SERVERS = 12  # that a run has; each takes time
+_LOOK_PERIOD = 0.02  # seconds to let a server start a background request
+# Maximum number of entries that a partitioned leader appends. It is large because the next leader
+# searches backwards for a matching entry in doubling steps.
+_MOST_BARRIERS = 50
+_MOST_SERVERS = 12  # maximum servers per run; each one slows the simulation down
 
 
 class Newcomers(Succession):
-    """Has servers join that one of the voters knows nothing of, or only what was before."""
+    """Faults that add servers while one voter is unable to learn of the change."""
 
     def __init__(
         self, cluster: SimCluster, operations: Operations, prove: Callable[[], bool]
     ) -> None:
-        """Take the parts of a run, and a trial that needs everybody to know the members."""
+        """`prove` runs a liveness trial that needs every server to know the current members."""
         super().__init__(cluster, operations)
         self._prove = prove
         self.deck = [(4, self.hand_over_to_newcomer), (2, self.replace_the_others)]
 
     def hand_over_to_newcomer(self) -> bool:
-        """Have a voter miss that a server is added, which leads from then on (thesis 4.1).
+        """Add a server and make it leader while one voter is partitioned (thesis 4.1).
 
-        Often that voter led, and was asked to add the same server: its log ends with that.
+        The partitioned voter is often the old leader, whose log ends with its own uncommitted
+        attempt to add the same server.
         """
         leader, cluster = self._leader_in_peace(), self._cluster
         voters = self._targets.voters(leader) if leader else []
@@ -50,7 +53,7 @@ class Newcomers(Succession):
             if begins_anew:
                 self._begin_logs_anew(leader, voters, newcomer)
             leader = self._change_in_vain(leader, newcomer, forgets=begins_anew)
-            if begins_anew:  # the next one has yet to find out what all have in common
+            if begins_anew:  # a new leader must search for each follower's matching entry
                 self._scheduler.sleep(_LONGEST_STORING * self._scheduler.chance.random())
                 leader.call(transfer_to_anybody, _LONGEST_STORING)
                 cluster.network.heal()
@@ -66,10 +69,10 @@ class Newcomers(Succession):
     def _begin_logs_anew(
         self, leader: SimServer, voters: list[SimServer], newcomer: SimServer
     ) -> None:
-        """Have a change of the members be the first that the others' logs hold.
+        """Compact the followers' logs, so that a membership change becomes their first entry.
 
-        One that leads next has little in common with its predecessor, and may send its snapshot,
-        which does not know of the change.
+        The next leader then shares few entries with the old one, and may send it a snapshot that
+        predates the change.
         """
         for server in voters:
             if server is not leader:
@@ -80,9 +83,10 @@ class Newcomers(Succession):
     def _change_in_vain(
         self, leader: SimServer, newcomer: SimServer, *, forgets: bool
     ) -> SimServer:
-        """Cut a leader off, and have it append a change, and more; return who leads the others.
+        """Partition the leader, and make it append entries and a change that cannot commit.
 
-        By a restart it forgets what it knew to be committed.
+        If `forgets` is True, also restart it so that it loses its commit index. Return the new
+        leader, or the old one if none was elected.
         """
         self._cluster.cut_off([leader])
         for _ in range(self._scheduler.pick(_MOST_BARRIERS)):
@@ -96,10 +100,10 @@ class Newcomers(Succession):
         return self._successor([leader]) or leader
 
     def replace_the_others(self) -> bool:
-        """Replace all voters but one while that is down; the others are gone, or run on.
+        """Replace all voters except one while that one is down.
 
-        It has to find out who belongs to the cluster by now, though nobody whom it knows does. It
-        may have known those as non-voters.
+        On restart, it must discover the current members, although the voters it knows were removed
+        and may be down. It may have known the new voters as non-voters.
         """
         leader, cluster = self._leader_in_peace(), self._cluster
         voters = self._targets.voters(leader) if leader else []
@@ -111,7 +115,7 @@ class Newcomers(Succession):
         if self._scheduler.pick(2):
             for server in newcomers:
                 leader.call(_add_nonvoter(server), _LONGEST_WELCOME)
-            self._scheduler.sleep(0.2)  # until all know them
+            self._scheduler.sleep(0.2)  # let the change replicate to all members
         missing.crash()
         for server in newcomers:
             leader.call(add_voter(server), _LONGEST_WELCOME)
@@ -127,21 +131,21 @@ class Newcomers(Succession):
         missing.start()
         return self._end()
 
-    # ---- parts ----
+    # ---- helpers ----
 
     def _end(self) -> bool:
-        """Often see at once whether the others can do without some of those who know most."""
+        """Finish a fault. Half of the time, run the liveness trial right away."""
         if self._scheduler.pick(2):
             self._prove()
         return True
 
     def _leader_in_peace(self) -> SimServer | None:
-        """Return the leader, if nothing is to be rebuilt and no change is under way."""
+        """Return the leader, or None if a server needs rebuilding or a change is in progress."""
         is_quiet = self._operations.is_quiet() and not is_any_lacking(self._cluster)
         return self._cluster.leader() if is_quiet else None
 
     def _draw_newcomer(self, voters: list[SimServer]) -> SimServer:
-        """Return a server without a vote: a new one, or one that was a member in some way."""
+        """Return a running server that is not a voter, either an existing one or a new one."""
         others = [s for s in self._cluster.up() if s not in voters and not is_lacking(s)]
         if others and (self._scheduler.pick(2) or len(self._cluster.servers) >= _MOST_SERVERS):
             return others[self._scheduler.pick(len(others))]
@@ -150,7 +154,7 @@ class Newcomers(Succession):
         return newcomer
 
     def _hand_over(self, leader: SimServer, newcomer: SimServer) -> None:
-        """Have a server get its vote, and then lead."""
+        """Add `newcomer` as a voter, then transfer leadership to it."""
 
         def hand_over(node: Raft) -> None:
             add_voter(newcomer)(node)

@@ -1,6 +1,6 @@
-"""Who draws the faults: one after the other, with pauses, and now and then everything is repaired.
+"""The nemesis, which injects random faults one at a time and occasionally repairs them all.
 
-At the end all is healed that can heal; what is lost for good is rebuilt as an operator would.
+At the end of a run it repairs every fault, and rebuilds lost servers as an operator would.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.upgrades import Programs
 
 Topic: TypeAlias = Literal["", "service", "forgetting"]
-"""A run about something has the faults and trials of the module of that name, too."""
+"""Selects extra faults: "service" adds `isolation` and `upgrades`, "forgetting" `data_loss`."""
 
-_LONGEST_PEACE = 1.0  # seconds between two faults
-_REPAIR_CHANCE = 0.45  # that everything is repaired before the next fault
-_SLOWEST_BACKUP = 3.0  # seconds that one takes to come, in runs about service
-_REBUILD_SECONDS = 60.0  # that healing and rebuilding may take at the end
+_LONGEST_PEACE = 1.0  # maximum seconds between two faults
+_REPAIR_CHANCE = 0.45  # probability that all faults are repaired before the next one
+_SLOWEST_BACKUP = 3.0  # maximum seconds to read a backup, in `--service` runs
+_REBUILD_SECONDS = 60.0  # seconds allowed for the final repair and rebuilding
 
 
 class Nemesis:
-    """Draws faults from the seed. Its methods run on a task of the world."""
+    """Chooses and injects faults according to the seed. Call its methods from a simulation task."""
 
     def __init__(
         self, cluster: SimCluster, about: Topic = "", *, is_forgetful: bool = False
@@ -58,13 +58,13 @@ class Nemesis:
             self._operations.backup_seconds = self._draw_backup_seconds
             self._programs = Programs(cluster, self._operations, self._repair_all)
             self._groups = (
-                # These two are repaired before servers are started.
+                # These two groups must be repaired before `ServerFaults` restarts the servers.
                 Troubles(cluster),
                 self._programs,
                 *self._groups,
                 ServiceTrials(cluster, self._operations, self._repair_all),
             )
-        # How often each fault struck.
+        # Number of times each fault was injected, by name.
         self.counts = {fault.__name__: 0 for group in self._groups for _, fault in group.deck}
 
     def _draw_backup_seconds(self) -> float:
@@ -72,16 +72,16 @@ class Nemesis:
 
     @property
     def count(self) -> int:
-        """How many faults have struck."""
+        """The total number of faults injected so far."""
         return sum(self.counts.values())
 
     @property
     def rebuilt(self) -> int:
-        """How many servers were rebuilt."""
+        """The number of servers rebuilt so far."""
         return self._operations.rebuilt
 
     def run(self, until: float) -> None:
-        """Let faults strike until a moment."""
+        """Inject faults until the virtual time `until`."""
         scheduler = self._scheduler
         deck = [
             fault for group in self._groups for weight, fault in group.deck for _ in range(weight)
@@ -104,19 +104,19 @@ class Nemesis:
             self.counts[name] += 1
 
     def repair(self) -> None:
-        """Undo every fault: all servers that are not lost are up and reach each other."""
+        """Undo all faults, so that all servers except lost ones are up and connected."""
         self._scheduler.note("repair")
         for group in self._groups:
             group.repair()
 
     def _repair_all(self) -> None:
-        """Undo every fault, and give all servers the same program."""
+        """Undo all faults, and finish any rolling upgrade."""
         if self._programs is not None:
             self._programs.finish()
         self.repair()
 
     def end(self) -> None:
-        """Repair everything, wait for what operators asked for, and rebuild what is lost."""
+        """Repair all faults, wait for pending operator requests, and rebuild lost servers."""
         self._repair_all()
         until = self._scheduler.now + _REBUILD_SECONDS
         self._join()
@@ -133,9 +133,9 @@ class Nemesis:
             task.join()
 
     def _is_healed(self) -> bool:
-        """Tell whether nothing is lost, and no user restore may yet turn out to be.
+        """Return True if no server is lost and no member has an uncommitted user restore.
 
-        Nodes whose log was spoiled heal by themselves; that is a part of the recovery.
+        Corrupt logs are not checked, because nodes must repair those themselves during recovery.
         """
         members = {s.id for c in configurations(self._cluster) for s in c.servers}
         return not self._operations.lost() and not any(

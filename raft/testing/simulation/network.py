@@ -1,8 +1,8 @@
-"""The simulated network: encoded bytes between servers, late, lost, twice, or not at all.
+"""The simulated network, which delays, drops and duplicates encoded messages.
 
-A plain call is one message each way, on a connection of its own: calls overtake each other. A
-pipeline is one connection: in order, and once a message is lost nothing more arrives on it. What
-was under way when a connection was closed arrives all the same.
+An ordinary call is one request and one response on its own connection, so calls can be reordered. A
+pipeline is a single ordered connection that delivers nothing more after a message is lost. Messages
+that are in flight when a connection closes are still delivered.
 """
 
 from __future__ import annotations
@@ -31,25 +31,25 @@ from raft.testing.simulation.runtime import ProcessState, Scheduler, SimRuntime
 from raft.transport.delivery import describe, error_kind, remote_error
 from raft.types import NO_INDEX, EntryID, Log, ServerAddress, ServerID
 
-_SHORTEST_DELAY = 0.0003  # seconds one way
+_SHORTEST_DELAY = 0.0003  # minimum one-way latency, in seconds
 _USUAL_DELAY = 0.004
 _LONGEST_DELAY = 0.15
 _LONG_DELAY_CHANCE = 0.02
-_LATEST = 3.0  # a message may take longer than usual by a factor of up to 4 ** (1 + this)
+_LATEST = 3.0  # a late message takes up to 4 ** (1 + this) times the normal latency
 
 
 class Frame(NamedTuple):
-    """A message as it travels."""
+    """An encoded message with its routing metadata."""
 
     code: int
     payload: bytes
     cluster_id: str | None = None
     wanted: ServerID = ""
-    is_large: bool = False  # has entries in it, or stands before a snapshot
-    may_repeat: bool = True  # commands of clients may not: who sends them relies on the answer
+    is_large: bool = False  # True if the request carries entries or starts a snapshot transfer
+    may_repeat: bool = True  # False for forwarded commands, which must not be duplicated
 
     def request(self) -> Request:
-        """Return the request inside, or raise `ProtocolError`."""
+        """Decode the frame as a request, or raise `ProtocolError`."""
         message = decode_message(self.code, self.payload)
         if type(message) not in RPC_TYPES:
             raise ProtocolError(f"a {type(message).__name__} came as a request")
@@ -57,7 +57,7 @@ class Frame(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """An answer as it travels: a message, or what went wrong as a kind and a text."""
+    """An encoded RPC result: a response frame, or the kind and text of an error."""
 
     frame: Frame | None
     kind: str = ""
@@ -65,7 +65,7 @@ class Answer(NamedTuple):
 
     @classmethod
     def of(cls, response: Response | None, error: BaseException | None) -> Answer:
-        """Pack an answer."""
+        """Encode `response`, or `error` if there is no response."""
         if response is not None:
             return cls(Frame(*encode_message(response)))
         error = error or ProtocolError("no answer")
@@ -82,7 +82,7 @@ class Answer(NamedTuple):
 
 
 class Host(Protocol):
-    """What the network needs of a transport."""
+    """The interface through which the network delivers requests to a transport."""
 
     process: SimRuntime
     address: ServerAddress
@@ -90,74 +90,76 @@ class Host(Protocol):
     def receive(
         self, frame: Frame, respond: Callable[[Answer], None], reader: SnapshotReader | None
     ) -> None:
-        """Take a request in; on a task of the host's process."""
+        """Handle an incoming request. Called on a task of the host's process."""
 
 
 class Witness:
-    """Who knows the servers that answer; this one has nothing to say against them."""
+    """Hooks for checking messages against their sender's disk. The defaults accept everything."""
 
     def sends(self, _server_id: ServerID) -> None:
-        """Take note of a server that is about to send a request."""
+        """Called just before a server sends a request."""
 
     def has_term(self, _server_id: ServerID, _term: int) -> bool:
-        """Tell whether a server that follows a leader has its term on disk."""
+        """Return True if the server has stored the term of the leader that it follows."""
         return True
 
     def has_cluster_id(self, _server_id: ServerID) -> bool:
-        """Tell whether a server that acknowledges entries has its cluster's id on disk."""
+        """Return True if the server has stored its cluster id."""
         return True
 
     def has_durably(self, _server_id: ServerID, _index: int, _term: int) -> bool:
-        """Tell whether a server has an entry on disk that it acknowledges."""
+        """Return True if the server has stored the entry that it acknowledges."""
         return True
 
     def last_entry(self, _server_id: ServerID) -> EntryID:
-        """Return where the log of a server that votes ends, on disk."""
+        """Return the last entry on the server's disk."""
         return EntryID()
 
     def stored_own(self, _leader_id: ServerID, _index: int, _term: int) -> None:
-        """Take note that another server has stored an entry of a leader's own term."""
+        """Called when a follower acknowledges an entry from the leader's current term."""
 
     def wrong_members(self, _server_id: ServerID, _index: int) -> str:
-        """Say what is wrong with the configuration that a server uses, empty for nothing.
+        """Describe what is wrong with the server's configuration, or return an empty string.
 
-        Asked where it has accepted entries or a snapshot, with the index of the one in there.
+        Called after the server accepts entries or a snapshot. For a snapshot, the index is that of
+        the snapshot's configuration.
         """
         return ""
 
     def deleted(self, _server_id: ServerID, _logs: Sequence[Log]) -> None:
-        """Take note of entries that a node has deleted from its disk."""
+        """Called after a node deletes entries from its disk."""
 
 
 class Stream(SnapshotReader, Protocol):
-    """The bytes of a snapshot under way."""
+    """The data of a snapshot that is being transferred."""
 
     def again(self) -> SnapshotReader:
-        """Return the same bytes for another reader, as they come; before the first was sent."""
+        """Return a second reader of the same data. Must be called before any data is sent."""
 
 
 class Ways:
-    """What is special about the ways from and to single servers; empty for nothing."""
+    """Per-server network conditions: extra latency, bandwidth limits and loss of large messages."""
 
     def __init__(self) -> None:
-        self.lag: dict[ServerAddress, float] = {}  # seconds by which all to somebody is later
-        # From where large messages vanish, or from where to where.
+        self.lag: dict[ServerAddress, float] = {}  # extra latency in seconds, by destination
+        # Sources, or (source, target) pairs, whose large messages are dropped.
         self.swallowing: dict[ServerAddress | tuple[ServerAddress, ServerAddress], None] = {}
-        self.rates: dict[ServerAddress, float] = {}  # bytes a second that leave on each way
-        self._free_at: dict[tuple[ServerAddress, ServerAddress], float] = {}  # when they have left
+        self.rates: dict[ServerAddress, float] = {}  # bytes per second on each link, by source
+        # The time at which each link finishes sending its queued messages.
+        self._free_at: dict[tuple[ServerAddress, ServerAddress], float] = {}
 
     def clear(self) -> None:
-        """Make all ways plain."""
+        """Remove all latency, bandwidth and message-size faults."""
         self.lag.clear()
         self.swallowing.clear()
         self.rates.clear()
 
     def swallow(self, source: ServerAddress, target: ServerAddress) -> bool:
-        """Tell whether large messages vanish on this way."""
+        """Return True if large messages from `source` to `target` are dropped."""
         return source in self.swallowing or (source, target) in self.swallowing
 
     def queue(self, source: ServerAddress, target: ServerAddress, size: int, now: float) -> float:
-        """Return how long a message waits for what the same way has to carry before, and itself."""
+        """Queue `size` bytes on a link, and return the seconds until they have been sent."""
         rate = self.rates.get(source)
         if rate is None:
             return 0.0
@@ -167,29 +169,31 @@ class Ways:
 
 
 class SimNetwork:
-    """All ways between servers. Closed ways and rates may be changed at any time."""
+    """The links between all simulated servers. Faults may change its settings at any time."""
 
     def __init__(self, scheduler: Scheduler, invariants: Invariants) -> None:
         self.scheduler = scheduler
         self.invariants = invariants
         self.hosts: dict[ServerAddress, Host] = {}
         self.closed_ways: dict[tuple[ServerAddress, ServerAddress], None] = {}
-        self.loss = 0.0  # chance of each message to be lost
-        self.duplication = 0.0  # chance of a plain request to arrive twice; else it comes late
+        self.loss = 0.0  # probability that a message is dropped
+        # Probability that a non-pipelined request is duplicated, or delayed if it must not be
+        # duplicated.
+        self.duplication = 0.0
         self.slowness = 1.0  # multiplies every delay
         self.ways = Ways()
-        self.snapshot_slowness = 1.0  # and this the time that a snapshot takes to send
+        self.snapshot_slowness = 1.0  # multiplies the duration of snapshot transfers
         self.witness = Witness()
         self.on_vote: Callable[[ServerID], None] = lambda _: None
-        self.strangers: dict[ServerID, None] = {}  # servers of another cluster: not looked at
+        self.strangers: dict[ServerID, None] = {}  # servers of another cluster, exempt from checks
         self.messages = 0
         self.lost = 0
         self.installs = 0  # snapshots acknowledged
 
-    # ---- ways ----
+    # ---- links ----
 
     def partition(self, *groups: Iterable[ServerAddress]) -> None:
-        """Close all ways between different groups, in place of all that was closed."""
+        """Block all links between different groups, replacing any existing partition."""
         sides = [list(group) for group in groups]
         self.heal()
         for side in sides:
@@ -200,34 +204,34 @@ class SimNetwork:
     def bridge(
         self, middle: ServerAddress, left: Iterable[ServerAddress], right: Iterable[ServerAddress]
     ) -> None:
-        """Let two sides talk to the one in the middle, but not to each other."""
+        """Partition `left` from `right`, leaving `middle` connected to both."""
         self.partition([side for side in left if side != middle], [s for s in right if s != middle])
 
     def close_way(self, source: ServerAddress, target: ServerAddress) -> None:
-        """Close one way; the way back stays open."""
+        """Block messages from `source` to `target`, but not in the reverse direction."""
         self.closed_ways[source, target] = None
 
     def heal(self) -> None:
-        """Open all ways."""
+        """Unblock all links."""
         self.closed_ways.clear()
 
     def is_open(self, source: ServerAddress, target: ServerAddress) -> bool:
-        """Tell whether messages pass this way now."""
+        """Return True if the link from `source` to `target` is not blocked."""
         return (source, target) not in self.closed_ways
 
     def gets_through(self, source: ServerAddress, target: ServerAddress) -> bool:
-        """Tell whether nothing gets lost on this way now."""
+        """Return True if the link is not blocked and random message loss is off."""
         return self.is_open(source, target) and not self.loss
 
     def host(self, address: ServerAddress) -> Host | None:
-        """Return who answers at an address, None when nobody does."""
+        """Return the live host at `address`, or None if there is none."""
         host = self.hosts.get(address)
         return None if host is None or host.process.state is ProcessState.DEAD else host
 
     # ---- messages ----
 
     def delay(self, target: ServerAddress) -> float:
-        """Draw how long a message travels to somebody."""
+        """Return a random latency, in seconds, for a message to `target`."""
         chance = self.scheduler.chance.random
         longest = _LONGEST_DELAY if chance() < _LONG_DELAY_CHANCE else _USUAL_DELAY
         return (_SHORTEST_DELAY + (longest - _SHORTEST_DELAY) * chance()) * self.slowness + (
@@ -235,12 +239,12 @@ class SimNetwork:
         )
 
     def travel(self, source: ServerAddress, target: ServerAddress, size: int) -> float:
-        """Draw how long a message is on its way, behind what the same way has to carry before."""
+        """Return the seconds until a message of `size` bytes arrives, including queueing."""
         queued = self.ways.queue(source, target, size, self.scheduler.now)
         return queued + self.delay(target)
 
     def is_lost(self, source: ServerAddress, target: ServerAddress, *, large: bool = False) -> bool:
-        """Draw whether a message gets lost; always on a closed way, and where large ones vanish."""
+        """Count a message, and return True if a blocked link or an injected loss drops it."""
         self.messages += 1
         passes = self.is_open(source, target) and not (large and self.ways.swallow(source, target))
         if passes and (not self.loss or self.scheduler.chance.random() >= self.loss):
@@ -256,7 +260,11 @@ class SimNetwork:
         on_answer: Callable[[Answer], None],
         stream: Stream | None = None,
     ) -> None:
-        """Send a plain request; `on_answer` is called on no task, or never."""
+        """Send a non-pipelined request without blocking.
+
+        `on_answer` is called outside any task, so it must not block. It is never called if the
+        request or the response is lost.
+        """
         if self.is_lost(source.address, target, large=frame.is_large):
             return
 
@@ -280,16 +288,16 @@ class SimNetwork:
                 echo = None if stream is None else stream.again()
                 self.scheduler.call_later(late, partial(arrive, echo))
             else:
-                way = late  # the sender may have sent it again by then
+                way = late  # by then, the sender may have retried
         self.scheduler.call_later(way, partial(arrive, stream))
 
     def start(self, host: Host, source: Host, target: Callable[[], None]) -> None:
-        """Run something on a connection's task at a host; may be called on no task."""
+        """Start `target` on a new connection task of `host`. Can be called outside a task."""
         name = f"{host.process.name}-conn-{source.process.name}"
         self.scheduler.add_task(name, host.process, target)
 
     def pack(self, request: Request, wanted: ServerID, cluster_id: str | None) -> Frame:
-        """Encode a request that is about to be sent, and report it."""
+        """Encode an outgoing request, and report it to the invariant checker."""
         if request.header.id not in self.strangers:
             self.witness.sends(request.header.id)
             self.invariants.sent(request)
@@ -310,7 +318,7 @@ class SimNetwork:
         response: Response | None,
         error: Exception | None,
     ) -> Answer:
-        """Encode an answer that is about to be sent, and report what it says."""
+        """Encode an outgoing response, and report it to the invariant checker."""
         if host not in self.strangers and response is not None:
             if wanted and wanted != host:
                 self.invariants.fail(f"identity: {host} answers what is meant for {wanted}")
@@ -318,7 +326,7 @@ class SimNetwork:
         return Answer.of(response, error)
 
     def _look(self, host: ServerID, request: Request, response: Response) -> None:
-        """Report what an answer says."""
+        """Check a granted vote or an acknowledgement against the responder's disk."""
         if isinstance(request, RequestVoteRequest):
             if isinstance(response, RequestVoteResponse) and response.granted:
                 self.invariants.voted(host, response.term, request.header.id)

@@ -1,6 +1,7 @@
-"""What operators do to a simulated cluster: members, snapshots, transfers, restores, settings.
+"""Simulated operator actions: membership changes, snapshots, transfers, restores and reloads.
 
-Each is asked of a node on a task of its process, and nobody waits for the answer but the oracle.
+Each request runs on a task of the target server's process. The nemesis does not wait for the
+result, but the outcome of a restore is reported to the oracle.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from raft.types import Configuration, ServerID, SnapshotMeta
 _CALL_SECONDS = 4.0
 _CATCH_UP_SECONDS = 8.0
 MOST_VOTERS = 6
-_STRANGE_TERM = 50  # later than what a run gets to, mostly
-_LONGEST_SWAP = 2.0  # seconds that two servers have each other's address
-_LARGEST_LEAP = 40  # indexes by which a snapshot given by a user may be ahead
+_STRANGE_TERM = 50  # initial term of the second cluster; higher than most runs reach
+_LONGEST_SWAP = 2.0  # maximum seconds for which two servers have swapped addresses
+_LARGEST_LEAP = 40  # maximum distance of a user restore's index past the end of the log
 
 Action = Callable[[Raft], object]
 
 
 class _SlowBackup(io.BytesIO):
-    """A backup of which the first bytes come at once, and the others after some seconds."""
+    """A backup reader that returns its first byte at once, and the rest after a delay."""
 
     def __init__(self, data: bytes, scheduler: Scheduler, seconds: float) -> None:
         super().__init__(data)
@@ -40,7 +41,7 @@ class _SlowBackup(io.BytesIO):
         self._seconds = seconds
 
     def read(self, size: int | None = -1, /) -> bytes:
-        """Return some bytes."""
+        """Read up to `size` bytes. The second call blocks for the configured delay."""
         if self._seconds and self.tell() == 0:
             return super().read(1)
         if self._seconds:
@@ -50,22 +51,23 @@ class _SlowBackup(io.BytesIO):
 
 
 class Operations(Faults):
-    """Draws what operators ask for. Its methods run on a task of the world.
+    """Operator actions that the nemesis injects like faults. They run on the nemesis task.
 
-    A server that must not vote is rebuilt before the membership is changed otherwise, and no disk
-    is emptied while a change is under way: else more could be lost than a majority survives.
+    Lost servers are rebuilt before any other membership change, and no disk is wiped during a
+    change. Otherwise the cluster could lose more servers than a majority can tolerate.
     """
 
     def __init__(self, cluster: SimCluster) -> None:
         super().__init__(cluster)
-        self._changing = 0  # changes and restores under way
+        self._changing = 0  # number of operator requests in progress
         self._restores = 0
         self._reloaded: dict[ServerID, None] = {}
-        self._given_up: dict[ServerID, None] = {}  # rebuilt under another id
+        self._given_up: dict[ServerID, None] = {}  # lost servers that were replaced under a new id
         self._stranger: SimServer | None = None
-        self._mistaken: dict[ServerID, None] = {}  # members that the stranger was told of
+        self._mistaken: dict[ServerID, None] = {}  # members that the second cluster tried to add
         self.rebuilt = 0
-        self.backup_seconds: Callable[[], float] = lambda: 0.0  # draws how long one takes to come
+        # Returns the number of seconds that reading the next backup takes.
+        self.backup_seconds: Callable[[], float] = lambda: 0.0
         self.deck = [
             (6, self.change_membership),
             (2, self.take_snapshot),
@@ -77,7 +79,7 @@ class Operations(Faults):
         ]
 
     def repair(self) -> None:
-        """Set all settings back, and have what is lost rebuilt."""
+        """Reset reloaded settings, and start rebuilding a lost server if there is one."""
         for server_id in self._reloaded:
             server = self._cluster.servers[server_id]
             if server.is_up():
@@ -87,14 +89,14 @@ class Operations(Faults):
             self._spawn(lambda: self.rebuild(self.lost()[0]))
 
     def is_quiet(self) -> bool:
-        """Tell whether no change and no restore is under way."""
+        """Return True if no operator request is in progress."""
         return self._changing == 0
 
     def lost(self) -> list[SimServer]:
         """Return the servers that must be rebuilt."""
         return [s for s in self._cluster.servers.values() if s.lost and s.id not in self._given_up]
 
-    # ---- asking ----
+    # ---- sending requests ----
 
     def _spawn(self, target: Callable[[], object]) -> None:
         self._changing += 1
@@ -108,7 +110,10 @@ class Operations(Faults):
         self.tasks.append(self._world.spawn("operator", run))
 
     def _ask(self, server: SimServer, action: Action, seconds: float = _CALL_SECONDS) -> object:
-        """Ask a node for something and return the answer; `OutcomeUnknownError` for none."""
+        """Run `action` on a node and return its result or exception.
+
+        Return an `OutcomeUnknownError` if the server crashes or does not respond in time.
+        """
         has_ended, outcome = server.call(action, seconds + 2.0)
         if not has_ended:
             outcome = OutcomeUnknownError("no answer")
@@ -118,7 +123,7 @@ class Operations(Faults):
     # ---- membership ----
 
     def change_membership(self) -> bool:
-        """Have the leader make a membership change, or several that are asked for at once."""
+        """Request one or two concurrent random membership changes from the leader."""
         leader = self._cluster.leader()
         if leader is None or leader.node is None or is_any_lacking(self._cluster):
             return False
@@ -128,17 +133,17 @@ class Operations(Faults):
             for target in self._targets.some(1 if self._scheduler.pick(3) else 2)
         ]
         if not self._scheduler.pick(4):
-            self._cluster.cut_off([leader])  # what it appends now is truncated later
+            self._cluster.cut_off([leader])  # so the change is appended, but later truncated
         for change in changes:
             if change is not None:
                 self._spawn(partial(self._ask, leader, change, _CATCH_UP_SECONDS))
         return any(changes)
 
     def rebuild(self, server: SimServer) -> bool:
-        """Remove or demote a lost server, and add it anew, empty; or another one in its place.
+        """Remove or demote a lost server, then add it back empty or add a replacement.
 
-        False when that is not known to be committed: a server that has forgotten its vote must not
-        come back before.
+        Return False if the removal is not known to be committed. A server that has lost its vote
+        record must not restart before then.
         """
         leader = self._cluster.leader()
         if leader is None:
@@ -160,23 +165,24 @@ class Operations(Faults):
             server.blank()
         else:
             self._given_up[server.id] = None
-            # Often at the same address: what is meant for the old one must not be answered.
-            # But a blank server would rightly join the strangers that were told of that address.
+            # Often reuse the address, to check that the replacement rejects requests meant for the
+            # old server. Do not reuse one that the second cluster knows, because an empty server
+            # would legitimately join that cluster.
             same = server.id not in self._mistaken and self._scheduler.pick(2)
             fresh = self._cluster.add(server.address if same else "")
         fresh.start()
         self._ask(leader, add_voter(fresh, catch_up=self._scheduler.pick(2) > 0), _CATCH_UP_SECONDS)
         return True
 
-    # ---- the rest ----
+    # ---- other operations ----
 
     def take_snapshot(self) -> None:
-        """Have a node take a snapshot now."""
+        """Request a snapshot on a random server."""
         server = self._targets.one()
         self._spawn(lambda: self._ask(server, lambda node: node.snapshot().result(_CALL_SECONDS)))
 
     def transfer_leadership(self) -> bool:
-        """Have the leader hand over, to anybody or to a certain server."""
+        """Request a leadership transfer, with or without a specific target."""
         leader, target = self._cluster.leader(), self._targets.one()
         if leader is None:
             return False
@@ -185,7 +191,7 @@ class Operations(Faults):
         return True
 
     def restore(self) -> bool:
-        """Have the whole cluster start over from a snapshot of some state of before."""
+        """Request a user restore that resets the cluster to an earlier state."""
         leader = self._cluster.leader()
         ask = None if leader is None else self.plan_restore(leader)
         if ask is not None:
@@ -195,9 +201,10 @@ class Operations(Faults):
     def plan_restore(
         self, leader: SimServer, *, may_fail: bool = True, seconds: float | None = None
     ) -> Callable[[], None] | None:
-        """Return what has a leader restore some state of before; None when it may not be asked.
+        """Prepare a user restore of an earlier state, and return a function that starts it.
 
-        The backup takes so many `seconds` to come.
+        Return None if a restore is not possible now. Reading the backup takes `seconds`. If
+        `may_fail` is True, the backup or its restore is sometimes made to fail.
         """
         source = self._targets.one()
         if leader.node is None or source.fsm is None:
@@ -209,7 +216,7 @@ class Operations(Faults):
         logs = source.fsm.logs()
         count = self._scheduler.pick(len(logs) + 1)
         if self._cluster.oracle.is_exactly_once:
-            count = 0  # this backup has no sessions, and clients may send any of these again
+            count = 0  # the backup has no sessions, so a retried command would apply twice
         data = pack_state(mark, logs[:count])
         index = leader.node.last_index() + self._scheduler.pick(_LARGEST_LEAP)
         flaw = self._scheduler.pick(7)
@@ -218,9 +225,11 @@ class Operations(Faults):
         elif flaw < 2:
             data = b"\xff" * len(data)  # a backup that no state machine can read
         elif flaw == 2 and leader.fsm is not None:
-            leader.fsm.fails_to_restore = 1  # once: later it could be read, and must not be there
+            # Fail only once. The backup is readable afterwards, so a leftover copy would be
+            # detected.
+            leader.fsm.fails_to_restore = 1
         elif flaw == 3:
-            data = pack_state(FATAL_MARK, logs)  # too large for the memory of any machine
+            data = pack_state(FATAL_MARK, logs)  # imitates a backup that exhausts memory
         meta = SnapshotMeta("by-user", index, 1, Configuration(), 0, len(data))
         delay = self.backup_seconds() if seconds is None else seconds
         return lambda: self._spawn(lambda: self._restore(leader, mark, meta, data, delay))
@@ -236,15 +245,15 @@ class Operations(Faults):
         elif isinstance(outcome, NotAppliedError | SnapshotError):
             oracle.restore_refused(mark)
             if self._scheduler.pick(2):
-                leader.crash()  # before another snapshot takes the place of a copy left behind
+                leader.crash()  # restart before a newer snapshot can hide a leftover copy
                 leader.start()
         elif not isinstance(outcome, OutcomeUnknownError):
             self._scheduler.stop(SimulationError(f"restore was answered by {outcome!r}"))
 
     def compact(self, server: SimServer, threshold: int | None = None) -> None:
-        """Have a node take a snapshot, and from now on keep nothing that one covers.
+        """Set `trailing_logs` to 0 on a server and request a snapshot, in the background.
 
-        It takes further ones after `threshold` entries, if that is given.
+        If `threshold` is given, it becomes the server's `snapshot_threshold`.
         """
 
         def compact(node: Raft) -> object:
@@ -258,7 +267,7 @@ class Operations(Faults):
         self._spawn(partial(self._ask, server, compact))
 
     def reload_settings(self) -> None:
-        """Give a node other timeouts, and another idea of when to take snapshots."""
+        """Reload a random server's configuration with random timeouts and snapshot settings."""
         server, chance = self._targets.one(), self._scheduler.chance
         heartbeat = server.config.heartbeat_timeout * (0.8 + 0.8 * chance.random())
         election = heartbeat * (1.0 + 0.5 * chance.random())
@@ -279,7 +288,7 @@ class Operations(Faults):
         self._spawn(lambda: self._ask(server, reload))
 
     def mistake(self) -> bool:
-        """Have the leader of another cluster take one of our servers for a member of its own."""
+        """Make the leader of a second cluster add one of this cluster's servers by mistake."""
         victim = self._targets.one()
         if not victim.disk.content.logs or self._stranger is not None:
             return False
@@ -289,10 +298,10 @@ class Operations(Faults):
         return True
 
     def swap_addresses(self) -> bool:
-        """Start two servers under each other's address, for a while."""
+        """Restart two servers with each other's addresses, then swap them back."""
         pair = self._targets.some(2)
         if len(pair) < 2 or not self.is_quiet() or self.lost():
-            return False  # others shall know servers by their right address
+            return False  # a concurrent membership change could record a swapped address
         for seconds in (_LONGEST_SWAP * self._scheduler.chance.random(), 0.0):
             for server in pair:
                 server.crash()
@@ -303,12 +312,12 @@ class Operations(Faults):
         return True
 
     def _let_in(self, stranger: SimServer, victim: SimServer) -> None:
-        self._scheduler.sleep(1.0)  # until it leads
+        self._scheduler.sleep(1.0)  # wait for the second cluster to elect its leader
         self._ask(stranger, lambda node: node.add_nonvoter(victim.id, victim.address).result(4))
 
 
 def start_stranger(cluster: SimCluster) -> SimServer:
-    """Start a cluster of one server, in the same network and in a much later term."""
+    """Start a separate single-server cluster on the same network, with a much higher term."""
     other = SimCluster(cluster.scheduler, cluster.configure, "stranger", cluster.network)
     stranger = other.add()
     cluster.network.strangers[stranger.id] = None
@@ -319,7 +328,7 @@ def start_stranger(cluster: SimCluster) -> SimServer:
 
 
 def settings_back(server: SimServer) -> None:
-    """Give a node the settings that it was started with."""
+    """Reset a node's reloadable settings to the values that it started with."""
 
     def reload(node: Raft) -> None:
         original, settings = server.config, node.reloadable_config()
@@ -330,19 +339,19 @@ def settings_back(server: SimServer) -> None:
 
 
 def transfer_to_anybody(node: Raft) -> object:
-    """Have a leader hand over to whom it chooses."""
+    """Transfer leadership to a server of the leader's choice, and wait for the result."""
     return node.leadership_transfer().result(_CALL_SECONDS)
 
 
 def transfer_to(target: SimServer) -> Action:
-    """Return the call that hands leadership to a server."""
+    """Return an action that transfers leadership to `target`."""
     return lambda node: node.leadership_transfer_to_server(target.id, target.address).result(
         _CALL_SECONDS
     )
 
 
 def add_voter(server: SimServer, *, catch_up: bool = True) -> Action:
-    """Return the call that adds a voter, usually once it has the log."""
+    """Return an action that adds `server` as a voter, by default after it has caught up."""
     return lambda node: node.add_voter(
         server.id, server.address, 0, _CATCH_UP_SECONDS / 2, catch_up=catch_up
     ).result(_CATCH_UP_SECONDS)
@@ -351,7 +360,10 @@ def add_voter(server: SimServer, *, catch_up: bool = True) -> Action:
 def draw_change(
     configuration: Configuration, target: SimServer, kind: int, catch_up: bool = False
 ) -> Action | None:
-    """Return the membership change of this kind, one of three, that fits a server; or none."""
+    """Return an action that adds, demotes or removes `target`, or None if it is the only voter.
+
+    `kind` (0, 1 or 2) selects among the changes that apply to the target's current role.
+    """
     seconds = _CALL_SECONDS / 2
     voters = len(configuration.voters())
     is_voter = configuration.has_vote(target.id)

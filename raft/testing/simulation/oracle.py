@@ -1,9 +1,9 @@
-"""What clients were told, held against what the state machines did: the client oracle.
+"""The client oracle, which checks the results that clients saw against what the FSMs applied.
 
-Every command is sent once, under a name of its own, and every restore has its own mark. A state is
-known by its *version*: the index of the newest command or user restore in it. As entries at equal
-indexes are equal everywhere (`raft.testing.invariants`), a state of a higher version holds all of a
-lower one, unless a user restore came in between.
+Every command is unique, and every user restore has a unique mark. The *version* of a state is the
+index of its newest command or user restore. All servers have the same entry at a committed index
+(checked by `raft.testing.invariants`), so a state contains every state of a lower version, unless a
+user restore lies between them.
 """
 
 from __future__ import annotations
@@ -22,42 +22,42 @@ from raft.types import NO_INDEX, Log, ServerID, SnapshotMeta
 
 
 class Floor(NamedTuple):
-    """What a read must show at least."""
+    """The oldest state that a linearizable read may return."""
 
     version: int = NO_INDEX
-    restore: int = NO_INDEX  # where the newest user restore stands that has certainly happened
+    restore: int = NO_INDEX  # index of the newest user restore known to have taken effect
 
 
 @dataclass(slots=True)
 class Told:
-    """What clients were told about their commands, or users about their restores."""
+    """The outcomes that were reported to clients, for either commands or user restores."""
 
-    acknowledged: dict[bytes, int] = field(default_factory=dict)  # with their indexes
-    refused: dict[bytes, None] = field(default_factory=dict)  # certainly without effect
+    acknowledged: dict[bytes, int] = field(default_factory=dict)  # values are log indexes
+    refused: dict[bytes, None] = field(default_factory=dict)  # reported as definitely not applied
     unknown: dict[bytes, None] = field(default_factory=dict)
 
 
 class _Inside:
-    """A state machine that remembers what it was given."""
+    """A stub FSM that captures the inner snapshot data that `ExactlyOnce` passes to it."""
 
     data = b""
 
     def apply(self, log: Log) -> None:
-        """Apply nothing."""
+        """Ignore the command."""
 
     def snapshot(self) -> FSMSnapshot:
-        """Nobody asks for one."""
+        """Not supported: this stub is used only for restoring."""
         raise NotImplementedError
 
     def restore(self, reader: BinaryIO) -> None:
-        """Keep what a snapshot holds."""
+        """Store the snapshot's bytes in `data`."""
         self.data = reader.read()
 
 
 class Oracle:
-    """Finds lies to clients while the cluster runs, and at its end. `fail` is told each.
+    """Checks the results that clients receive, and calls `fail` for each inconsistency.
 
-    Called between two switch points, so that nothing else happens meanwhile.
+    Its methods contain no switch point, so each is atomic with respect to other tasks.
     """
 
     def __init__(self, fail: Callable[[str], None]) -> None:
@@ -65,34 +65,37 @@ class Oracle:
         self.commands = Told()
         self.restores = Told()
         self.reads = 0
-        # Do the machines stand in `ExactlyOnce`? Then commands are sent again, and may be in the
-        # log twice: they take effect where they stand first.
+        # True if the FSMs are wrapped in `ExactlyOnce`. Clients then retry, so a command may appear
+        # in the log twice, and only its first occurrence takes effect.
         self.is_exactly_once = False
-        self._applied: dict[bytes, int] = {}  # every command that some FSM has applied
-        self._counts: dict[int, int] = {}  # of the commands in a state, by its newest index
-        self._versions: dict[int, int] = {}  # of the state machine, by the index of a command
-        self.highest_version = 0  # of those
+        self._applied: dict[bytes, int] = {}  # log index of every command that any FSM applied
+        self._counts: dict[int, int] = {}  # number of commands in the state, by log index
+        self._versions: dict[int, int] = {}  # FSM version that applied each log index
+        self.highest_version = 0  # highest FSM version that has applied a command
         self._restore_indexes: dict[bytes, int] = {NO_MARK: NO_INDEX}
-        self._shown: dict[bytes, None] = {}  # marks that some FSM has taken over
-        self._floor = Floor()  # of every read from now on
+        self._shown: dict[bytes, None] = {}  # restore marks that any FSM has loaded
+        self._floor = Floor()  # lower bound for all future reads
 
-    # ---- what the state machines do ----
+    # ---- state machine events ----
 
     def applied(self, node: ServerID, log: Log, count: int | None = None) -> None:
-        """Note that an FSM takes a command in: by itself, as its `count`th, or in a snapshot."""
+        """Record that an FSM applied `log` as its `count`th command.
+
+        `count` is None if the FSM received the command in a snapshot.
+        """
         if count is not None and self._counts.setdefault(log.index, count) != count:
             there = self._counts[log.index]
             self._fail(f"oracle: {node} holds {count} commands at {log.index}, others {there}")
         index = self._applied.setdefault(log.data, log.index)
         if self.is_exactly_once and self._is_restored_between(index, log.index):
-            self._applied[log.data] = max(index, log.index)  # the first one is undone
+            self._applied[log.data] = max(index, log.index)  # the restore undid the first one
         elif index != log.index:
             self._fail(f"oracle: {log.data!r} stands at {index} and, for {node}, at {log.index}")
         if log.data in self.commands.refused:
             self._fail(f"oracle: {node} applied {log.data!r}, which was certainly not applied")
 
     def applied_by(self, node: ServerID, index: int, version: int) -> None:
-        """Note by which version of its program an FSM applies a command."""
+        """Check that all servers apply the command at `index` with the same FSM version."""
         if (first := self._versions.setdefault(index, version)) != version:
             self._fail(f"oracle: {node} applies {index} by version {version}, others by {first}")
         self.highest_version = max(self.highest_version, version)
@@ -102,9 +105,10 @@ class Oracle:
         return any(low < index < high for index in self._restore_indexes.values())
 
     def restore_stored(self, meta: SnapshotMeta, data: bytes) -> None:
-        """Note where a user restore stands; told of every snapshot about to be stored.
+        """Record the log index of a user restore. Called before any snapshot is stored.
 
-        The first one with a mark is the restore's own, whatever it says of itself.
+        The first snapshot that carries a mark is taken to be the restore itself, regardless of its
+        flags.
         """
         try:
             inside = _Inside()
@@ -113,19 +117,19 @@ class Oracle:
             ExactlyOnce(inside).restore(reader)  # the table of sessions may come first
             mark, _ = unpack_state(inside.data)
         except (ValueError, RaftError):
-            return  # a backup that nobody can read: no state goes back to it
+            return  # the backup is unreadable, so no state can descend from it
         self._restore_indexes.setdefault(mark, meta.index)
 
     def marked(self, node: ServerID, mark: bytes) -> None:
-        """Note that an FSM takes over a state with this mark."""
+        """Record that an FSM loaded a state descending from the user restore `mark`."""
         self._shown[mark] = None
         if mark in self.restores.refused:
             self._fail(f"oracle: {node} shows restore {mark!r}, which certainly had no effect")
 
-    # ---- what clients are told ----
+    # ---- client results ----
 
     def acknowledged(self, command: bytes, index: int, answer: object = None) -> None:
-        """Note an acknowledgement, by somebody who has applied the command."""
+        """Record that a client saw `command` succeed, and check its index and result."""
         if self.is_exactly_once:
             index = min(index, self._applied.get(command, index))
             self.commands.unknown.pop(command, None)
@@ -139,34 +143,34 @@ class Oracle:
         self._raise_floor(index)
 
     def refused(self, command: bytes) -> None:
-        """Note that a command certainly has no effect."""
+        """Record that a client was told that `command` was definitely not applied."""
         self.commands.refused[command] = None
         if command in self._applied:
             self._fail(f"oracle: {command!r} was refused, but is at {self._applied[command]}")
 
     def restored(self, mark: bytes) -> None:
-        """Note that a user was told that a restore has taken hold."""
+        """Record that a user restore was reported as successful."""
         index = self._restore_indexes[mark]
         self.restores.acknowledged[mark] = index
         self._raise_floor(index, index)
 
     def restore_refused(self, mark: bytes) -> None:
-        """Note that a restore certainly has no effect."""
+        """Record that a user restore was reported as definitely not applied."""
         self.restores.refused[mark] = None
         if mark in self._shown:
             self._fail(f"oracle: restore {mark!r} was refused, but a state machine showed it")
 
-    # ---- reads: linearizable ----
+    # ---- linearizable reads ----
 
     def begin_read(self) -> Floor:
-        """Return what a read that begins now must show at least."""
+        """Return the oldest state that a read starting now may observe."""
         return self._floor
 
     def end_read(self, node: ServerID, fsm: MarkedFSM, floor: Floor) -> None:
-        """Check what a read shows; the next one must not show less.
+        """Check that a read observed a state no older than `floor`, and raise the floor.
 
-        A user restore that it shows has happened: a state that does not go back to it, or to a
-        later one, is a lie from now on, however many commands it has.
+        Once a read has observed a user restore, every later read must observe that restore or a
+        newer one, however many commands its state contains.
         """
         self.reads += 1
         version, restore = self.version(fsm), self._restore_indexes[fsm.mark]
@@ -185,13 +189,13 @@ class Oracle:
         self._floor = Floor(max(self._floor.version, version), max(self._floor.restore, restore))
 
     def version(self, fsm: MarkedFSM) -> int:
-        """Return how new a state is."""
+        """Return the index of the newest command or user restore in the FSM's state."""
         return max(fsm.last_index(), self._restore_indexes[fsm.mark])
 
-    # ---- the end ----
+    # ---- final checks ----
 
     def faults(self, machines: Mapping[ServerID, MarkedFSM]) -> list[str]:
-        """Compare with what each state machine holds at the end; return what is wrong."""
+        """Check the final state of every FSM, and return a message for each problem found."""
         found = []
         for node, fsm in machines.items():
             begin = self._restore_indexes[fsm.mark]

@@ -1,7 +1,7 @@
-"""Locks, conditions, events and queues of the simulation; each operation is a switch point.
+"""Simulated locks, conditions, events and queues, whose operations are switch points.
 
-No waiter is served in order: the next one is drawn from the seed, as the contracts of the real
-objects promise nothing either.
+Waiters are woken in a random order derived from the seed, because the real primitives do not
+guarantee an order either.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from raft.runtime import QueueEmpty, QueueFull
 
 
 class Tasks(Protocol):
-    """What the objects here need of the scheduler."""
+    """The part of the scheduler's interface that the simulated primitives use."""
 
     now: float
     current: Any
@@ -29,7 +29,7 @@ class Tasks(Protocol):
 
 
 class SimLock:
-    """A `threading.Lock`; it goes straight to one of those who wait."""
+    """A simulated `threading.Lock`. On release, ownership passes directly to a random waiter."""
 
     def __init__(self, tasks: Tasks) -> None:
         self._tasks = tasks
@@ -40,7 +40,7 @@ class SimLock:
         return f"a lock that {getattr(self._owner, 'name', 'nobody')} holds"
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Take the lock, or return False when it cannot be had in time."""
+        """Acquire the lock. Return False if it is not available within the timeout."""
         tasks = self._tasks
         tasks.pause()
         if self._owner is None:
@@ -57,7 +57,7 @@ class SimLock:
         return False
 
     def release(self) -> None:
-        """Give the lock to one of those who wait, or to nobody."""
+        """Release the lock, passing it to a random waiter if there is one."""
         if self._waiters or self._owner is None:
             self.hand_over()
         else:
@@ -65,11 +65,11 @@ class SimLock:
         self._tasks.pause()
 
     def locked(self) -> bool:
-        """Tell whether somebody holds the lock."""
+        """Return True if the lock is held."""
         return self._owner is not None
 
     def hand_over(self) -> None:
-        """Release without a switch point."""
+        """Release the lock without letting the scheduler switch tasks."""
         if self._owner is None:
             raise RuntimeError("release of a lock that nobody holds")
         waiters = self._waiters
@@ -81,7 +81,7 @@ class SimLock:
         self._owner = None
 
     def take_in(self, task: Any) -> None:
-        """Have a task that waits for something else wait for this lock."""
+        """Move a task that is waiting on a condition to this lock's wait list."""
         self._waiters.append(task)
         self._tasks.wait_for_another(task, self)
 
@@ -112,7 +112,7 @@ class SimCondition:
         self._lock.release()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Give the lock away until notified; False when the timeout came first."""
+        """Release the lock, wait for a notification, and reacquire it. Return False on timeout."""
         task = self._tasks.current_task()
         self._waiters.append(task)
         self._lock.hand_over()
@@ -124,7 +124,7 @@ class SimCondition:
         return False
 
     def notify(self, n: int = 1) -> None:
-        """Let some of those who wait go on, one after the other, once the lock is free."""
+        """Wake up to `n` random waiters. Each resumes once it has acquired the lock."""
         if not self._lock.locked():
             raise RuntimeError("notify without the lock")
         waiters = self._waiters
@@ -136,12 +136,12 @@ class SimCondition:
         self._tasks.pause()
 
     def notify_all(self) -> None:
-        """Let all who wait go on."""
+        """Wake all waiters."""
         self.notify(len(self._waiters))
 
 
 class SimEvent:
-    """A `threading.Event`."""
+    """A simulated `threading.Event`."""
 
     def __init__(self, tasks: Tasks) -> None:
         self._tasks = tasks
@@ -152,7 +152,7 @@ class SimEvent:
         return "an event"
 
     def set(self) -> None:
-        """Let everybody pass, from now on."""
+        """Set the event and wake all waiters."""
         self._flag = True
         waiters, self._waiters = self._waiters, []
         for task in waiters:
@@ -160,12 +160,12 @@ class SimEvent:
         self._tasks.pause()
 
     def is_set(self) -> bool:
-        """Tell whether the event has been set."""
+        """Return True if the event is set."""
         self._tasks.pause()
         return self._flag
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the event is set; tell whether it is."""
+        """Block until the event is set. Return False on timeout."""
         self._tasks.pause()
         if not self._flag:
             task = self._tasks.current_task()
@@ -176,13 +176,13 @@ class SimEvent:
 
 
 class SimQueue:
-    """A `queue.Queue`."""
+    """A simulated `queue.Queue`."""
 
     def __init__(self, tasks: Tasks, maxsize: int) -> None:
         self._tasks = tasks
         self._maxsize = maxsize
         self._items: deque[Any] = deque()
-        self._waiters: list[Any] = []  # for an item or for room
+        self._waiters: list[Any] = []  # tasks blocked in `get` or `put`
 
     def __str__(self) -> str:
         return f"a queue of {len(self._items)}"
@@ -192,7 +192,7 @@ class SimQueue:
         return len(self._items)
 
     def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
-        """Add an item, waiting for room."""
+        """Add an item, blocking while the queue is full."""
         tasks = self._tasks
         tasks.pause()
         until = self._until(timeout)
@@ -203,7 +203,7 @@ class SimQueue:
         self._wake_all()
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
-        """Take the oldest item, waiting for one."""
+        """Remove and return the oldest item, blocking while the queue is empty."""
         tasks = self._tasks
         tasks.pause()
         until = self._until(timeout)
@@ -215,7 +215,7 @@ class SimQueue:
         return item
 
     def _until(self, timeout: float | None) -> float | None:
-        """Return when a wait ends, by the clock of the running process."""
+        """Convert a timeout to a deadline on the current process's clock."""
         return None if timeout is None else self._now() + timeout
 
     def _now(self) -> float:
@@ -223,7 +223,7 @@ class SimQueue:
         return now
 
     def _wait(self, until: float | None) -> bool:
-        """Wait for a change; False when there is no time left."""
+        """Block until the queue changes or the deadline passes. Return False if it already has."""
         left = None if until is None else until - self._now()
         if left is not None and left <= 0:
             return False

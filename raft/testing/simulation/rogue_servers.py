@@ -1,8 +1,8 @@
-"""Servers that could talk to the members, and must not be listened to (departure 22, strangers).
+"""Tests the non-member check with requests from servers that can connect but are not voters.
 
-A stranger with a certificate of the cluster's authority, a server that was removed, and a non-voter
-know the cluster's id and all that its log says. They send any request, at any time, to servers that
-have no reason to take them for a voter. Nothing may change by it.
+A removed server, a non-voter or an outsider with a valid certificate may know the cluster id and
+the whole log. These faults send arbitrary Raft requests from such servers, and check that the
+recipient rejects them without changing its term.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from raft.testing.simulation.network import Answer, Frame
 from raft.types import EMPTY_CONFIGURATION, Configuration, Log, LogType, ServerID
 
 _STRANGER: ServerID = "intruder"
-_SECONDS = 2.0  # that one intrusion lasts
-_PAUSE = 0.05  # seconds at most between two requests
-_FIRST_TERM = 1_000_000  # far later than what a run gets to, and near enough to be believed
+_SECONDS = 2.0  # duration of one intrusion, in seconds
+_PAUSE = 0.05  # maximum seconds between two requests
+_FIRST_TERM = 1_000_000  # far above any term that a run reaches, but still accepted as valid
 _NEXT_TERM = 1_000
 
 
 class Intruders(Faults):
-    """Draws who intrudes, where, and with what."""
+    """A fault that sends random Raft requests from non-voters to random servers."""
 
     def __init__(self, cluster: SimCluster) -> None:
         super().__init__(cluster)
-        self._term = _FIRST_TERM  # no two requests claim the same one
+        self._term = _FIRST_TERM  # incremented so that each forged term is unique
         self.deck = [(2, self.intrude)]
 
     def intrude(self) -> None:
-        """For a while, send requests that nobody may act on; other faults go on meanwhile."""
+        """Start a background task that sends requests which every server must reject."""
         self.tasks.append(self._world.spawn("intruder", self._run))
 
     def _run(self) -> None:
@@ -65,9 +65,11 @@ class Intruders(Faults):
         left = patience - node._core.state.leaderless_seconds()
         believes_at = self._scheduler.now + left / process.rate
         if believes_at < self._scheduler.now + _PAUSE:
-            return  # its voters may all have been replaced: docs/security.md says so
+            # A server that has had no leader for this long accepts non-members, because all its
+            # voters may have been replaced (see docs/security.md).
+            return
         if node._core.membership.latest == EMPTY_CONFIGURATION:
-            return  # a blank server rightly follows the one that adds it
+            return  # an empty server must accept whichever leader adds it
         senders = [i for i in (_STRANGER, *self._cluster.servers) if self._is_strange(node, i)]
         sender = senders[self._scheduler.pick(len(senders))]
         self._term += _NEXT_TERM
@@ -80,9 +82,9 @@ class Intruders(Faults):
         )
 
     def _is_strange(self, node: Raft, sender: ServerID) -> bool:
-        """Tell whether nothing that a server knows, or may be told, makes another a voter.
+        """Return True if `sender` is not a voter in any configuration that `node` has or may get.
 
-        One that led, and removed itself, is the leader of its term all the same.
+        Return False for the node's current leader, which may have removed itself during its term.
         """
         members = node._core.membership
         if node._core.state.leader()[1] == sender:
@@ -94,7 +96,8 @@ class Intruders(Faults):
 
     def _draw(self, node: Raft, header: RPCHeader, term: int) -> Request:
         last = node._core.raft_log.last()
-        # Only who can never become a member sends what a state machine could apply.
+        # Only the outsider sends commands. Any other sender could become a member and get them
+        # applied.
         logs: tuple[Log, ...] = ()
         if header.id == _STRANGER:
             logs = (Log(last.index + 1, term, LogType.COMMAND, b"intruder").sealed(),)
@@ -114,9 +117,9 @@ class Intruders(Faults):
     def _look(
         self, node: Raft, request: Request, term: int, believes_at: float, answer: Answer
     ) -> None:
-        """Check that a request was refused, and changed no term."""
+        """Check that the node rejected the request and did not adopt its term."""
         if self._scheduler.now > believes_at or not self._is_strange(node, request.header.id):
-            return  # the server was slow, and its patience is over; or it became a member meanwhile
+            return  # the non-member check has expired by now, or the sender has become a member
         text = f"intruder: {node._core.local_id} listened to {request}"
         if node._core.state.term == term:
             self._cluster.invariants.fail(text)

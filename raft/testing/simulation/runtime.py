@@ -1,9 +1,10 @@
-"""The simulated runtime: tasks on greenlets, one at a time, in virtual time, from one seed.
+"""The simulated runtime: a deterministic scheduler that runs greenlets in virtual time.
 
-A `Scheduler` is one world: its clock, its chance, all its tasks. A `SimRuntime` is one process in
-it and what a node is given; a process can be paused, or die with everything it was doing. Who runs
-next is drawn from the seed at every *switch point*: each lock, queue, condition, store and network
-operation. Time stands still while anything can run, and then jumps to the next timer.
+A `Scheduler` owns the clock, the random number generator and all tasks of one simulation. A
+`SimRuntime` is one simulated process, which can be paused or killed, and is the `Runtime` passed to
+a node. The scheduler may switch to a random task at every *switch point*, that is, at every lock,
+queue, condition, store and network operation. Virtual time advances to the next timer only when no
+task is runnable.
 """
 
 from __future__ import annotations
@@ -23,32 +24,32 @@ from greenlet import getcurrent, greenlet
 from raft.runtime import Condition, Gate, Lock, LockGate, ThreadEnd
 from raft.testing.simulation.primitives import SimCondition, SimEvent, SimLock, SimQueue
 
-_START = 1000.0  # seconds on the monotonic clock when a world begins
-_WALL_START_NS = 1_700_000_000 * 10**9  # nanoseconds since the epoch, then
-_SWITCH_CHANCE = 0.3  # that another task goes on at a switch point
-_STALL_CHANCE = 0.002  # that a switch point takes time, as if the machine were busy
+_START = 1000.0  # initial value of the virtual clock, in seconds
+_WALL_START_NS = 1_700_000_000 * 10**9  # initial wall-clock time, in nanoseconds since the epoch
+_SWITCH_CHANCE = 0.3  # probability of rescheduling at a switch point
+_STALL_CHANCE = 0.002  # probability of a short delay at a switch point, as on a busy machine
 _LONGEST_STALL = 0.02  # seconds
-_MOST_STEPS = 1_000_000  # switch points without progress of time before a run counts as stuck
+_MOST_STEPS = 1_000_000  # task switches without time advancing before a run counts as stuck
 _NOTES_KEPT = 400
-_CLOCK_GRAIN = 1e-9  # seconds that a timer by a clock is late, so that it has passed by then
+_CLOCK_GRAIN = 1e-9  # seconds added to timeouts so that rounding cannot make them fire early
 
 _log = logging.getLogger(__name__)
 
 
 class SimulationError(Exception):
-    """A run cannot go on, or found something wrong."""
+    """The simulation found a bug or cannot continue."""
 
 
 class DeadlockFoundError(SimulationError):
-    """Nothing can run and no timer is set; the message names every task and what it waits for."""
+    """No task is runnable and no timer is pending. The message lists what each task waits for."""
 
 
 class TaskKilled(ThreadEnd):
-    """Unwinds what is left of a task when its world has ended."""
+    """Raised in each remaining task to unwind it when the simulation ends."""
 
 
 class ProcessState(Enum):
-    """What a simulated process is doing."""
+    """The state of a simulated process."""
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -76,8 +77,8 @@ class SimTask:
         self.process = process
         self.greenlet = run
         self.tag = name.encode()
-        self.ticket = 0  # of the wait under way; a timer of an earlier wait is stale
-        self.ends_by_clock: float | None = None  # when, if the process's clock keeps its speed
+        self.ticket = 0  # identifies the current wait, so that stale timers can be ignored
+        self.ends_by_clock: float | None = None  # virtual deadline at the current clock rate
         self.waiting_for: object | None = None
         self.woken = False
         self.is_done = False
@@ -97,12 +98,12 @@ class SimTask:
                 self.joiners.remove(me)
 
     def is_alive(self) -> bool:
-        """Tell whether the task has not ended."""
+        """Return True if the task has not finished."""
         return not self.is_done
 
 
 class Trace:
-    """What a run did: a hash over every choice, and the latest notes for people."""
+    """The record of a run: a hash of all scheduling decisions, and the most recent events."""
 
     def __init__(self) -> None:
         self._digest = hashlib.blake2b(digest_size=16)
@@ -121,32 +122,32 @@ class Trace:
 
 
 class Timers:
-    """Moments at which a task times out, or something else happens."""
+    """A priority queue of task timeouts and scheduled callbacks."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Any, int]] = []  # (when, tie-break, who, ticket)
         self._count = 0
 
     def push(self, moment: float, who: Any, ticket: int) -> None:
-        """Add a timer; a task's counts for the wait of that ticket only."""
+        """Add a timer for a task or callback. A task's timer is ignored once its ticket changes."""
         self._count += 1
         heapq.heappush(self._heap, (moment, self._count, who, ticket))
 
     def next_moment(self) -> float | None:
-        """Return when the next timer expires, None without any."""
+        """Return the time of the next timer, or None if there is none."""
         while self._heap and not self._is_live(self._heap[0]):
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
 
     def expired(self, now: float) -> Iterator[Any]:
-        """Take out what has expired, one after the other."""
+        """Remove the expired timers, and yield their tasks and callbacks in order."""
         while self._heap and self._heap[0][0] <= now:
             timer = heapq.heappop(self._heap)
             if self._is_live(timer):
                 yield timer[2]
 
     def clear(self) -> None:
-        """Forget all timers."""
+        """Remove all timers."""
         self._heap.clear()
 
     def _is_live(self, timer: tuple[float, int, Any, int]) -> bool:
@@ -155,22 +156,22 @@ class Timers:
 
 
 class Scheduler:
-    """One simulated world. Everything that happens in it follows from the seed."""
+    """Runs the tasks of one simulation in virtual time, in an order determined by the seed."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
         self.now = _START
-        self.spread = 1.0  # of the numbers that processes draw: near 0 all timeouts tie
+        self.spread = 1.0  # scales `SimRuntime.random`; near 0, randomized timeouts coincide
         self.current: SimTask | None = None
-        # Called after each step of a task, with its process: nobody is inside any code then.
+        # Called with a task's process after each step of the task, while no other task is running.
         self.on_step: Callable[[SimRuntime], None] = lambda _: None
         self.trace = Trace()
         self._hub = getcurrent()
         self._main: SimTask | None = None
-        self._tasks: dict[SimTask, None] = {}  # all that have not ended, in order of birth
+        self._tasks: dict[SimTask, None] = {}  # unfinished tasks, in creation order
         self._ready: list[SimTask] = []
         self._timers = Timers()
-        self._steps = 0  # since time moved
+        self._steps = 0  # task switches since virtual time last advanced
         self._end = float("inf")
         self._failure: BaseException | None = None
         self._is_over = False
@@ -178,10 +179,10 @@ class Scheduler:
     # ---- driving ----
 
     def run(self, target: Callable[[], None], limit: float = 3600.0) -> None:
-        """Run a world until `target`, a task of its own process, has ended; once only.
+        """Run the simulation until the main task `target` returns. Call this only once.
 
-        Raises what ended the run early: a task's unexpected exception, a deadlock, more than
-        `limit` virtual seconds, or what was given to `stop`.
+        Raises the error that ended the run early: a task's unhandled exception, the argument of
+        `stop`, or a `SimulationError` after a deadlock or `limit` virtual seconds.
         """
         world = SimRuntime(self, "world")
         self._hub = getcurrent()
@@ -198,17 +199,17 @@ class Scheduler:
             raise self._failure
 
     def stop(self, error: BaseException) -> None:
-        """End the run with an error; the first one counts."""
+        """End the run with `error`, unless it has already failed."""
         self._failure = self._failure or error
 
     def note(self, text: str) -> None:
-        """Record something worth reading about the run; it counts in the trace."""
+        """Add an event to the trace. The text becomes part of the trace hash."""
         self.trace.note(self.now, text)
 
     # ---- tasks ----
 
     def add_task(self, name: str, process: SimRuntime, target: Callable[[], None]) -> SimTask:
-        """Start a task; it runs when its turn comes."""
+        """Create a runnable task, without switching to it."""
         if self._is_over:
             raise TaskKilled
         task: SimTask
@@ -218,7 +219,7 @@ class Scheduler:
                 target()
             except TaskKilled:
                 return
-            except BaseException as error:  # noqa: BLE001 - a thread's root: it fails the run
+            except BaseException as error:  # noqa: BLE001 - any unhandled error fails the run
                 self._ended(task)
                 error.add_note(f"in task {name} at {self.now:.6f}")
                 self.stop(error)
@@ -237,7 +238,7 @@ class Scheduler:
             self.wake(joiner, task)
 
     def current_task(self) -> SimTask:
-        """Return the running task; there must be one."""
+        """Return the running task, or raise `SimulationError` if called outside a task."""
         if self.current is None:
             raise SimulationError("only a task may wait")
         return self.current
@@ -245,7 +246,7 @@ class Scheduler:
     # ---- switch points ----
 
     def pause(self) -> None:
-        """Offer a switch point: maybe let another task go on, maybe take some time."""
+        """Mark a switch point, at which the scheduler may run another task or add a short delay."""
         roll = self.chance.random()
         if roll > _SWITCH_CHANCE and not self._is_over:
             return
@@ -257,7 +258,7 @@ class Scheduler:
         self._steps += 1
         if self._steps > _MOST_STEPS:
             self.stop(SimulationError(f"time stands still while {task.name} runs"))
-            self._dispatch()  # to the caller that drives the world
+            self._dispatch()  # returns control to `run`, which raises the error
         if roll < _STALL_CHANCE:
             self.sleep(self.chance.random() * _LONGEST_STALL)
         elif self._ready:
@@ -265,13 +266,13 @@ class Scheduler:
             self._dispatch()
 
     def sleep(self, seconds: float) -> None:
-        """Have the running task wait."""
+        """Suspend the running task for `seconds` of virtual time."""
         self.park("time to pass", seconds)
 
     def park(self, what: object, timeout: float | None = None, *, by_clock: bool = False) -> bool:
-        """Have the running task wait until it is woken; False when the timeout came first.
+        """Suspend the running task until `wake(task, what)` is called. Return False on timeout.
 
-        The timeout is in virtual time, or by the clock of the task's process.
+        `timeout` is in virtual time, or on the clock of the task's process if `by_clock` is True.
         """
         if self._is_over:
             raise TaskKilled
@@ -290,7 +291,7 @@ class Scheduler:
         return task.woken
 
     def stretch_waits(self, process: SimRuntime, factor: float) -> None:
-        """Have what is left of a process's waits take so many times as long: its clock did that."""
+        """Multiply a process's remaining timeouts by `factor` after its clock rate has changed."""
         for task in self._tasks:
             if task.process is process and task.ends_by_clock is not None:
                 left = max(task.ends_by_clock - self.now, 0.0)
@@ -299,7 +300,7 @@ class Scheduler:
                 self._timers.push(task.ends_by_clock, task, task.ticket)
 
     def wake(self, task: SimTask, what: object) -> bool:
-        """Make a task runnable that waits for `what`; False when it does so no longer."""
+        """Make `task` runnable if it is waiting for `what`. Return False if it is not."""
         if task.waiting_for is not what:
             return False
         self._wake(task, in_time=True)
@@ -313,27 +314,27 @@ class Scheduler:
         self._ready.append(task)
 
     def make_ready(self, tasks: list[SimTask]) -> None:
-        """Let tasks run that were held back."""
+        """Return the tasks of a resumed process to the ready list."""
         self._ready.extend(tasks)
 
     def wait_for_another(self, task: SimTask, what: object) -> None:
-        """Have a waiting task wait for something else instead, without a timeout."""
+        """Make a suspended task wait for `what` instead, and cancel its timeout."""
         task.ticket += 1
         task.waiting_for = what
         task.ends_by_clock = None
 
     def call_later(self, delay: float, action: Callable[[], None]) -> None:
-        """Call something after a while, on no task: it must not wait."""
+        """Call `action` after `delay` seconds. It runs outside any task, so it must not block."""
         self._timers.push(self.now + max(delay, 0.0), action, 0)
 
     def pick(self, count: int) -> int:
-        """Return a number below `count`."""
+        """Return a random integer in `range(count)`."""
         return int(self.chance.random() * count) if count > 1 else 0
 
-    # ---- who is next ----
+    # ---- scheduling ----
 
     def _dispatch(self) -> None:
-        """Hand over to the next task; returns when the calling task has its turn again."""
+        """Switch to the next task. Returns when the calling task is scheduled again."""
         me = self.current
         task = self._next()
         self.current = task
@@ -343,7 +344,7 @@ class Scheduler:
             task.greenlet.switch()
 
     def _next(self) -> SimTask | None:
-        """Draw the next task; None when the run is over."""
+        """Choose a random runnable task, or return None if the run is over."""
         ready = self._ready
         if self.current is not None:
             self.on_step(self.current.process)
@@ -362,7 +363,7 @@ class Scheduler:
         return None
 
     def _advance(self) -> None:
-        """Nothing can run: move time to the next timer."""
+        """Advance virtual time to the next timer, and fire it. Called when no task is runnable."""
         self.current = None
         self._steps = 0
         moment = self._timers.next_moment()
@@ -381,7 +382,7 @@ class Scheduler:
                 who()
 
     def describe_tasks(self) -> str:
-        """Return one line about each task that lives: its name and what it waits for."""
+        """Return one line per live task, with its name and what it is waiting for."""
         return "\n".join(
             f"  {task.name} waits for {task.waiting_for or 'its turn'}"
             for task in self._tasks
@@ -389,7 +390,7 @@ class Scheduler:
         )
 
     def _dispose(self) -> None:
-        """Unwind every task that is left; no code of theirs gets past its next switch point."""
+        """Unwind all remaining tasks by raising `TaskKilled` in them."""
         self._is_over = True
         previous = logging.root.manager.disable
         logging.disable()
@@ -398,7 +399,7 @@ class Scheduler:
                 try:
                     task.greenlet.throw(TaskKilled)
                 except TaskKilled:
-                    pass  # it had not begun
+                    pass  # the task had not started yet
         finally:
             logging.disable(previous)
         self._tasks.clear()
@@ -407,10 +408,10 @@ class Scheduler:
 
 
 class SimRuntime:
-    """One simulated process: the `Runtime` of whatever runs in it.
+    """A simulated process, which implements `Runtime` for the code that runs in it.
 
-    Its clocks are its own: the monotonic one runs at `rate` times the speed of virtual time and
-    began `uptime` seconds earlier than that, the other one is `wall_offset` seconds wrong.
+    Each process has its own clocks. The monotonic clock runs at `rate` times the speed of virtual
+    time and starts `uptime` seconds ahead. The wall clock is off by `wall_offset` seconds.
     """
 
     def __init__(
@@ -422,10 +423,10 @@ class SimRuntime:
         self.wall_offset = 0.0
         self._uptime = self._first_uptime = uptime
         self.state = ProcessState.RUNNING
-        self.held: list[SimTask] = []  # could run, but for the pause
+        self.held: list[SimTask] = []  # runnable tasks held back while the process is paused
         self.random_bytes = scheduler.chance.randbytes
 
-    # ---- the contract ----
+    # ---- Runtime interface ----
 
     def spawn(self, name: str, target: Callable[[], None]) -> SimTask:
         """Start a task of this process."""
@@ -442,7 +443,7 @@ class SimRuntime:
         return SimLock(self.scheduler)
 
     def condition(self, lock: Lock | None = None) -> Condition:
-        """Return a condition variable, on a lock of its own or on one that several share."""
+        """Return a condition variable that uses `lock`, or a new lock if none is given."""
         if lock is None:
             lock = SimLock(self.scheduler)
         if not isinstance(lock, SimLock):
@@ -461,41 +462,41 @@ class SimRuntime:
         return SimQueue(self.scheduler, maxsize)
 
     def monotonic(self) -> float:
-        """Return the time on this process's own clock; that of a plain one is virtual time."""
+        """Return this process's monotonic time, which by default equals virtual time."""
         return self._uptime + _START + (self.scheduler.now - _START) * self.rate
 
-    elapsed = monotonic  # simulated machines are not suspended: a pause stops no clock
+    elapsed = monotonic  # the same clock, because `monotonic` keeps running during a pause
 
     def set_rate(self, rate: float) -> None:
-        """Let the monotonic clock run at another speed from now on; it does not jump."""
+        """Change the rate of the monotonic clock without making it jump."""
         self.scheduler.stretch_waits(self, self.rate / rate)
         self._uptime = self.monotonic() - _START - (self.scheduler.now - _START) * rate
         self.rate = rate
 
     def wall_time_ns(self) -> int:
-        """Return nanoseconds since the epoch, as this process believes."""
-        ran = self.monotonic() - _START - self._first_uptime  # both clocks have one quartz
+        """Return this process's wall-clock time, in nanoseconds since the epoch."""
+        ran = self.monotonic() - _START - self._first_uptime  # both clocks drift together
         return _WALL_START_NS + round((ran + self.wall_offset) * 1e9)
 
     def random(self) -> float:
-        """Return a number in [0, 1), or below `Scheduler.spread`."""
+        """Return a random number in [0, 1), scaled by `Scheduler.spread`."""
         return self.scheduler.chance.random() * self.scheduler.spread
 
-    # ---- what may happen to a process ----
+    # ---- fault injection ----
 
     def pause(self) -> None:
-        """Let no task of this process run until `resume`."""
+        """Stop scheduling this process's tasks until `resume` is called."""
         if self.state is ProcessState.RUNNING:
             self.state = ProcessState.PAUSED
 
     def resume(self) -> None:
-        """Let the tasks go on; what has timed out meanwhile finds out now."""
+        """Resume a paused process. Timeouts that expired during the pause take effect now."""
         if self.state is ProcessState.PAUSED:
             self.state = ProcessState.RUNNING
             self.scheduler.make_ready(self.held)
             self.held = []
 
     def kill(self) -> None:
-        """End the process where it stands: not one further line of its code is run."""
+        """Kill the process. Its tasks are never scheduled again."""
         self.state = ProcessState.DEAD
         self.held = []

@@ -1,7 +1,7 @@
-"""What happens to a simulated cluster: clients write, faults strike, and at the end all is healed.
+"""One complete simulation run: clients read and write under faults, then the cluster heals.
 
-Everything is drawn from the seed. Safety is checked all along; at the end there must be one leader,
-equal logs and service, and every client must have been told the truth.
+The seed determines every choice. Safety invariants are checked throughout. At the end, the cluster
+must have a leader, identical logs and a state that matches every result a client received.
 """
 
 from __future__ import annotations
@@ -27,32 +27,33 @@ from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.testing.simulation.sizes import scale_down, small_mebibytes
 from raft.types import ServerSuffrage
 
-SECONDS = 36.0  # of faults, usually
-TIMEOUT = 0.4  # seconds of heartbeat and election timeout
+SECONDS = 36.0  # default duration of the fault phase, in virtual seconds
+TIMEOUT = 0.4  # heartbeat and election timeout, in seconds
 _CLIENTS = 4
 _DOUBTERS = 2
-_LONGEST_THOUGHT = 0.12  # seconds between an answer and a client's next command
-_LONGEST_DOUBT = 0.1  # seconds between two looks for somebody who leads wrongly
-_PATIENCE = (0.5, 6.0)  # seconds that a client waits for an answer: some ask elsewhere soon
-_READ_CHANCE = 0.2  # that a client reads instead
-_ONCE_OF = 4  # pairs of seeds, in one of which commands are sent until there is an answer
-_LEASES_OF = 5  # pairs of seeds, in one of which reads rest on promises, and disks forget in one
-_DURABLE_OF = 3  # pairs of seeds, in one of which state machines keep their states by themselves
-_MOST_TRIES = 4  # by a client that sends a command again, to any server
-_LARGEST_DRIFT = 0.05  # that a clock may run too fast or too slow
-# Ten heartbeat timeouts, after which a server believes a leader that it does not know, and ten
-# elections, each of up to twice the timeout.
+_LONGEST_THOUGHT = 0.12  # maximum seconds between a response and the client's next request
+_LONGEST_DOUBT = 0.1  # maximum seconds between checks for a stale leader
+_PATIENCE = (0.5, 6.0)  # client timeouts in seconds; the short one causes early retries
+_READ_CHANCE = 0.2  # probability that a client request is a read
+_ONCE_OF = 4  # one in this many seed pairs uses `ExactlyOnce` and retries commands
+# One in this many seed pairs uses lease reads. Another one wipes disks during leader changes.
+_LEASES_OF = 5
+_DURABLE_OF = 3  # one in this many seed pairs uses FSMs that store their own state
+_MOST_TRIES = 4  # maximum attempts per command, for clients that retry
+_LARGEST_DRIFT = 0.05  # maximum deviation of a clock's rate, as a fraction
+# Allows ten heartbeat timeouts for a server to accept a leader outside its configuration, plus ten
+# elections of up to two timeouts each.
 _RECOVERY_SECONDS = 30 * TIMEOUT
 _TRANSFER_SECONDS = 6.0
-_MANY_TERMS = 2000  # in which a server has campaigned that was removed while it was cut off
+_MANY_TERMS = 2000  # term increase of a removed server that kept campaigning while partitioned
 _LIMIT = 600.0  # virtual seconds after which a run is stuck
 _NOTES_SHOWN = 60
-_NO_THRESHOLD = 1 << 30  # entries: snapshots are taken where somebody asks, and not without need
+_NO_THRESHOLD = 1 << 30  # a snapshot threshold so high that it disables automatic snapshots
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What a run was like."""
+    """Statistics of a successful run."""
 
     seed: int
     nodes: int
@@ -68,7 +69,7 @@ class Result:
     rebuilt: int
     messages: int
     recovery: float
-    strikes: Mapping[str, int]  # how often each fault struck, 0 for those that did not
+    strikes: Mapping[str, int]  # number of injections per fault, including those with 0
 
     def line(self) -> str:
         """Return the result as one line of a table."""
@@ -82,11 +83,15 @@ class Result:
 
 
 class SeedFailedError(SimulationError):
-    """A seed found something; the message says what, and how to see it again.
+    """A simulation run failed. The message includes the command that replays it.
 
-    `found_by` is "invariant", "oracle" (a client was told something wrong, or the end state is),
-    "liveness" (it did not recover in time, or hangs), "halt" (a node saw that something it rests
-    on does not hold) or "crash" (somebody raised something else).
+    `found_by` classifies the failure:
+
+    - "invariant": a Raft safety invariant was violated.
+    - "oracle": a client received a wrong result, or the final state is wrong.
+    - "liveness": the cluster hung or did not recover in time.
+    - "halt": a node stopped with a `RaftInternalError`.
+    - "crash": any other exception.
     """
 
     def __init__(self, message: str, found_by: str) -> None:
@@ -95,11 +100,11 @@ class SeedFailedError(SimulationError):
 
 
 class WrongEndError(SimulationError):
-    """What is left at the end is not what clients were told, or not the same everywhere."""
+    """The final state differs between servers, or contradicts a result that a client received."""
 
 
 def found_by(error: BaseException) -> str:
-    """Return what a run was ended by, as `SeedFailedError` names it."""
+    """Classify the error that ended a run, for `SeedFailedError.found_by`."""
     if isinstance(error, InvariantViolation):
         return "oracle" if str(error).startswith("oracle: ") else "invariant"
     if isinstance(error, WrongEndError):
@@ -110,7 +115,7 @@ def found_by(error: BaseException) -> str:
 
 
 def replay_command(seed: int, nodes: int, seconds: float, *, about: Topic = "") -> str:
-    """Return the command that runs a seed again, bit for bit."""
+    """Return the shell command that reproduces a run exactly."""
     options = f"--seed {seed} --nodes {nodes} --seconds {seconds:g}"
     return f"python -m raft.testing.simulation {options}{about and ' --'}{about}"
 
@@ -123,10 +128,10 @@ def run_seed(
     *,
     about: Topic = "",
 ) -> Result:
-    """Run one world; raise `SeedFailedError` when anything in it went wrong.
+    """Run one simulation and return its statistics, or raise `SeedFailedError`.
 
-    `machine` takes the place of the simulation's own state machines. A run `about` something has
-    more faults and trials, and is another run of its seed.
+    `machine` replaces the built-in state machines. `about` selects extra faults and trials, so the
+    same seed gives a different run with it.
     """
     scheduler = Scheduler(seed * 1000 + nodes)
     scenario = Scenario(scheduler, seed, nodes, seconds, about=about)
@@ -135,12 +140,13 @@ def run_seed(
         scenario.cluster.machines = (machine, machine)
     elif seed // 2 % _ONCE_OF == 1:
         scenario.oracle.is_exactly_once = True
-        # Servers' clocks differ by up to two hours. In half of these runs sessions are forgotten by
-        # that, in the others clients may send a command again by themselves.
+        # Wall clocks differ by up to two hours. Half of these runs use a session lifetime short
+        # enough for that skew to expire sessions. In the other half, clients retry with operation
+        # ids.
         scenario.has_operation_ids = seed // 2 // _ONCE_OF % 2 == 0
         scenario.cluster.memory = 10_000.0 if scenario.has_operation_ids else 600.0
     collects = gc.isenabled()
-    gc.disable()  # what ends with an object would end at another moment in another process
+    gc.disable()  # finalizers would otherwise run at nondeterministic times
     try:
         with small_mebibytes() if about == "service" else nullcontext():
             scheduler.run(scenario.run, limit=_LIMIT)
@@ -158,7 +164,7 @@ def run_seed(
 
 
 class Scenario:
-    """One run. Its methods are the bodies of tasks of the world's own process."""
+    """The clients and phases of one run. Its tasks belong to no server, so they never crash."""
 
     def __init__(
         self, scheduler: Scheduler, seed: int, nodes: int, seconds: float, *, about: Topic = ""
@@ -171,7 +177,8 @@ class Scenario:
         self.cluster = SimCluster(scheduler, self._draw)
         self.cluster.clock_drift = _LARGEST_DRIFT * scheduler.pick(2)
         if seed // 2 % _LEASES_OF == 2:
-            self.cluster.leases = random.Random(seed)  # its own: all other draws stay as they are
+            # A separate RNG leaves other choices unchanged.
+            self.cluster.leases = random.Random(seed)
         self.oracle = self.cluster.oracle
         self._nemesis = Nemesis(self.cluster, about, is_forgetful=seed // 2 % _LEASES_OF == 4)
         self.has_operation_ids = False
@@ -180,11 +187,11 @@ class Scenario:
         self._recovery = 0.0
 
     def run(self) -> None:
-        """Start, let things happen, heal, and look at what is left."""
+        """Start the cluster and clients, inject faults, heal, and check the final state."""
         cluster, scheduler = self.cluster, self._scheduler
         voters = [cluster.add() for _ in range(self._nodes)]
         cluster.bootstrap(voters)
-        cluster.add()  # blank, for the membership changes
+        cluster.add()  # an empty spare server for membership changes
         for server in cluster.servers.values():
             server.start()
         world = scheduler.current_task().process
@@ -209,7 +216,7 @@ class Scenario:
         self._check_end()
 
     def result(self) -> Result:
-        """Return what the run was like."""
+        """Return the statistics of the finished run."""
         cluster, told = self.cluster, self.oracle.commands
         return Result(
             self._seed,
@@ -245,8 +252,8 @@ class Scenario:
         return run
 
     def _pick_server(self) -> SimServer | None:
-        """Draw whom a client asks: mostly who is believed to lead; None when nobody runs."""
-        # One that is paused gets the request all the same, and answers later.
+        """Choose a server for a request, usually the last known leader. None if none is up."""
+        # Paused servers are included: they receive the request and respond after resuming.
         servers = [server for server in self.cluster.servers.values() if server.is_up()]
         if self.has_operation_ids:
             servers = [server for server in servers if server.program.has_sessions]
@@ -257,10 +264,10 @@ class Scenario:
         return server if servers else None
 
     def _doubt(self, number: int) -> Callable[[], None]:
-        """Return a client that reads where it is least sure what may be shown.
+        """Return a client task that reads from the servers most likely to return a wrong state.
 
-        That is where a server may believe wrongly that it leads, once there is something new at the
-        other one, or holds a user restore that is not known to be committed.
+        If two servers claim to lead, it writes to the newer leader and then reads from the older
+        one. It also reads from a leader that has an uncommitted user restore.
         """
 
         def run() -> None:
@@ -279,7 +286,7 @@ class Scenario:
         return run
 
     def _send(self, command: bytes, server: SimServer | None = None) -> bool:
-        """Have one command applied somewhere, and note what is known of it; True if it is."""
+        """Send a command and report the outcome to the oracle. Return True if it succeeded."""
         given, server = server, server or self._pick_server()
         if server is None:
             return False
@@ -310,7 +317,7 @@ class Scenario:
             self._hint = server
             oracle.acknowledged(command, *outcome)
         elif command in oracle.commands.unknown:
-            pass  # an earlier try may yet take effect, whatever this one says
+            pass  # an earlier attempt may still take effect, whatever this attempt returned
         elif has_ended and isinstance(outcome, NotAppliedError):
             oracle.refused(command)
             self._follow(outcome)
@@ -320,17 +327,17 @@ class Scenario:
             self._scheduler.stop(UnknownAnswerError(f"{command!r} was answered by {outcome!r}"))
 
     def _follow(self, error: RaftError) -> None:
-        """Ask whom a refusal names next."""
+        """Direct the next request to the leader named in `error`, if any."""
         self._hint = self.cluster.servers.get(getattr(error, "leader_id", ""))
 
     def _read(self) -> None:
-        """Read somewhere."""
+        """Perform a linearizable read on a server chosen by `_pick_server`."""
         server = self._pick_server()
         if server is not None:
             self._read_at(server)
 
     def _read_at(self, server: SimServer) -> None:
-        """Read a state machine behind a barrier, and check that it shows nothing old."""
+        """Read the server's FSM after a read barrier, and check that the state is not stale."""
         if server.fsm is None:
             return
         fsm, floor = server.fsm, self.oracle.begin_read()
@@ -338,7 +345,7 @@ class Scenario:
 
         def read(node: Raft) -> None:
             node.read_barrier(timeout=1.0, lease=self.cluster.leases is not None).result(4.0)
-            # A user restore that began meanwhile may show, and may yet come to nothing.
+            # Skip the check if a restore ran during the read: it may be visible but never commit.
             if (fsm.mark, fsm.wrecked) == before:
                 self.oracle.end_read(server.id, fsm, floor)
 
@@ -349,10 +356,10 @@ class Scenario:
         elif has_ended and outcome is not None and not isinstance(outcome, TimeoutError):
             self._scheduler.stop(UnknownAnswerError(f"a read was answered by {outcome!r}"))
 
-    # ---- the end ----
+    # ---- final checks ----
 
     def _serves(self) -> bool:
-        """Tell whether a command sent now is applied."""
+        """Restart stopped servers, and return True if the leader applies a test command."""
         self.cluster.revive()
         leader = self.cluster.leader()
         if leader is None:
@@ -360,7 +367,7 @@ class Scenario:
         return self._send(b"probe-%d" % round(self._scheduler.now * 1e6), leader)
 
     def _is_settled(self) -> bool:
-        """Tell whether all members hold the same, and nothing is under way."""
+        """Return True if every member has stored and applied the leader's entire log."""
         self.cluster.revive()  # a leader that was removed may have shut down meanwhile
         leader = self.cluster.leader()
         if leader is None or leader.node is None:
@@ -377,7 +384,7 @@ class Scenario:
         )
 
     def _welcome(self) -> None:
-        """Have a server join that has no vote, whatever is in its folder, and whatever its term."""
+        """Check that a server without a vote can become a voter, whatever its data and term."""
         taken = [s.address for s in self.cluster.servers.values() if self._is_voter(s)]
         others = [s for s in self.cluster.up() if s.address not in taken]
         if others:
@@ -388,14 +395,17 @@ class Scenario:
             self.cluster.wait_for(joins, _RECOVERY_SECONDS, f"{server} to get a vote")
 
     def _joins(self, server: SimServer) -> bool:
-        """Tell whether a server has a vote, or have the leader add it."""
+        """Ask the leader to add `server` if necessary, and return True if it is now a voter."""
         leader = self.cluster.leader()
         if leader is not None and not self._is_voter(server):
             leader.call(add_voter(server), _TRANSFER_SECONDS)
         return self._is_voter(server)
 
     def _hand_around(self) -> None:
-        """Have every voter lead and serve: nothing of its earlier leaderships may hinder it."""
+        """Transfer leadership to each voter in turn, and check that each can commit.
+
+        This detects state left over from a server's earlier terms as leader.
+        """
         for server in [s for s in self.cluster.up() if self._is_voter(s)]:
             takes_over = partial(self._takes_over, server)
             self.cluster.wait_for(takes_over, _RECOVERY_SECONDS, f"{server} to lead")
@@ -408,7 +418,7 @@ class Scenario:
         return leader.node.get_configuration().result().has_vote(server.id)
 
     def _takes_over(self, server: SimServer) -> bool:
-        """Tell whether a server leads, or have the leader hand over to it."""
+        """Return True if `server` is the leader. Otherwise request a transfer to it."""
         leader = self.cluster.leader()
         if leader is not None and leader is not server:
             leader.call(transfer_to(server), _TRANSFER_SECONDS)
@@ -441,31 +451,32 @@ class Scenario:
 
 
 class Answered(NamedTuple):
-    """What a client gets for its command."""
+    """The log index and the FSM result of an applied command."""
 
     at: int
-    answer: int | None  # None for an exception
+    answer: int | None  # None if the FSM raised an exception
 
 
 def _answered(future: ApplyFuture, timeout: float) -> Answered:
     answer = None
-    with suppress(CommandRefusedError):  # an answer like any other
+    with suppress(CommandRefusedError):  # the command was still applied
         answer = future.result(timeout)
     return Answered(future.index(), answer if isinstance(answer, int) else None)
 
 
 class UnknownAnswerError(NodeFailedError):
-    """A client got an answer that no client should get."""
+    """A client request ended with an unexpected result or exception type."""
 
 
 def _draw_configuration(scheduler: Scheduler, *, about: Topic = "") -> Callable[[Config], None]:
-    """Draw the settings of all servers of a run."""
+    """Choose random settings for a run, and return a function that applies them to a `Config`."""
     chance = scheduler.chance
     threshold = chance.choice((8, 20, 60, _NO_THRESHOLD))
     trailing = chance.choice((0, 3, 10))
     entries = chance.choice((1, 2, 8, 64))
     recent = chance.choice((500, 4_000, 1 << 20))
-    window = chance.choice((1, 2, 4)) if entries > 1 else 4  # else it takes too long to catch up
+    # A smaller window catches up too slowly.
+    window = chance.choice((1, 2, 4)) if entries > 1 else 4
     no_pre_vote = chance.random() < 0.4
     shutdown_on_remove = chance.random() < 0.5
     restore_committed = chance.random() < 0.5

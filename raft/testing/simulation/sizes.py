@@ -1,4 +1,4 @@
-"""Sizes in runs about service: a MiB has 256 bytes there, so that bounds in bytes are reached."""
+"""Scaled-down sizes for `--service` runs. A MiB is 256 bytes, so that runs reach byte limits."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from raft.engine.snapshotting import compaction, snapshotter
 
 MIB = 256
 
-LOW_WATER = 16 * MIB  # with less room `SQLiteStore` says that it is full
-KEPT_FREE = 32 * MIB  # `FileSnapshotStore` leaves this room to the log,
-SMALL_STATE = 4 * MIB  # but does not look for room before it has written twice as much as this
+LOW_WATER = 16 * MIB  # `SQLiteStore` reports a full disk below this much free space
+KEPT_FREE = 32 * MIB  # free space that `FileSnapshotStore` reserves for the log
+SMALL_STATE = 4 * MIB  # a snapshot too small for `FileSnapshotStore` to check for free space
 
 
 class Volume(NamedTuple):
-    """The size of a disk."""
+    """The capacity of a simulated disk."""
 
     size: int
-    # The simulated state is a record of all commands. With this it takes `SMALL_STATE` on the disk,
-    # as if each command overwrote the same values.
+    # The simulated FSM records every command, so its snapshots keep growing. If True, each snapshot
+    # counts as `SMALL_STATE` bytes instead, as if commands overwrote the same keys.
     has_small_state: bool
 
 
 @contextmanager
 def small_mebibytes() -> Iterator[None]:
-    """Scale down the engine's bounds that are not settings, in the whole process."""
+    """Patch the engine's hard-coded byte limits to the scaled MiB. Affects the whole process."""
     scale = size_index.MIB // MIB
     with (
         patch.multiple(size_index, MIB=MIB),
@@ -42,7 +42,7 @@ def small_mebibytes() -> Iterator[None]:
 
 
 def scale_down(config: Config) -> None:
-    """Give a server the default limits of its memory, in small MiB."""
+    """Set the memory limits in `config` to their defaults, expressed in scaled MiB."""
     config.max_command_bytes = 8 * MIB
     config.max_pending_bytes = 64 * MIB
     config.max_append_bytes = 16 * MIB  # more than the default: small commands are not scaled

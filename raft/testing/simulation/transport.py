@@ -1,7 +1,7 @@
-"""The simulated transport: `raft.interfaces.Transport` over a `SimNetwork`, for one incarnation.
+"""An implementation of `raft.interfaces.Transport` over the simulated network.
 
-Waiting is done on tasks of the calling process; what arrives is handed over on tasks of the
-receiving one, heartbeats included, as real transports do.
+As in the real transports, a call blocks a task of the sending process, and incoming requests,
+including heartbeats, are delivered on tasks of the receiving process.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ from raft.transport.calls import Calls, R
 from raft.transport.delivery import Delivery, Identity, check_cluster, check_server
 from raft.types import ServerAddress, ServerID
 
-_TIMEOUT = 10.0  # seconds; of a call that names none
+_TIMEOUT = 10.0  # default RPC timeout, in seconds
 _DIAL_TIMEOUT = 1.0
-_RESET_SECONDS = 2.0  # the longest that a broken connection goes unnoticed
-_STREAM_TIMEOUT = 5.0  # between two pieces of a snapshot
-_NOTICE_SECONDS = 0.2  # that the end of a connection takes to be heard, and between two tries
-_MOST_AHEAD = 0.5  # seconds that the bytes of a snapshot may be on their way
-_PIECE_BYTES = 512  # a snapshot travels in pieces this small, so that much can happen meanwhile
-_ROOM_CHANCE = 0.8  # that a request can leave at once
-_PIECE_SECONDS = 0.01  # the longest a piece takes to be sent
+_RESET_SECONDS = 2.0  # maximum seconds until a broken connection is detected
+_STREAM_TIMEOUT = 5.0  # seconds without progress before a snapshot transfer fails
+_NOTICE_SECONDS = 0.2  # seconds to notice a closed stream; also the polling interval
+_MOST_AHEAD = 0.5  # send window of a snapshot transfer, in seconds of data in flight
+_PIECE_BYTES = 512  # snapshot chunk size; small, so that faults can occur during a transfer
+_ROOM_CHANCE = 0.8  # probability that a pipeline can send a request without blocking
+_PIECE_SECONDS = 0.01  # maximum seconds to send one snapshot chunk
 
 
 class Call:
-    """One request of a task, until it is answered, or given up."""
+    """An RPC in flight, on which the calling task waits for a response or an error."""
 
     def __init__(self, process: SimRuntime) -> None:
         self._scheduler = process.scheduler
@@ -62,23 +62,23 @@ class Call:
         return "the answer to a call"
 
     def is_over(self) -> bool:
-        """Tell whether there is an outcome."""
+        """Return True if the call has received a response or has failed."""
         return self._answer is not None or self._error is not None
 
     def answer(self, answer: Answer) -> None:
-        """Take the answer; the first one counts."""
+        """Complete the call with a response. Ignored if the call is already complete."""
         if not self.is_over():
             self._answer = answer
             self._scheduler.wake(self._task, self)
 
     def fail(self, error: RaftError) -> None:
-        """End the call with an error of this side."""
+        """Fail the call with a local error. Ignored if the call is already complete."""
         if not self.is_over():
             self._error = error
             self._scheduler.wake(self._task, self)
 
     def wait(self, timeout: float) -> Response:
-        """Return the answer or raise it; the timeout is by the clock of the process."""
+        """Wait for the response, or raise the error. `timeout` uses the process's clock."""
         if not self.is_over():
             self._scheduler.park(self, timeout, by_clock=True)
         if self._error is not None:
@@ -89,7 +89,7 @@ class Call:
 
 
 class SimTransport(Calls):
-    """How one incarnation of a server talks to the others."""
+    """The transport of one incarnation of a simulated server."""
 
     def __init__(self, network: SimNetwork, process: SimRuntime, address: ServerAddress) -> None:
         self.process = process
@@ -102,18 +102,18 @@ class SimTransport(Calls):
         self._closed = False
         network.hosts[address] = self
 
-    # ---- the contract's plain parts ----
+    # ---- setup and shutdown ----
 
     def local_addr(self) -> ServerAddress:
-        """Return the address."""
+        """Return this transport's address."""
         return self.address
 
     def consumer(self) -> Queue[RPC]:
-        """Return the queue of requests that came in."""
+        """Return the queue of incoming requests."""
         return self._delivery.queue
 
     def set_heartbeat_handler(self, handler: Callable[[RPC], None] | None) -> None:
-        """Have heartbeats given to `handler`, on the connection's task."""
+        """Set the handler for heartbeats, which is called on the connection's task."""
         self._delivery.heartbeat_handler = handler
 
     def deliver_to(self, put: Callable[[RPC], None]) -> None:
@@ -121,11 +121,11 @@ class SimTransport(Calls):
         self._delivery.put = put
 
     def identify(self, local_id: ServerID, cluster_id: Callable[[], str | None]) -> None:
-        """Learn who the local node is."""
+        """Set the local server id and the cluster id callback, for identity checks."""
         self._identity.learn(local_id, cluster_id)
 
     def close(self) -> None:
-        """Answer nobody any more; calls under way fail at once."""
+        """Stop accepting requests, and fail all calls in flight."""
         self._closed = True
         if self.network.hosts.get(self.address) is self:
             del self.network.hosts[self.address]
@@ -137,7 +137,7 @@ class SimTransport(Calls):
     # ---- calls ----
 
     def append_entries_pipeline(self, server_id: ServerID, address: ServerAddress) -> SimPipeline:
-        """Connect, which takes a way there and back."""
+        """Open a pipeline to a peer. Blocks for one round trip."""
         self._check_open()
         network, scheduler = self.network, self.process.scheduler
         scheduler.sleep(network.delay(address) + network.delay(self.address))
@@ -161,7 +161,7 @@ class SimTransport(Calls):
         reader: SnapshotReader,
         timeout: float | None = None,
     ) -> InstallSnapshotResponse:
-        """Send a snapshot in pieces and wait for the answer."""
+        """Send a snapshot in chunks and wait for the response."""
         stream = _Stream(self, address, request.size)
         call = self._begin(server_id, address, request, stream)
         try:
@@ -174,7 +174,7 @@ class SimTransport(Calls):
             self._calls.pop(call, None)
 
     def _take_time(self, seconds: float, stream: _Stream) -> None:
-        """Sleep for as long as a piece takes, which may become less meanwhile."""
+        """Sleep for `seconds` times the snapshot slowdown, which may change during the sleep."""
         while seconds > 0.0:
             stream.check_progress()
             slowness = self.network.snapshot_slowness
@@ -224,7 +224,7 @@ class SimTransport(Calls):
     # ---- the receiving side ----
 
     def check_identity(self, wanted: ServerID, cluster_id: str | None) -> None:
-        """Raise when another server, or one of another cluster, was meant."""
+        """Raise an error if a request is addressed to a different server or cluster."""
         check_server(wanted, self._identity.server_id, self.address)
         check_cluster(cluster_id, self._identity.cluster_id(), f"peer {self.address}")
 
@@ -234,7 +234,7 @@ class SimTransport(Calls):
         respond: Callable[[Answer], None],
         reader: SnapshotReader | None = None,
     ) -> None:
-        """Decode a request and hand it over; on a task of this process."""
+        """Decode a request and deliver it to the node. Runs on a task of this process."""
         try:
             self.check_identity(frame.wanted, frame.cluster_id)
             request = frame.request()
@@ -254,16 +254,16 @@ class SimTransport(Calls):
             answer(None, error)
 
     def cluster_id(self) -> str | None:
-        """Return the cluster's id as the local node knows it now."""
+        """Return the local node's current cluster id, or None if it has none."""
         return self._identity.cluster_id()
 
     def forget(self, pipeline: SimPipeline) -> None:
-        """Drop a pipeline that is closed."""
+        """Stop tracking a pipeline that has been closed."""
         self._pipelines.pop(pipeline, None)
 
 
 class SimPipeline:
-    """One connection for AppendEntries; a task at the other end answers in order."""
+    """An ordered connection for AppendEntries requests, served by one task on the follower."""
 
     def __init__(self, source: SimTransport, target: SimTransport, server_id: ServerID) -> None:
         self._source = source
@@ -273,9 +273,9 @@ class SimPipeline:
         self._requests: Queue[Frame | None] = target.process.queue()
         self._answers: deque[Answer] = deque()
         self._waiter: Any = None
-        self._arrives_at = [0.0, 0.0]  # the last message there, and back
-        self._is_stuck = False  # a message was lost: nothing comes through any more
-        self._is_reset = False  # and this side has heard of it
+        self._arrives_at = [0.0, 0.0]  # latest arrival time of a request and of a response
+        self._is_stuck = False  # True once a message is lost; nothing is delivered after that
+        self._is_reset = False  # True once the sender has detected the broken connection
         self._closed = False
         source.network.start(target, source, self._serve)
 
@@ -283,11 +283,11 @@ class SimPipeline:
         return "an answer of a pipeline"
 
     def has_room(self, size: int) -> bool:
-        """Tell whether a request can leave at once, as mostly it can."""
+        """Return True if a request can be sent without blocking. The result is random."""
         return self._scheduler.chance.random() < _ROOM_CHANCE
 
     def append_entries(self, request: AppendEntriesRequest) -> None:
-        """Send a request without waiting for its answer."""
+        """Send a request without waiting for its response."""
         self._scheduler.pause()
         self._check_open()
         source = self._source
@@ -297,7 +297,7 @@ class SimPipeline:
         )
 
     def receive(self, timeout: float | None = None) -> AppendEntriesResponse:
-        """Return the oldest answer not yet received, or raise it."""
+        """Wait for the next response and return it, or raise the error that the peer sent."""
         scheduler = self._scheduler
         scheduler.pause()
         until = scheduler.now + (_TIMEOUT if timeout is None else timeout)
@@ -315,7 +315,7 @@ class SimPipeline:
         return response
 
     def close(self) -> None:
-        """Close the connection; what is under way still arrives at the other end."""
+        """Close the connection. Requests in flight are still delivered."""
         if not self._closed:
             self._closed = True
             self._source.forget(self)
@@ -337,7 +337,10 @@ class SimPipeline:
         frame: Frame | None,
         action: Callable[[], None],
     ) -> None:
-        """Have something happen at the other end, behind what was sent before."""
+        """Schedule `action` for when a message arrives, after all earlier ones in its direction.
+
+        `way` is 0 for a request and 1 for a response.
+        """
         network = self._source.network
         if self._is_stuck:
             return
@@ -358,7 +361,7 @@ class SimPipeline:
         self._scheduler.call_later(arrives_at - self._scheduler.now, arrive)
 
     def _lose(self) -> None:
-        """Let nothing through any more; this side hears of it after a while."""
+        """Break the connection. The sender detects the reset after a random delay."""
         if not self._is_stuck:
             self._is_stuck = True
             delay = _RESET_SECONDS * self._source.process.random()
@@ -375,7 +378,7 @@ class SimPipeline:
             self._scheduler.wake(self._waiter, self)
 
     def _serve(self) -> None:
-        """Answer at the other end: one request after the other."""
+        """Handle the pipeline's requests one at a time. Runs on a task of the receiving process."""
         target, source = self._target, self._source
         while (frame := self._requests.get()) is not None:
             answered = target.process.event()
@@ -391,7 +394,7 @@ class SimPipeline:
 
 
 class _Stream:
-    """The bytes of a snapshot under way; the receiver reads at its own pace."""
+    """The data stream of a snapshot transfer, buffered until the receiver reads it."""
 
     def __init__(self, source: SimTransport, target: ServerAddress, size: int) -> None:
         self._source = source
@@ -401,7 +404,7 @@ class _Stream:
         self._arrived = bytearray()
         self._arrives_at = 0.0
         self._is_broken = False
-        self._broken_at = 0.0  # when a piece was lost
+        self._broken_at = 0.0  # virtual time at which a chunk was lost
         self._reader: Any = None
         self._size = size
         self._echo: _Stream | None = None
@@ -410,14 +413,14 @@ class _Stream:
         return "bytes of a snapshot"
 
     def again(self) -> _Stream:
-        """Return the same bytes for another reader, as they come; before the first was sent."""
+        """Return a second reader of the same data. Must be called before any data is sent."""
         self._echo = _Stream(self._source, self._target, self._size)
         return self._echo
 
     def send(self, piece: bytes) -> None:
-        """Send the next piece; a lost one breaks the stream.
+        """Send the next chunk, blocking while the send window is full.
 
-        Waits while much is on its way: a window bounds that.
+        A lost chunk breaks the stream.
         """
         while self._arrives_at - self._scheduler.now > _MOST_AHEAD:
             self._scheduler.sleep(_NOTICE_SECONDS)
@@ -431,19 +434,19 @@ class _Stream:
             self._scheduler.call_later(delay, lambda: self._feed(piece))
 
     def check_progress(self) -> None:
-        """Raise where a sender notices that nothing it sends arrives any more."""
+        """Raise `RPCTimeoutError` if the stream has been broken for longer than the timeout."""
         if self._is_broken and self._scheduler.now - self._broken_at > _STREAM_TIMEOUT:
             raise RPCTimeoutError("no progress while the snapshot was sent")
 
     def end(self) -> None:
-        """Send no more; a reader that still wants something finds the stream broken.
+        """Close the sending side. A reader that expects more data gets an error.
 
-        That is as soon as word of it gets through.
+        The reader sees the close only once the network can deliver it, or after a timeout.
         """
         self._hang_up(self._scheduler.now + _STREAM_TIMEOUT)
 
     def read(self, size: int = -1, /) -> bytes:
-        """Return what has arrived, waiting for something; nothing at the end."""
+        """Block until data is available and return up to `size` bytes, or b"" at the end."""
         until = self._scheduler.now + _STREAM_TIMEOUT
         self._scheduler.pause()
         while self._left and not self._arrived:
@@ -460,7 +463,7 @@ class _Stream:
         return data
 
     def close(self) -> None:
-        """Do nothing: the sender notices by itself."""
+        """Do nothing. The sender does not need to be notified."""
 
     def _feed(self, piece: bytes) -> None:
         self._arrived += piece

@@ -1,7 +1,8 @@
-"""Servers with different programs: deployments go host by host, and some hosts go back.
+"""Faults and trials for rolling upgrades and rollbacks, used in `--service` runs.
 
-The oracle checks that all servers apply each entry by the same version. The trials here check that
-a server with an old program stops nobody else, and holds a new version back while it votes.
+The oracle checks that all servers apply each entry with the same FSM version. These trials check
+that an outdated server does not block the others, and that a new version is not activated while an
+outdated server is a voter.
 """
 
 from __future__ import annotations
@@ -15,24 +16,24 @@ from raft.testing.simulation.machine import Program
 from raft.testing.simulation.operations import Operations
 from raft.types import ServerID
 
-_OLD_CHANCE = 0.3  # that a start during a deployment gets the former program
-_WATCHED = 2.0  # seconds for which service must last
-_LONGEST_BREAK = 0.5  # seconds between two restarts of a deployment
+_OLD_CHANCE = 0.3  # probability that a server starts with the old version during an upgrade
+_WATCHED = 2.0  # seconds for which a trial checks that clients are served
+_LONGEST_BREAK = 0.5  # maximum seconds between two restarts of a rolling upgrade
 
 
 class Programs(Callers):
-    """Draws the program of each start."""
+    """Simulates upgrades and rollbacks by choosing the application version at each server start."""
 
     _name = b"p"
 
     def __init__(
         self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
     ) -> None:
-        """Take the parts of a run, and what undoes every fault and finishes the deployment."""
+        """`repair` is a callback that undoes all faults and finishes any rolling upgrade."""
         super().__init__(cluster, operations, repair)
-        self._newest = self._scheduler.pick(2)  # a program of version 0 has no `VersionedFSM`
+        self._newest = self._scheduler.pick(2)  # version 0 does not implement `VersionedFSM`
         self._is_deploying = False
-        self._chosen: dict[ServerID, Program] = {}  # for the next start
+        self._chosen: dict[ServerID, Program] = {}  # overrides for each server's next start
         cluster.program_of = self._draw_program
         self.deck = [
             (10, self.deploy),
@@ -48,10 +49,10 @@ class Programs(Callers):
         )
 
     def _former(self, server: SimServer) -> Program:
-        """Return the program before the newest, if a server may go back to that.
+        """Return the previous application version, or the oldest one this server may run.
 
-        A state machine that keeps its state must not go back to a program without a version: that
-        reads no snapshot at its start (docs/state-machines.md).
+        A durable FSM must not roll back to an unversioned application, which would not read a
+        snapshot at startup (see docs/state-machines.md).
         """
         least = int(self._cluster.keeps_states and server.program.version > 0)
         return Program(max(least, self._newest - 1))
@@ -62,11 +63,11 @@ class Programs(Callers):
         server.start()
 
     def repair(self) -> None:
-        """Replace the programs that lack a version which a server has used."""
+        """Upgrade the servers that do not support an FSM version that is already in use."""
         self._replace(self._cluster.oracle.highest_version)
 
     def finish(self) -> None:
-        """End the deployment: from the next repair on all servers have the newest program."""
+        """Finish the rolling upgrade. After the next repair, all servers run the newest version."""
         self._is_deploying = False
         self._replace(self._newest)
 
@@ -77,10 +78,10 @@ class Programs(Callers):
                 server.crash()
                 self._chosen[server.id] = Program(self._newest)
 
-    # ---- beside other faults ----
+    # ---- faults ----
 
     def deploy(self) -> None:
-        """Give the newest program to all servers, or all but one; release one if all have it."""
+        """Upgrade all servers or all but one, first releasing a new version if none is behind."""
         servers = self._cluster.up()
         if all(server.program.version == self._newest for server in servers):
             self._newest += 1
@@ -92,7 +93,7 @@ class Programs(Callers):
                 self._scheduler.sleep(_LONGEST_BREAK * self._scheduler.chance.random())
 
     def go_back(self) -> bool:
-        """Restart a server with the former program, whether the newest is in use or not."""
+        """Roll one server back to the previous version, even if the newest is already in use."""
         if self._newest:
             self._is_deploying = True
             server = self._targets.leader() if self._scheduler.pick(2) else self._targets.one()
@@ -102,7 +103,10 @@ class Programs(Callers):
     # ---- trials ----
 
     def serve_during_deployment(self) -> bool:
-        """Deploy to all but one voter, which serves on, also after an absence. Then to that one."""
+        """Upgrade all members but one voter, check that all still serve, then upgrade that voter.
+
+        The outdated voter is sometimes down for part of the trial.
+        """
         members = self._settle()
         if not members:
             return False
@@ -123,7 +127,7 @@ class Programs(Callers):
         return True
 
     def serve_beside_old_program(self) -> bool:
-        """Give a server a program that lacks what is in use: it says so, and the others serve."""
+        """Downgrade a server too far, and check that it reports this while the others serve."""
         members, cluster = self._settle(), self._cluster
         if not (dispensable := self._dispensable(members)):
             return False
@@ -145,14 +149,14 @@ class Programs(Callers):
         return True
 
     def _expect_recovery(self, servers: Sequence[SimServer], why: str) -> None:
-        """Expect service after restarts, and then that it lasts."""
+        """Wait until each server accepts a write, then check that they keep serving."""
         for server in servers:
             what = f"a write on {server}, while {why}"
             self._cluster.wait_for(partial(self.write, server), RECOVERY, what)
         self.expect_service(servers, _WATCHED, why)
 
     def _expect_version(self, members: Sequence[SimServer]) -> None:
-        """Expect that all members serve by the newest version."""
+        """Wait until every member accepts writes and applies them with the newest FSM version."""
 
         def serves(server: SimServer) -> bool:
             fsm = server.fsm

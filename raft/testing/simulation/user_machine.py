@@ -1,16 +1,16 @@
-"""Your own state machine in simulated clusters that crash, lose messages and recover.
+"""Test your own state machine in simulated clusters that crash, lose messages and recover.
 
     from raft.testing.simulation import simulate
 
-    def commands(chance: random.Random) -> bytes:
-        return b"add %d" % chance.randrange(100)
+    def commands(rng: random.Random) -> bytes:
+        return b"add %d" % rng.randrange(100)
 
     def test_my_machine():
         simulate(MyMachine, commands)
 
-Each server of the simulation keeps its own record of the commands, as always, and drives one of
-your state machines beside it. Replicas must answer alike and hold the same after the same commands,
-whether they applied them or restored a snapshot.
+Each simulated server runs an instance of your state machine alongside the simulation's own. After
+the same commands, all replicas must return the same results and have the same state, whether they
+applied the commands or restored a snapshot.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from raft.types import Log
 
 _NOWHERE = logging.NullHandler()
 
-Place = tuple[bytes, int]  # the user restore that a history goes back to, and its last command
+Place = tuple[bytes, int]  # a position in history: (mark of the user restore, last command index)
 
 
 def simulate(
@@ -54,21 +54,22 @@ def simulate(
     nodes: int = 3,
     seconds: float = 10.0,
 ) -> None:
-    """Run your state machine on simulated clusters, one for each seed.
+    """Check that a state machine is deterministic by running it in one simulated cluster per seed.
 
-    First the same commands run through two interpreters (`check_interpreters`). Then servers crash,
-    restart, lose messages, take and install snapshots, and hand leadership over. Blocks; a seed of
-    ten virtual seconds takes about half a second.
+    This first runs the same commands in two interpreters (see `check_interpreters`). It then
+    simulates crashes, restarts, message loss, snapshots and leadership transfers. The call blocks;
+    a seed of ten virtual seconds takes about half a second.
 
-    `make_fsm` returns a blank state machine. `commands` returns one command, drawn from the
-    `random.Random` that it is given. `check` gets the state machine after each command and raises
-    `AssertionError` if something is wrong with it. Replicas are compared by the bytes of their
-    snapshots; where equal states may have different bytes, `view` returns what to compare instead.
+    `make_fsm` returns a new, empty state machine. `commands` returns one command, generated from
+    the `random.Random` that it is given. `check` is called with the state machine after each
+    command, and should raise `AssertionError` if the state is invalid. Replicas are compared by the
+    bytes of their snapshots. If equal states can serialize differently, pass `view` to return a
+    value to compare instead.
 
-    Raises `NotDeterministicError`, an `AssertionError`, that names the command and the seed.
+    Raises `NotDeterministicError`, a subclass of `AssertionError`, naming the command and the seed.
     """
     check_interpreters(make_fsm, commands, view=view)
-    # What simulated nodes log is for handlers that somebody has set up, not for the terminal.
+    # Add a null handler so that simulated nodes do not log to the terminal by default.
     logging.getLogger("raft").addHandler(_NOWHERE)
     for seed in seeds:
         replicas = Replicas(seed, make_fsm, commands, check, view or snapshot_bytes)
@@ -84,7 +85,7 @@ def simulate(
 
 
 class Replicas:
-    """What the replicas of one run have answered and held, to compare the next one with."""
+    """Compares every replica with the first result and state seen at the same log position."""
 
     def __init__(
         self,
@@ -95,7 +96,7 @@ class Replicas:
         view: View,
     ) -> None:
         self.make_fsm: Callable[[], FSM] = lambda: with_newest_rules(make_fsm())
-        self.fault: str | None = None  # the first that was found
+        self.fault: str | None = None  # description of the first failure found
         self.snapshots: dict[Place, bytes] = {}
         self._seed = seed
         self._commands = commands
@@ -103,14 +104,14 @@ class Replicas:
         self._view = view
         self._answers: dict[Place, object] = {}
         self._states: dict[Place, object] = {}
-        self._logs: dict[tuple[int, bytes], Log] = {}  # as they were applied, to replay them
+        self._logs: dict[tuple[int, bytes], Log] = {}  # translated entries, cached for replay
 
     def machine(self, *hooks: Callable[[Any], None]) -> MarkedFSM:
-        """Return the state machine of one simulated server."""
+        """Create the state machine for one simulated server."""
         return DrivingFSM(self, *hooks)
 
     def translate(self, log: Log) -> Log:
-        """Return the entry with a command of the user's in place of the simulation's."""
+        """Return a copy of `log` whose data is a command from the user's generator."""
         key = log.index, log.data
         if key not in self._logs:
             command = self._commands(random.Random(f"{self._seed} {log.data!r}"))
@@ -118,7 +119,7 @@ class Replicas:
         return self._logs[key]
 
     def answered(self, place: Place, log: Log, answer: object) -> str | None:
-        """Compare an answer with that of the first replica; return what is wrong."""
+        """Compare a result with the first replica's. Return a description of any mismatch."""
         first = self._answers.setdefault(place, answer)
         if first == answer:
             return None
@@ -127,7 +128,10 @@ class Replicas:
         )
 
     def holds(self, place: Place, fsm: FSM, when: str) -> str | None:
-        """Compare a state with that of the first replica there; return what is wrong."""
+        """Compare a state with the first replica's, and run the user's check on it.
+
+        Return a description of the failure, or None if both pass.
+        """
         state = self._view(fsm)
         first = self._states.setdefault(place, state)
         if first != state:
@@ -141,7 +145,7 @@ class Replicas:
 
 
 class DrivingFSM(MarkedFSM):
-    """The simulation's state machine, which has one of the user's do the same."""
+    """A `MarkedFSM` that mirrors every apply, snapshot and restore to the user's state machine."""
 
     def __init__(self, replicas: Replicas, *hooks: Callable[[Any], None]) -> None:
         super().__init__(*hooks)
@@ -157,7 +161,7 @@ class DrivingFSM(MarkedFSM):
             self._on_disorder(fault)
 
     def apply(self, log: Log) -> int:
-        """Apply a command to both."""
+        """Apply a command to the user's state machine and to the simulation's."""
         theirs = self._replicas.translate(log)
         answer, place = answer_of(self._fsm, theirs), (self.mark, log.index)
         self._report(self._replicas.answered(place, theirs, answer))
@@ -165,12 +169,12 @@ class DrivingFSM(MarkedFSM):
         return super().apply(log)
 
     def snapshot(self) -> FSMSnapshot:
-        """Take a snapshot of both."""
+        """Snapshot the user's state machine and the simulation's."""
         return DrivingSnapshot(super().snapshot(), take_view(self._fsm), self._keep(self._place()))
 
     def _keep(self, place: Place) -> Callable[[bytes], None]:
         def keep(data: bytes) -> None:
-            """Check that a blank machine becomes the same by it, whatever was applied meanwhile."""
+            """Check that the snapshot restores to the state at which it was taken, and save it."""
             fresh = self._replicas.make_fsm()
             fresh.restore(io.BytesIO(data))
             with_newest_rules(fresh)
@@ -180,7 +184,10 @@ class DrivingFSM(MarkedFSM):
         return keep
 
     def restore(self, reader: SnapshotReader) -> None:
-        """Restore both. A restore by hand has no snapshot of theirs: its commands are replayed."""
+        """Restore the simulation's state machine and the user's.
+
+        A simulated user restore has no snapshot of the user's FSM, so its commands are replayed.
+        """
         super().restore(reader)
         place = self._place()
         data = self._replicas.snapshots.get(place)
@@ -195,7 +202,7 @@ class DrivingFSM(MarkedFSM):
 
 
 class DrivingSnapshot:
-    """Views of both state machines as of one moment; commands go on while they are written."""
+    """A pair of snapshots, taken at the same moment, of the simulation's FSM and the user's."""
 
     def __init__(
         self, own: FSMSnapshot, theirs: FSMSnapshot, keep: Callable[[bytes], None]
@@ -205,11 +212,11 @@ class DrivingSnapshot:
         self._keep = keep
 
     def persist(self, sink: SnapshotSink) -> None:
-        """Write both; only the simulation's own goes to the sink."""
+        """Write the simulation's snapshot to `sink`, and pass the user's to the `keep` callback."""
         self._own.persist(sink)
         self._keep(persisted(self._theirs))
 
     def release(self) -> None:
-        """Release both."""
+        """Release both snapshots."""
         self._own.release()
         self._theirs.release()
