@@ -96,6 +96,14 @@ class Submissions:
         return future
 
 
+SUBMISSIONS: dict[str, Callable[..., IndexFuture[Any]]] = {
+    "apply": Submissions.apply,
+    "barrier": Submissions.barrier,
+    "read_barrier": Submissions.read_barrier,
+}
+"""The method that handles each request, by the request's name on the wire."""
+
+
 def _copy_outcome(target: IndexFuture[Any], source: futures.Future[Any]) -> None:
     assert isinstance(source, IndexFuture)
     target.set_index(source.index())

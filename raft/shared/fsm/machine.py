@@ -32,10 +32,9 @@ from raft.ipc.node_internals import inside
 from raft.node import Raft
 from raft.runtime import THREADS
 from raft.sessions import PARTS_MARK, Rejoined, SnapshotWithRows, read_rows, session_in
-from raft.shared.fsm.key_queries import METHODS, Questions
 from raft.shared.fsm.keyspace import Item, Items, LogClock
+from raft.shared.fsm.queries import KEY_QUERIES, RUN_QUERIES, Lookouts, Questions
 from raft.shared.fsm.run_commands import ABSENT, COMMANDS, NEED_ROOM, SILENCE, Runs, check_arguments
-from raft.shared.fsm.run_queries import QUESTIONS, Lookouts
 from raft.types import Log, LogType
 
 MARK = PARTS_MARK
@@ -220,11 +219,11 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
                 return self.fsm.query(question)
             raise FSMError("the state machine answers no questions: it has no method query")
         name, *arguments = load_value(question[len(MARK) :])
-        if name in QUESTIONS:
-            return getattr(self.lookouts, name)(*arguments)
-        if name not in METHODS:
+        if name in RUN_QUERIES:
+            return RUN_QUERIES[name](self.lookouts, *arguments)
+        if name not in KEY_QUERIES:
             raise ValueError(f"this server does not know the question {name!r}: upgrade it")
-        return getattr(self._questions, METHODS[name])(*arguments)
+        return KEY_QUERIES[name](self._questions, *arguments)
 
     def snapshot(self) -> FSMSnapshot:
         """Return a view of the parts, then of the user's own state machine."""

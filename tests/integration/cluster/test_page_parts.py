@@ -20,7 +20,7 @@ from raft.client import RaftClient
 from raft.contrib.web import make_page
 from raft.endpoint import Endpoint
 from raft.shared import Run, Shared, SharedMachine
-from raft.shared.fsm.key_queries import METHODS
+from raft.shared.fsm.queries import KEY_QUERIES
 from raft.testing.cluster import Cluster, wait_for
 from tests.integration.cluster.helpers import ANSWER
 from tests.integration.cluster.shop import shop
@@ -358,7 +358,7 @@ def test_a_node_of_an_earlier_release_shows_what_it_can(
     run = shared.durable(lambda: 1, name="sell").using(delay=600).start()
     shared.queue("mails").put(1)
     for question in ("owners", "queues", "dues", "workers"):
-        monkeypatch.delitem(METHODS, question)
+        monkeypatch.delitem(KEY_QUERIES, question)
 
     assert re.search("too old to say who has a lock.* mails 1 \u2013 \u2013 ", read(visitor, "/"))
     assert "end of its delay. Start now" in read(visitor, run)
@@ -368,7 +368,7 @@ def test_a_node_of_an_earlier_release_shows_what_it_can(
 def test_a_node_without_functions_says_so(
     visitor: FlaskClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.shared.fsm.machine.QUESTIONS", ())
+    monkeypatch.setattr("raft.shared.fsm.machine.RUN_QUERIES", {})
 
     for path in ("/", "/runs", "/runs/17"):
         assert "too old for durable functions" in read(visitor, path)

@@ -439,7 +439,7 @@ def test_a_run_waits_for_code_that_takes_its_arguments(shared):
 
 
 def test_a_node_without_functions_gets_no_command_of_them(shared, monkeypatch):
-    monkeypatch.setattr("raft.shared.fsm.machine.QUESTIONS", ())
+    monkeypatch.setattr("raft.shared.fsm.machine.RUN_QUERIES", {})
 
     with pytest.raises(NotAppliedError, match="too old for durable functions"):
         shared.durable(count_workers).start()

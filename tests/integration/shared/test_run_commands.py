@@ -17,9 +17,8 @@ import pytest
 from raft.encoding.values import dump_value
 from raft.shared import SharedFullError
 from raft.shared.fsm.machine import MARK, RUNS_MARK, Table
-from raft.shared.fsm.priority_queue import Agenda
 from raft.shared.fsm.run_commands import ABSENT, COMMANDS, SILENCE, Runs
-from raft.shared.fsm.run_store import Register, RunRecord
+from raft.shared.fsm.run_store import Agenda, Register, RunRecord
 from raft.testing.simulation import simulate
 from raft.types import Log, LogType
 from tests.integration.shared.test_machine import SECOND, packed
