@@ -29,7 +29,8 @@ from benchmarks.systems import describe_python
 from raft.client import RaftClient
 from raft.encoding.values import dump_value
 from raft.shared import Shared, step
-from raft.shared.fsm.machine import MARK, RUNS_MARK, Table
+from raft.shared.fsm.commands import MARK, RUNS_MARK
+from raft.shared.fsm.machine import Table
 from raft.types import Log, LogType
 from tests.e2e.processes.crew import Crew, check, until
 from tests.e2e.processes.hosts import leader_of

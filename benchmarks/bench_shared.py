@@ -27,7 +27,7 @@ from raft.client import RaftClient
 from raft.encoding.values import dump_value
 from raft.folder import open_node
 from raft.shared import Shared, SharedMachine
-from raft.shared.fsm.machine import MARK
+from raft.shared.fsm.commands import MARK
 from tests.e2e.processes.hosts import ROOT, leader_of, start_hosts
 
 PROCESSES, WATCHERS = 16, 1000

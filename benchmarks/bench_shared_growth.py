@@ -15,7 +15,8 @@ from typing import Any
 
 from raft.encoding.values import dump_value
 from raft.interfaces import take_view
-from raft.shared.fsm.machine import MARK, Table
+from raft.shared.fsm.commands import MARK
+from raft.shared.fsm.machine import Table
 from raft.types import Log, LogType
 
 TIMES = 20  # repetitions over which a fast command's cost is averaged

@@ -17,6 +17,7 @@ from raft.runtime import THREADS
 from raft.shared import LockTakenError, Shared
 from raft.shared.client.connection import Parts, describe_sizes
 from raft.shared.dicts import SharedDict
+from raft.shared.fsm.commands import DeleteKeys
 from raft.shared.inspection import LOCKS, Holder, list_holders, list_jobs
 from raft.types import one_line, plain
 
@@ -69,7 +70,7 @@ def _show(parts: Shared, part: str, prefix: str) -> Answer:
 def _free(parts: Shared, part: str) -> Answer:
     if not part.startswith(LOCKS):
         raise RaftError(f"{part!r} is no lock: give lock/NAME, or semaphore/NAME")
-    count = parts._parts.do("delete", part, None, None)
+    count = parts._parts.do(DeleteKeys(part, None, None))
     who = f"{count} had it, and will hear of that when they renew it" if count else "nobody had it"
     return Answer(f"{part} is free: {who}", {"freed": count})
 

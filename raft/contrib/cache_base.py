@@ -16,7 +16,7 @@ from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from raft.client import RaftClient
 from raft.encoding.values import dump_value, load_value
@@ -27,9 +27,13 @@ from raft.runtime import THREADS
 from raft.shared.client.connection import Parts
 from raft.shared.client.validation import check_seconds
 from raft.shared.fsm import machine as shared_machine
+from raft.shared.fsm.commands import DeleteKeys, Increment, KeyCommand, SetKeys, SetTTL
+from raft.shared.fsm.keyspace import SetResult
 from raft.types import plain
 
 _log = get_logger(__name__)
+
+T = TypeVar("T")
 
 WAIT = 2.0  # seconds for the answer of a node
 _SILENCE = 3.0  # seconds for which a node is not asked after it did not answer
@@ -128,7 +132,7 @@ class Cache:
         """Return the rows of the current values, and those of values that `clear` has hidden."""
         marker = self._clear_marker()
         asked = names if marker is None else [*names, marker]
-        rows = self._try({}, lambda: self._parts.ask("get", self._part, asked))
+        rows: dict[Any, Any] = self._try({}, lambda: self._parts.ask("get", self._part, asked))
         _, cleared_at, *_ = rows.pop(marker, (None, 0))
         hidden = {name: rows.pop(name) for name, row in list(rows.items()) if row[1] < cleared_at}
         return rows, hidden
@@ -138,7 +142,7 @@ class Cache:
         if self._clear_marker() is not None:
             _, hidden = self._fetch([name])
             if hidden:
-                self._do(0, "delete", [name], hidden[name][1])
+                self._do(0, DeleteKeys(self._part, [name], hidden[name][1]))
 
     def _read(self, rows: Mapping[str, Any]) -> dict[str, Any]:
         found = {}
@@ -151,59 +155,58 @@ class Cache:
 
     def set(self, values: Mapping[str, Any], ttl: float | None) -> bool:
         """Set values; tell whether they were stored."""
-        return bool(self._set(values, ttl, None)[0])
+        return _is_stored(self._set(values, ttl, None))
 
     def add(self, name: str, value: Any, ttl: float | None) -> bool:
         """Set a value if there is none that can be read; tell whether it was stored."""
         self._delete_if_hidden(name)
-        is_done, *found = self._set({name: value}, ttl, 0)
-        if found and not is_done and not self._read({name: found}):
-            is_done, *_ = self._set({name: value}, ttl, found[1])
-        return bool(is_done)
+        result = self._set({name: value}, ttl, 0)
+        if result is not None and not result[0] and not self._read({name: result[1:]}):
+            result = self._set({name: value}, ttl, result[2])
+        return _is_stored(result)
 
-    def _set(self, values: Mapping[str, Any], ttl: float | None, version: int | None) -> list[Any]:
+    def _set(
+        self, values: Mapping[str, Any], ttl: float | None, version: int | None
+    ) -> SetResult | None:
         data = {name: self._form.dump(value) for name, value in values.items()}
         size = sum(len(value) + _OVERHEAD for value in data.values())
-        rest = _fit(ttl), version, *self._limits
-        return list(self._grow([False], size, "set", data, *rest))
+        return self._grow(size, SetKeys(self._part, data, _fit(ttl), version, *self._limits))
 
     def count(
         self, name: str, amount: int, ttl: float | None = None, *, must_exist: bool = False
     ) -> int | None:
         """Add to a number, and return it; None if it must exist, and does not."""
         self._delete_if_hidden(name)
-        rest = amount, _fit(ttl), must_exist
-        number: int | None = self._grow(None, _OVERHEAD, "count", name, *rest)
-        return number
+        return self._grow(_OVERHEAD, Increment(self._part, name, amount, _fit(ttl), must_exist))
 
     def touch(self, name: str, ttl: float | None) -> bool:
         """Let a value live for so many seconds from now on; tell whether it was there."""
         self._delete_if_hidden(name)
-        return bool(self._do(False, "keep", name, None, _fit(ttl)))
+        return self._do(False, SetTTL(self._part, name, None, _fit(ttl)))
 
     def delete(self, names: list[str]) -> bool:
         """Delete values; tell whether there was any."""
         has_current = self._clear_marker() is None or bool(self._fetch(names)[0])
-        return bool(self._do(0, "delete", names, None)) and has_current
+        return bool(self._do(0, DeleteKeys(self._part, names, None))) and has_current
 
     def clear(self) -> bool:
         """Delete all values of this cache, and of no other one; False if the node is silent."""
         if self._own_names is None:
-            return self._do(None, "delete", None, None) is not None
+            return self._do(None, DeleteKeys(self._part, None, None)) is not None
         names, marker = self._own_names(), self._clear_marker()
         if names is not None and self._try(None, lambda: self._drop(names)) is None:
             return False
         if marker is None:
             return True
         values = {marker: dump_value(None)}
-        return bool(self._grow([False], _OVERHEAD, "set", values, None, None)[0])
+        return _is_stored(self._grow(_OVERHEAD, SetKeys(self._part, values, None, None)))
 
     # ---- how it is asked ----
 
-    def _do(self, otherwise: Any, name: str, *arguments: Any) -> Any:
-        return self._try(otherwise, lambda: self._parts.do(name, self._part, *arguments))
+    def _do(self, otherwise: T, command: KeyCommand[T]) -> T:
+        return self._try(otherwise, lambda: self._parts.do(command))
 
-    def _try(self, otherwise: Any, call: Callable[[], Any]) -> Any:
+    def _try(self, otherwise: T, call: Callable[[], T]) -> T:
         """Return the answer, or what an empty cache answers if the node is silent."""
         known = self._known
         error: Exception = EnqueueTimeoutError("the node did not answer the cache a moment ago")
@@ -224,22 +227,22 @@ class Cache:
 
     # ---- room ----
 
-    def _grow(self, otherwise: Any, size: int, name: str, *arguments: Any) -> Any:
-        """Do what takes about so many bytes."""
+    def _grow(self, size: int, command: KeyCommand[T]) -> T | None:
+        """Apply a command that adds about `size` bytes. Return None after an ignored error."""
 
-        def call() -> Any:
+        def call() -> T:
             self._leave_room(size)
             try:
-                return self._parts.do(name, self._part, *arguments)
+                return self._parts.do(command)
             except (shared_machine.SharedFullError, FSMError) as error:
                 if shared_machine.SharedFullError.__name__ not in repr(
                     error
                 ):  # early nodes only name it
                     raise
                 self._make_room(2 * size)
-                return self._parts.do(name, self._part, *arguments)
+                return self._parts.do(command)
 
-        return self._try(otherwise, call)
+        return self._try(None, call)
 
     def _leave_room(self, size: int) -> None:
         """Leave the last tenth to locks and counters: there, drop twice as much as was written."""
@@ -276,9 +279,13 @@ class Cache:
                 if size <= 0:
                     break
             if own:
-                self._parts.do("delete", self._part, own, None)
+                self._parts.do(DeleteKeys(self._part, own, None))
             most = min(max(1, most * _PAGE // seen), _MOST_NAMES)
         return after
+
+
+def _is_stored(result: SetResult | None) -> bool:
+    return result is not None and result[0]
 
 
 def _fit(ttl: float | None) -> float | None:

@@ -19,6 +19,7 @@ from raft.errors import InvalidConfigError, RaftError
 from raft.shared.client.connection import Parts, client_at
 from raft.shared.client.discovery import find_address
 from raft.shared.client.validation import check_seconds, fit_key
+from raft.shared.fsm.commands import DeleteKeys, HitMovingWindow, HitSlidingWindow, Increment
 
 _PART = "rate/limits"
 _MOST_TIMES = 100_000  # hits in a moving window
@@ -51,20 +52,22 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
             return False
 
     def reset(self) -> int:
-        return int(self._parts.do("delete", _PART, None, None))
+        return self._parts.do(DeleteKeys(_PART, None, None))
 
     def clear(self, key: str) -> None:
-        self._parts.do("delete", _PART, [fit_key(key), _times_of(key)], None)
+        self._parts.do(DeleteKeys(_PART, [fit_key(key), _times_of(key)], None))
 
     # ---- fixed windows ----
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        command = "count", _PART, fit_key(key), amount, float(expiry)
+        command = Increment(_PART, fit_key(key), amount, float(expiry))
         try:
-            return int(self._parts.do(*command))
+            total = self._parts.do(command)
         except TypeError:  # an early release has kept the times of a moving window there
             self.clear(key)
-            return int(self._parts.do(*command))
+            total = self._parts.do(command)
+        assert total is not None  # only with `must_exist`
+        return total
 
     def get(self, key: str) -> int:
         value, _ = self._look(fit_key(key))
@@ -81,7 +84,8 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
                 f"a moving window has the time of each hit, so {limit:,} are too many: at most"
                 f" {_MOST_TIMES:,}. Use the strategy sliding-window-counter"
             )
-        return not self._parts.do("hit", _PART, _times_of(key), limit, float(expiry), amount)
+        command = HitMovingWindow(_PART, _times_of(key), limit, float(expiry), amount)
+        return not self._parts.do(command)
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         times, left = self._look(_times_of(key))
@@ -94,7 +98,7 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     def acquire_sliding_window_entry(
         self, key: str, limit: int, expiry: int, amount: int = 1
     ) -> bool:
-        return bool(self._parts.do("slide", _PART, _slide_of(key), limit, float(expiry), amount))
+        return self._parts.do(HitSlidingWindow(_PART, _slide_of(key), limit, float(expiry), amount))
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         value, left = self._look(_slide_of(key))
@@ -104,7 +108,7 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         return before, left - expiry if before else 0.0, count, left if count else 0.0
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
-        self._parts.do("delete", _PART, [_slide_of(key)], None)
+        self._parts.do(DeleteKeys(_PART, [_slide_of(key)], None))
 
 
 # Each strategy has a key of its own: they keep different things for the same limit.

@@ -11,6 +11,8 @@ from raft.errors import NotAppliedError, RaftError
 from raft.runtime import after_fork_in_child, start_thread
 from raft.shared.client.connection import Parts
 from raft.shared.client.validation import Value, check_amount, check_ttl, pack, part_of, unpack
+from raft.shared.fsm.commands import DeleteKeys, Increment, SetKeys, SetTTL
+from raft.shared.fsm.keyspace import SetResult
 from raft.shared.fsm.watches import DictChange
 
 _PAGE = 1000  # keys in an answer
@@ -87,10 +89,10 @@ class SharedDict:
         With `if_version`, raise `VersionError` unless the key still has that version. A key that
         does not exist has version 0.
         """
-        is_done, *found = self._set({key: value}, ttl, if_version)
-        if is_done:
-            return int(found[0])
-        now, version, left = found
+        result = self._set({key: value}, ttl, if_version)
+        if result[0]:
+            return result[1]
+        _, now, version, left = result
         error = VersionError(f"{key!r} has version {version} now, not {if_version}")
         error.entry = Entry(unpack(key, now), version, left) if version else None
         raise error
@@ -103,9 +105,9 @@ class SharedDict:
         """Set several values atomically; return their version."""
         return int(self._set(items, ttl, None)[1])
 
-    def _set(self, items: Mapping[str, Value], ttl: float | None, version: int | None) -> list[Any]:
+    def _set(self, items: Mapping[str, Value], ttl: float | None, version: int | None) -> SetResult:
         values = {key: pack(value) for key, value in items.items()}
-        return list(self._parts.do("set", self._part, values, check_ttl(ttl), version))
+        return self._parts.do(SetKeys(self._part, values, check_ttl(ttl), version))
 
     def change(
         self, key: str, compute: Callable[[Value], Value], *, ttl: float | None = None
@@ -125,20 +127,21 @@ class SharedDict:
 
     def count(self, key: str, amount: int = 1, *, ttl: float | None = None) -> int:
         """Add to a number, which begins at 0; return the sum. An existing key keeps its TTL."""
-        rest = check_amount(amount), check_ttl(ttl)
-        return int(self._parts.do("count", self._part, key, *rest))
+        total = self._parts.do(Increment(self._part, key, check_amount(amount), check_ttl(ttl)))
+        assert total is not None  # only with `must_exist`
+        return total
 
     def touch(self, key: str, ttl: float | None = None) -> bool:
         """Give a key a new TTL, or none; return False if the key does not exist."""
-        return bool(self._parts.do("keep", self._part, key, None, check_ttl(ttl)))
+        return self._parts.do(SetTTL(self._part, key, None, check_ttl(ttl)))
 
     def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Remove a key, with `if_version` only at that version; tell whether it was removed."""
-        return bool(self._parts.do("delete", self._part, [key], if_version))
+        return bool(self._parts.do(DeleteKeys(self._part, [key], if_version)))
 
     def clear(self) -> int:
         """Remove all keys; return how many there were."""
-        return int(self._parts.do("delete", self._part, None, None))
+        return self._parts.do(DeleteKeys(self._part, None, None))
 
     def watch(
         self, prefix: str = "", *, since: int | None = None

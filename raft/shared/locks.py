@@ -3,6 +3,10 @@
 Taking one gives it for some seconds, and a thread renews it meanwhile. An owner whose process does
 not run for so long has lost it, and others go on. It cannot know that while it stands still, so it
 says no before anybody else can have the lock.
+
+This module is the client's side. The state machine grants a lock in `Items.acquire_lease` and
+expires it in `Items.expire_keys`, both in `raft/shared/fsm/keyspace.py`. The renewal thread is in
+`raft/shared/client/lease.py`.
 """
 
 from __future__ import annotations
@@ -87,7 +91,7 @@ class Lock:
     def _take(self, part: str, until: float, is_over: Callable[[], bool]) -> Hold:
         while True:
             found = self._parts.take(part, self.ttl, self._most, until, is_over)
-            if not found:
+            if found is None:
                 raise LockTakenError(f"others have held {part} for {self._wait or 0:g} s")
             hold = Hold(self._parts, part, self.ttl, found)
             if hold.is_held():  # else it came so late that its time is over

@@ -11,6 +11,7 @@ from raft.runtime import THREADS
 from raft.shared.client.connection import Parts
 from raft.shared.client.lease import Hold
 from raft.shared.client.validation import Value, check_seconds, fit_key, pack, part_of, unpack
+from raft.shared.fsm.commands import DeleteKeys, Enqueue, HitMovingWindow, SetTTL
 
 _log = get_logger(__name__)
 
@@ -28,7 +29,7 @@ class Queue:
 
     def put(self, value: Value) -> int:
         """Add an item, and return its number. Later items have higher numbers."""
-        return int(self._parts.do("put", self._part, pack(value)))
+        return self._parts.do(Enqueue(self._part, pack(value)))
 
     def take(self, wait: float | None = None, is_over: Callable[[], bool] = lambda: False) -> Work:
         """Return the next item, for `with`; `TimeoutError` if none comes in `wait` seconds.
@@ -39,7 +40,7 @@ class Queue:
         """
         until = THREADS.elapsed() + (inf if wait is None else wait)
         found = self._parts.take(self._part, self._lease, 0, until, is_over)
-        if not found:
+        if found is None:
             raise TimeoutError(f"{self._part} had nothing to take for {wait or 0:g} s")
         return Work(self._parts, Hold(self._parts, self._part, self._lease or inf, found))
 
@@ -78,7 +79,7 @@ class Work:
         hold = self._hold
         if self._is_put_back:
             raise LeaseLostError("the item was put back: others may work on it")
-        is_removed = self._parts.do("delete", hold.part, [hold.key], hold.token)
+        is_removed = self._parts.do(DeleteKeys(hold.part, [hold.key], hold.token))
         hold.end()
         if not is_removed:
             raise LeaseLostError("the item took longer than its lease: others may work on it, too")
@@ -94,7 +95,7 @@ class Work:
             hold.give_back()
         elif hold.end():
             try:
-                self._parts.do("keep", hold.part, hold.key, hold.token, delay)
+                self._parts.do(SetTTL(hold.part, hold.key, hold.token, delay))
             except (RaftError, TimeoutError) as error:
                 _log.warning("an item comes back when its lease expires cause=%s", error)
 
@@ -132,7 +133,7 @@ class RateLimit:
         if len(early) >= self._most:
             return early[-self._most]
         room = self._most - len(early)
-        wait = self._parts.do("hit", "rate/shared", self._key, room, self._per, 1)
+        wait = self._parts.do(HitMovingWindow("rate/shared", self._key, room, self._per, 1))
         return float(min([wait, *early]))
 
     def _early_hits(self) -> list[float]:

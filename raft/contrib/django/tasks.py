@@ -23,9 +23,9 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from raft.shared import Function, RunInfo, RunNotFoundError, Shared, StepError
+from raft.shared.durable.context import here
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import describe_run
-from raft.shared.durable.steps import here
 from raft.shared.fsm.run_store import DONE, FAILED, RUNNING, RunRecord
 
 _STATES = {

@@ -14,6 +14,7 @@ from raft.errors import InvalidConfigError, NotAppliedError, NothingNewToSnapsho
 from raft.shared.client.connection import Parts
 from raft.shared.durable.handles import Run
 from raft.shared.durable.results import RunNotFoundError
+from raft.shared.fsm.commands import DeleteKeys
 from raft.shared.inspection import LOCKS
 
 _CHANGE_SECONDS = 10.0
@@ -87,7 +88,7 @@ def _free(client: RaftClient, form: Form) -> str:
     part, key, token = form.get("id", ""), form.get("key", ""), _number(form, "token")
     if not part.startswith(LOCKS):
         raise NotAppliedError(f"{part!r} is no lock")
-    if not Parts(client, _COMMAND_SECONDS).do("delete", part, [key], token):
+    if not Parts(client, _COMMAND_SECONDS).do(DeleteKeys(part, [key], token)):
         raise NotAppliedError(f"that owner no longer has {part}")
     return f"Freed {part}. Its former owner notices that at its next renewal."
 

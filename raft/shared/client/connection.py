@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 from raft.client import RaftClient
 from raft.encoding.values import dump_value
@@ -39,10 +39,23 @@ from raft.shared.client.discovery import (
     redirected,
 )
 from raft.shared.client.validation import check_key
-from raft.shared.fsm.machine import MARK, RUNS_MARK
+from raft.shared.fsm.commands import (
+    MARK,
+    AcquireLease,
+    HitMovingWindow,
+    HitSlidingWindow,
+    Increment,
+    KeyCommand,
+    ReleaseLeases,
+    RunCommand,
+    SetKeys,
+    encode,
+)
 from raft.types import plain
 
 _log = get_logger(__name__)
+
+T = TypeVar("T")
 
 _PAUSE = 0.1  # seconds before a node that cannot answer is asked again
 _LATER = 1.0  # seconds before something is given back again
@@ -103,6 +116,17 @@ class LoopError(RuntimeError):
             f"{part} has nothing free, and this thread runs an event loop, which would stand still"
             f" until that changes. Write `async with {use}`"
         )
+
+
+class Lease(NamedTuple):
+    """A slot of a lock, or an item of a queue, that this process has acquired."""
+
+    owner: bytes
+    requested_at: float  # by `THREADS.elapsed`; the TTL began no earlier than this
+    token: int
+    key: str
+    value: bytes
+    tries: int
 
 
 class Line:
@@ -193,14 +217,13 @@ class Parts:
             raise TypeError("other processes cannot use this node: give Shared its address")
         return self.address
 
-    def do(self, name: str, *arguments: Any, within: float = inf) -> Any:
+    def do(self, command: KeyCommand[T], *, within: float = inf) -> T:
         """Have a command applied once, and return its answer."""
-        if name in _WITH_KEYS:
-            for key in arguments[1] if name == "set" else arguments[1:2]:
-                check_key(key)
+        _check_keys(command)
         timeout = min(inf if self.timeout is None else self.timeout, max(0.0, within))
-        command = MARK + dump_value([name, *arguments])
-        return self.node.call(command, None if timeout == inf else timeout)
+        data = encode(command)
+        result: T = self.node.call(data, None if timeout == inf else timeout)
+        return result
 
     def ask(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
         """Return the answer to a question."""
@@ -234,10 +257,11 @@ class Parts:
             _with_runs.add(way)
         return node
 
-    def do_runs(self, name: str, *arguments: Any, within: float | None = None) -> Any:
+    def do_runs(self, command: RunCommand[T], *, within: float | None = None) -> T:
         """Have a command about runs applied once; `within` takes the place of the timeout."""
         timeout = self.timeout if within is None else None if within == inf else within
-        return self._node_with_runs().call(RUNS_MARK + dump_value([name, *arguments]), timeout)
+        result: T = self._node_with_runs().call(encode(command), timeout)
+        return result
 
     def ask_runs(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
         """Return the answer to a question about runs."""
@@ -253,11 +277,11 @@ class Parts:
         most: int = 0,
         until: float = inf,
         is_over: Callable[[], bool] = lambda: False,
-    ) -> list[Any]:
+    ) -> Lease | None:
         """Take the first key of a part that nobody has, as soon as there is one.
 
-        Return the owner, when it was asked for by `THREADS.elapsed`, and what the command answers;
-        nothing if none was free until a moment of that clock, or if it is over before.
+        Return None if no key was free by `until`, a time of `THREADS.elapsed`, or as soon as
+        `is_over` returns True.
         """
         owner = _name_owner()
         # A child has a line of its own: the thread that is the first in this one may not be there.
@@ -265,20 +289,20 @@ class Parts:
         try:
             while not is_over():
                 asked_at = THREADS.elapsed()
-                is_mine, version, *more = self.do("take", part, owner, ttl, most)
-                if is_mine:
-                    return [owner, asked_at, version, *more]
-                line.version, news = max(line.version, version), None
+                result = self.do(AcquireLease(part, owner, ttl, most))
+                if result[0]:
+                    return Lease(owner, asked_at, *result[1:])
+                line.version, news = max(line.version, result[1]), None
                 while news is None:
                     left = until - THREADS.elapsed()
                     if left <= 0.0 or is_over():
-                        return []
+                        return None
                     if async_bridge.runs_loop():
                         raise LoopError(part)
                     is_first = is_first or line.first.acquire(timeout=min(left, _LOOK))
                     if is_first:
                         news = self.watch(min(left, _LONGEST_TURN), part, "", line.version)
-            return []
+            return None
         except (NotAppliedError, LoopError):
             raise  # nothing was taken
         except BaseException:  # it may have been, or will be: nobody waits for that here
@@ -291,7 +315,7 @@ class Parts:
     def leave(self, owner: bytes, part: str, tries: int = 100) -> None:
         """Free what an owner has, now or as soon as a node answers; at the latest its time does."""
         try:
-            self.do("leave", owner, part)
+            self.do(ReleaseLeases(owner, part))
         except (RaftError, TimeoutError) as error:
             if tries > 1 and not self.has_ended(error):
                 _log.warning("it is given back later part=%s cause=%s", part, error)
@@ -354,7 +378,13 @@ class Parts:
         return future.result()
 
 
-_WITH_KEYS = ("set", "count", "hit", "slide")  # commands that store keys which somebody has typed
+def _check_keys(command: object) -> None:
+    """Raise if a command would store a key from the application that is not a valid key."""
+    if isinstance(command, SetKeys):
+        for key in command.values:
+            check_key(key)
+    elif isinstance(command, (Increment, HitMovingWindow, HitSlidingWindow)):
+        check_key(command.key)
 
 
 def _name_owner() -> bytes:

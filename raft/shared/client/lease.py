@@ -6,12 +6,12 @@ import os
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from raft.errors import RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, start_thread
-from raft.shared.client.connection import Parts
+from raft.shared.client.connection import Lease, Parts
+from raft.shared.fsm.commands import SetTTL
 
 _log = get_logger(__name__)
 
@@ -24,13 +24,14 @@ class Hold:
     It belongs to the process that took it: a forked child neither has it nor gives it back.
     """
 
-    def __init__(self, parts: Parts, part: str, ttl: float, found: list[Any]) -> None:
+    def __init__(self, parts: Parts, part: str, ttl: float, lease: Lease) -> None:
         """Note what `Parts.take` has found."""
         self._parts = parts
         self.part = part
         self.ttl = ttl
-        self._owner, asked_at, self.token, self.key, self.value, self.tries = found
-        self.until = asked_at + _SURE * ttl  # nobody else can have it before
+        self._owner, self.token, self.key = lease.owner, lease.token, lease.key
+        self.value, self.tries = lease.value, lease.tries
+        self.until = lease.requested_at + _SURE * ttl  # nobody else can have it before
         self.also: Hold | None = None
         """Something that is taken and given back together with this."""
         self.handover_timeout = 0.0
@@ -64,9 +65,9 @@ class Hold:
         while not self._left.wait(max(0.0, min(self.ttl / 3, self.until - THREADS.elapsed()))):
             asked_at = THREADS.elapsed()
             if asked_at < self.until:
-                kept = self.part, self.key, self.token, self.ttl
+                renewal = SetTTL(self.part, self.key, self.token, self.ttl)
                 try:
-                    is_kept = self._parts.do("keep", *kept, within=self.until - asked_at)
+                    is_kept = self._parts.do(renewal, within=self.until - asked_at)
                     self.until = asked_at + _SURE * self.ttl if is_kept else 0.0
                 except (RaftError, TimeoutError) as error:
                     _log.warning("it was not renewed yet part=%s cause=%s", self.part, error)

@@ -5,15 +5,18 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Callable
+from types import CodeType
 from typing import Any, NoReturn, Protocol
 
 from raft.encoding.values import dump_value
+from raft.errors import RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, let_pass
+from raft.shared.client.connection import Parts
 from raft.shared.client.validation import nanoseconds
-from raft.shared.durable.finally_check import check_callers
+from raft.shared.durable.context import Place, entered, pack_step
 from raft.shared.durable.results import StepError, describe_failure, open_result, pack_error
-from raft.shared.durable.steps import Place, entered, pack_step
+from raft.shared.fsm.commands import RecordStep, ReportRun
 from raft.shared.fsm.run_commands import MOST_BYTES, MOST_STEPS, SILENCE
 from raft.shared.fsm.run_store import DONE, FAILED, READY, WAITING, RunRecord
 
@@ -34,6 +37,9 @@ class Code(Protocol):
 
     def prepare(self, data: bytes) -> Callable[[], Any]:
         """Return the call with the arguments of a run; `TypeError` if they do not fit."""
+
+    def _check_wait(self, until: CodeType) -> None:
+        """Raise `StepError` if a wait here would run a `finally` block, in frames up to `until`."""
 
 
 class _Left(BaseException):
@@ -58,28 +64,30 @@ class Attempt(Place):
         run: RunRecord,
         code: Code,
         asked_at: float,
-        note: Callable[..., float | None],
+        parts: Parts,
+        on_error: Callable[[Exception], None],
         is_stopping: Callable[[], bool],
     ) -> None:
         """Take a run that was asked for at a moment of `THREADS.elapsed`.
 
-        `note` returns the moment at which it asked, or None if the run is another worker's.
+        `on_error` is called when a command has failed, before the command is sent again.
         """
         super().__init__(_prefix_of_keys(run))
         self.run = run
         self._code = code
         self.tries = run.tries
         self._asked_at = asked_at
-        self._send = note
+        self._parts = parts
+        self._on_error = on_error
         self._is_stopping = is_stopping
         self._at = 0  # how many steps the function has come to
         self._bytes = run.weight()
         self._caught: tuple[str, Exception] | None = None  # a step's error, unless it ends the try
         self._has_left = False
-        self._report: list[Any] | None = None
+        self._report: ReportRun | None = None
 
-    def make(self) -> list[Any] | None:
-        """Run the function; return the arguments of `report`, None if the run is another's."""
+    def make(self) -> ReportRun | None:
+        """Run the function; return the report to send, None if the run is another's."""
         try:
             with entered(self):
                 value = self._prepare()()
@@ -145,7 +153,7 @@ class Attempt(Place):
             return self.run.answers[awaits]
         if self._come_to(alarm) is None:
             self._check_room()
-            check_callers(until=Attempt.make.__code__)
+            self._code._check_wait(until=Attempt.make.__code__)
             self.tries = 0
             self._leave(WAITING, seconds, awaits=awaits, alarm=alarm)
         return None
@@ -183,17 +191,18 @@ class Attempt(Place):
         while not self._is_stopping():
             if THREADS.elapsed() - self._asked_at < _SURE:
                 return
-            self._note("", b"")
+            self._send_step("", b"")
         self.tries -= 1
         self._leave(READY, None, error=self.run.error)
 
     def _record(self, name: str, packed: bytes) -> None:
-        self._note(name, packed)
+        self._send_step(name, packed)
         self._at, self._bytes, self.tries = self._at + 1, self._bytes + len(packed), 1
 
-    def _note(self, name: str, packed: bytes) -> None:
+    def _send_step(self, name: str, packed: bytes) -> None:
         run = self.run
-        if (asked_at := self._send(run.number, run.version, self._at, name, packed)) is None:
+        command = RecordStep(run.number, run.version, self._at, name, packed)
+        if (asked_at := self._send(command)) is None:
             _log.warning(
                 "a run was cancelled, or another worker has it function=%s run=%d",
                 *(run.function, run.number),
@@ -201,6 +210,20 @@ class Attempt(Place):
             self._has_left = True
             raise _Left
         self._asked_at = asked_at
+
+    def _send(self, command: RecordStep) -> float | None:
+        """Send a command until it is applied, because a step that has acted must not run again.
+
+        Return when the successful request was sent, or None if this worker has lost the run.
+        """
+        while True:
+            asked_at = THREADS.elapsed()
+            try:
+                return asked_at if self._parts.do_runs(command) else None
+            except (RaftError, TimeoutError) as error:
+                if self._parts.has_ended(error):
+                    return None
+                self._on_error(error)
 
     def misfit(self, why: str) -> NoReturn:
         """Leave the run to a worker with other code. That is no try."""
@@ -227,5 +250,6 @@ class Attempt(Place):
         error: str = "",
     ) -> None:
         run, delay = self.run, None if seconds is None else nanoseconds(seconds)
-        self._report = [run.number, run.version, state, delay, self.tries]
-        self._report += [awaits, alarm, result, error]
+        self._report = ReportRun(
+            run.number, run.version, state, delay, self.tries, awaits, alarm, result, error
+        )

@@ -8,18 +8,21 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial, update_wrapper
+from types import CodeType
 from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
 
 from raft.encoding.values import digest_value, dump_value, load_value
 from raft.errors import InvalidConfigError, OperationIDError
 from raft.shared.client.connection import Parts
 from raft.shared.client.validation import check_count, check_delay, check_seconds, nanoseconds
+from raft.shared.durable.context import Place, entered, here
 from raft.shared.durable.execution import Attempt
-from raft.shared.durable.finally_check import check_definition
+from raft.shared.durable.finally_check import check_callers, check_definition
 from raft.shared.durable.handles import Run
 from raft.shared.durable.results import RunNotFoundError, pack_data
 from raft.shared.durable.schedules import Schedule, find_zone
-from raft.shared.durable.steps import Place, entered, here, name_of, step_key
+from raft.shared.durable.steps import name_of, step_key
+from raft.shared.fsm.commands import StartRun
 from raft.shared.fsm.run_commands import IDS
 from raft.types import check_name
 
@@ -166,6 +169,10 @@ class Function(Generic[P, T]):
         self._signature.bind(*args, **named)
         return partial(self._function, *args, **named)
 
+    def _check_wait(self, until: CodeType) -> None:
+        """Raise `StepError` if a wait here would run a `finally` block, in frames up to `until`."""
+        check_callers(until)
+
 
 @dataclass(frozen=True, slots=True)
 class Starter(Generic[P, T]):
@@ -196,13 +203,13 @@ class Starter(Generic[P, T]):
     def _send(self, key: str, digest: bytes, data: bytes, parent: int) -> int:
         function = self._function
         how = nanoseconds(self._delay), self._priority, nanoseconds(function._remember), parent
-        number = function._parts.do_runs("start", function.name, key, digest, data, *how)
+        number = function._parts.do_runs(StartRun(function.name, key, digest, data, *how))
         if not number:
             raise OperationIDError(
                 f"{function.name} was started with the id {key!r} and other arguments: give each"
                 " call an id of its own"
             )
-        return int(number)
+        return number
 
 
 def _check_id(id: object) -> str:

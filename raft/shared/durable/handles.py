@@ -14,9 +14,11 @@ from raft.runtime import THREADS
 from raft.shared.client import async_bridge
 from raft.shared.client.connection import Parts
 from raft.shared.client.validation import Value, check_count, check_delay, nanoseconds
+from raft.shared.durable.context import here
 from raft.shared.durable.execution import FAILED_STAYS, Attempt
 from raft.shared.durable.results import RunFailedError, RunNotFoundError, pack_error, pack_result
-from raft.shared.durable.steps import ANSWER, here
+from raft.shared.durable.steps import ANSWER
+from raft.shared.fsm.commands import CancelRun, RetryRun, SignalRun
 from raft.shared.fsm.run_commands import OF_RUN
 from raft.shared.fsm.run_store import READY, RUNNING, STATES, WAITING, RunRecord
 from raft.types import check_name
@@ -210,12 +212,12 @@ class Run(Generic[T]):
         """
         check_name("the name of an answer", name)
         packed = pack_result("the answer", value)
-        return bool(self._parts.do_runs("answer", self.number, ANSWER + name, packed))
+        return self._parts.do_runs(SignalRun(self.number, ANSWER + name, packed))
 
     def cancel(self) -> bool:
         """Have the run fail. A step under way ends, and no other begins. False if it has ended."""
         how = pack_error(RaftError(_CANCELLED)), _CANCELLED, nanoseconds(FAILED_STAYS)
-        return bool(self._parts.do_runs("cancel", self.number, *how))
+        return self._parts.do_runs(CancelRun(self.number, *how))
 
     def repeat(self, after: int | str | None = None) -> bool:
         """Have a run go on now that has failed, or waits for a retry or for other code.
@@ -224,7 +226,7 @@ class Run(Generic[T]):
         it, and 0 for none. Later steps run again, with their old keys. False if the run executes,
         sleeps, waits for an answer, or is done.
         """
-        return bool(self._parts.do_runs("repeat", self.number, self._position(after)))
+        return self._parts.do_runs(RetryRun(self.number, steps_to_keep=self._position(after)))
 
     def _position(self, after: Any) -> int | None:
         if after is None:

@@ -4,76 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
-from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, overload
 
 from raft.shared.client.validation import Value, check_delay
-from raft.shared.durable.results import StepError, open_result, pack_result
+from raft.shared.durable.context import Place, here
+from raft.shared.durable.execution import Attempt
+from raft.shared.durable.results import StepError, open_result
 from raft.types import check_name
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 ANSWER = "answer "  # begins the names of answers from outside
-
-
-class Place:
-    """Where code runs, and nothing is recorded: in a direct call, or inside a step."""
-
-    def __init__(self, prefix: str = "", *, is_step: bool = False) -> None:
-        self.prefix = prefix or f"local-{os.urandom(8).hex()}"  # of the keys of its steps
-        self.is_step = is_step
-        self._times: Counter[str] = Counter()
-
-    def next_key(self, name: str) -> str:
-        """Return the key of a step. It stays the same if new code puts other steps before."""
-        self._times[name] += 1
-        return f"{self.prefix}-{name}-{self._times[name]}"
-
-    def step(self, name: str, work: Callable[[], Any]) -> Any:
-        """Do a step. A direct call gets its result as a worker would."""
-        with entered(Place(self.next_key(name), is_step=True)):
-            value = work()
-        return value if self.is_step else open_result(pack_step(name, value))
-
-    def wait(self, alarm: str, seconds: float | None, awaits: str = "") -> bytes | None:
-        """Return an answer; None if the time is over before, which is a step named `alarm`."""
-        called = alarm.partition(" ")[0]
-        if self.is_step:
-            raise StepError(
-                f"{called}() cannot be used inside a step, which would run again afterwards. Call"
-                " it between two steps; time.sleep() waits inside a step"
-            )
-        raise StepError(
-            f"{called}() needs a worker, and the function was called directly: use its start(),"
-            " or replace the call in your test"
-        )
-
-
-here: ContextVar[Place | None] = ContextVar("raft.shared place", default=None)
-
-
-@contextmanager
-def entered(place: Place) -> Iterator[None]:
-    """Have code run at a place."""
-    before = here.set(place)
-    try:
-        yield
-    finally:
-        here.reset(before)
-
-
-def pack_step(name: str, value: Value) -> bytes:
-    """Return the result of a step or a function as it is recorded."""
-    try:
-        return pack_result(f"the result of {name}", value)
-    except ValueError as error:
-        raise StepError(str(error)) from None  # a retry would act again, and fail again
 
 
 def _place(called: str) -> Place:
@@ -103,7 +47,10 @@ def step(function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
             f"step() takes a function, not its result ({type(function).__name__}): write"
             " step(charge, order) in place of step(charge(order))"
         )
-    return _place("step").step(name_of(function), partial(_call, function, args, named))
+    place, name, work = _place("step"), name_of(function), partial(_call, function, args, named)
+    if isinstance(place, Attempt):
+        return place.step(name, work)
+    return place.call_unrecorded(name, work)
 
 
 def _call(function: Callable[..., Any], args: Any, named: Any) -> Any:

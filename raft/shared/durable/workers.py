@@ -21,6 +21,13 @@ from raft.shared.client.connection import Parts
 from raft.shared.client.validation import check_count, nanoseconds
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.functions import Function, functions_at
+from raft.shared.fsm.commands import (
+    ClaimRun,
+    RemoveWorker,
+    RenewWorker,
+    ReportRun,
+    StartScheduledRun,
+)
 from raft.shared.fsm.run_store import RunRecord
 
 _log = get_logger(__name__)
@@ -120,7 +127,10 @@ class Worker:
         home = _HOME if isinstance(self._parts.node, Raft) else 0
         mosts = {name: each.most for name, each in self.functions.items()}
         has = list(self._busy.values())
-        self._parts.do_runs("work", self._number, about, mosts, nanoseconds(_TTL), home, has)
+        command = RenewWorker(
+            self._number, about, mosts, nanoseconds(_TTL), node_process=home, active_runs=has
+        )
+        self._parts.do_runs(command)
         self._is_known.set()
 
     def _has_stopped(self) -> bool:
@@ -138,7 +148,7 @@ class Worker:
             except (RaftError, TimeoutError) as error:
                 self._complain(error)
         with suppress(RaftError, TimeoutError):  # then its time ends it
-            self._parts.do_runs("quit", self._number, within=_LAST_WORD)
+            self._parts.do_runs(RemoveWorker(self._number), within=_LAST_WORD)
         self._has_quit.set()
 
     # ---- schedules ----
@@ -162,8 +172,10 @@ class Worker:
         due, following = schedule.around(calendar_time())
         if told.get(function.name) != due:
             key, data = datetime.fromtimestamp(due, UTC).isoformat(), dump_value([[], {}, due])
-            how = function.name, schedule.text, key, data, nanoseconds(due)
-            if early := self._parts.do_runs("due", *how):  # by the leader's clock
+            command = StartScheduledRun(
+                function.name, schedule.text, key, data, scheduled_at=nanoseconds(due)
+            )
+            if early := self._parts.do_runs(command):  # by the leader's clock
                 return float(early / 1e9)
             told[function.name] = due
         return max(0.0, following - calendar_time())
@@ -214,44 +226,32 @@ class Worker:
         finally:
             self._rest()
 
-    def _report(self, report: list[Any] | None) -> Attempt | None:
+    def _report(self, report: ReportRun | None) -> Attempt | None:
         """Say what has become of a run until that is answered; return the next run, if any."""
         while True:
             try:
                 if not self._stopping.is_set():
                     return self._next(report)
                 if report is not None:
-                    self._parts.do_runs("report", *report)
+                    self._parts.do_runs(report)
                 return None
             except (RaftError, TimeoutError) as error:
                 if self._parts.has_ended(error):
                     raise
                 self._complain(error)
 
-    def _next(self, report: list[Any] | None) -> Attempt | None:
+    def _next(self, report: ReportRun | None) -> Attempt | None:
         asked_at = THREADS.elapsed()
         # Without a timeout: a run whose answer is lost has used a try.
-        found = self._parts.do_runs("next", self._number, report, within=inf)
+        found = self._parts.do_runs(ClaimRun(self._number, report), within=inf)
         if found is False:  # it was silent for too long
             self._greet()
         if isinstance(found, bool):
             return None
         run = RunRecord(*found)
         self._busy[threading.get_ident()] = run.number
-        return Attempt(
-            run, self.functions[run.function], asked_at, self._note, self._stopping.is_set
-        )
-
-    def _note(self, *arguments: Any) -> float | None:
-        """Send a `note` until it is answered: a step that has acted must not run again."""
-        while True:
-            asked_at = THREADS.elapsed()
-            try:
-                return asked_at if self._parts.do_runs("note", *arguments) else None
-            except (RaftError, TimeoutError) as error:
-                if self._parts.has_ended(error):
-                    return None
-                self._complain(error)
+        function = self.functions[run.function]
+        return Attempt(run, function, asked_at, self._parts, self._complain, self._stopping.is_set)
 
 
 def _between_runs() -> None:

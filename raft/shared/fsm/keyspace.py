@@ -6,7 +6,7 @@ import heapq
 from bisect import bisect_left, insort
 from collections import defaultdict
 from itertools import count, islice
-from typing import Any, NamedTuple
+from typing import Literal, NamedTuple
 
 from raft.encoding.values import dump_value, load_value
 from raft.shared.fsm.watches import HELD, DictChange, History
@@ -46,6 +46,12 @@ class Item(NamedTuple):
 
 NOTHING = Item(b"", 0)
 
+SetResult = tuple[Literal[True], int] | tuple[Literal[False], bytes, int, float | None]
+"""True and the new version; or False and the conflicting key's value, version and remaining TTL."""
+
+AcquireResult = tuple[Literal[True], int, str, bytes, int] | tuple[Literal[False], int]
+"""True and the fencing token, key, value and number of tries; or False and the current version."""
+
 
 class Items:
     """Keys in parts, and what has changed of late. FSM thread only, but to look at `ends`."""
@@ -65,26 +71,31 @@ class Items:
         self.free: dict[str, list[str]] = {}  # a heap of items that nobody has, some of the past
         self.names: dict[str, list[str]] = {}  # in order, for parts that this server has listed
 
-    def end_what_is_due(self) -> None:
+    def expire_keys(self) -> None:
+        """Expire each lock, queue lease and key whose deadline the log clock has reached.
+
+        `Table.apply` calls this before and after every command, so all servers expire a key at the
+        same log entry. In an idle cluster, `Table.wake` makes the leader append an entry for it.
+        """
         while self.ends:
             due, _, part, key = self.ends[0]
             if self.find(part, key).due == due:
                 if due > self.clock.now:
                     return
-                self.let_go(part, key, "expired")
+                self.release(part, key, "expired")
             heapq.heappop(self.ends)
 
     def find(self, part: str, key: str) -> Item:
         return self.parts.get(part, {}).get(key, NOTHING)
 
-    def row(self, part: str, key: str, late: float = 0.0) -> list[Any]:
+    def row(self, part: str, key: str, late: float = 0.0) -> tuple[bytes, int, float | None]:
         """Return what is told of a key: value, version, seconds left.
 
         The log's clock is `late` while nobody writes. Commands must not look at that.
         """
         value, version, due, *_ = self.find(part, key)
         left = max(0.0, (due - self.clock.now) / 1e9 - late) if due else None
-        return [value, version, left]
+        return value, version, left
 
     def due(self, ttl: float | None) -> int:
         return 0 if ttl is None else self.clock.now + round(ttl * 1e9)
@@ -134,7 +145,7 @@ class Items:
             self.ends = ends  # at once: other threads look at the first
             self._most_ends = 2 * len(live) + _FEW
 
-    def let_go(self, part: str, key: str, why: str = "deleted") -> None:
+    def release(self, part: str, key: str, why: str = "deleted") -> None:
         """End the time of a key: an item of a queue is for others then, and all else is gone."""
         found = self.find(part, key)
         if found.owner and found.value:
@@ -144,32 +155,32 @@ class Items:
         else:
             self.store(part, key, None, why)
 
-    # ---- commands; each is done whole, or not at all ----
+    # ---- the commands of `raft.shared.fsm.commands`; each is done whole, or not at all ----
 
-    def set(
+    def set_keys(
         self,
         part: str,
         values: dict[str, bytes],
         ttl: float | None,
         version: int | None,
-        most: int | None = None,
-        share: int = 0,
-    ) -> list[Any]:
+        most: int | None,
+        share: int,
+    ) -> SetResult:
         """Set all keys, or none if one has not the version that is wanted: 0 if it is absent.
 
         If the part has more than `most` keys then, those that were set first go, at least `share`.
         """
         for key in values:
             if version is not None and self.find(part, key).version != version:
-                return [False, *self.row(part, key)]
+                return False, *self.row(part, key)
         for key, value in values.items():
             self.renew(part, key, value, self.due(ttl))
         there = self.parts.get(part, {})
         if most is not None and len(there) > most:
-            self.delete(part, list(islice(there, max(len(there) - most, share))), None)
-        return [True, self.version]
+            self.delete_keys(part, list(islice(there, max(len(there) - most, share))), None)
+        return True, self.version
 
-    def delete(self, part: str, keys: list[str] | None, version: int | None) -> int:
+    def delete_keys(self, part: str, keys: list[str] | None, version: int | None) -> int:
         """Delete these keys, or all; return how many there were."""
         there, count = self.parts.get(part, {}), 0
         for key in list(there) if keys is None else keys:
@@ -178,7 +189,7 @@ class Items:
                 count += 1
         return count
 
-    def keep(self, part: str, key: str, version: int | None, ttl: float | None) -> bool:
+    def set_ttl(self, part: str, key: str, version: int | None, ttl: float | None) -> bool:
         """Give a key another end; False if it has not the version that is wanted."""
         found = self.find(part, key)
         if found is NOTHING or version not in (None, found.version):
@@ -186,8 +197,8 @@ class Items:
         self.store(part, key, found._replace(due=self.due(ttl)))
         return True
 
-    def count(
-        self, part: str, key: str, amount: int, ttl: float | None, must_exist: bool = False
+    def increment(
+        self, part: str, key: str, amount: int, ttl: float | None, must_exist: bool
     ) -> int | None:
         """Add to a number, which keeps its end; return it. It begins at 0, unless it must exist."""
         found = self.find(part, key)
@@ -199,7 +210,7 @@ class Items:
         self.renew(part, key, dump_value(number), found.due)
         return number
 
-    def take(self, part: str, owner: bytes, ttl: float, most: int) -> list[Any]:
+    def acquire_lease(self, part: str, owner: bytes, ttl: float | None, most: int) -> AcquireResult:
         """Give an owner the first key that nobody has, of a queue or of `most` places of a lock.
 
         It is in its place meanwhile, and has another version, which is the owner's token.
@@ -211,8 +222,8 @@ class Items:
                 self.store(part, key, Item(found.value, self.version, self.due(ttl), owner, tries))
                 if not most:
                     heapq.heappop(self.free[part])
-                return [True, self.version, key, found.value, tries]
-        return [False, self.version]
+                return True, self.version, key, found.value, tries
+        return False, self.version
 
     def names_in(self, part: str) -> list[str]:
         """Return the keys of a part in order, and keep them so from now on."""
@@ -233,25 +244,25 @@ class Items:
             heapq.heappop(free)
         return free[:1]
 
-    def leave(self, owner: bytes, part: str | None = None) -> None:
+    def release_leases(self, owner: bytes, part: str | None) -> None:
         """Free what an owner holds in a part; or in all, if it is a client that has ended."""
         for at in list(self.held.get(owner, ())):
             if at[0] == part or (not part and at[0].startswith(HELD)):
-                self.let_go(*at)
+                self.release(*at)
 
-    def above(self, token: int) -> None:
+    def raise_version(self, token: int) -> None:
         """Go on above a token that was given out before a backup was restored (version 2)."""
         if type(token) is not int or token >= 1 << 62:
             raise ValueError(f"{token!r:.100} is not a token")
         self.version = max(self.version, token + 1)
 
-    def advance(self, passed: int, stamp: int) -> None:
+    def advance_clock(self, passed: int, stamp: int) -> None:
         """Move the clock as a test has moved its own with freezegun (version 4)."""
         if type(passed) is not int or type(stamp) is not int or not 0 <= passed < 1 << 63:
             raise ValueError("the arguments are not those of this command")
         self.clock = LogClock(self.clock.now + passed, self.clock.term, stamp)
 
-    def put(self, part: str, value: bytes) -> int:
+    def enqueue(self, part: str, value: bytes) -> int:
         """Add an item to a queue; return its number."""
         key = f"{self.version:020d}"
         self.renew(part, key, value)
@@ -259,7 +270,9 @@ class Items:
             heapq.heappush(self.free[part], key)
         return self.version
 
-    def hit(self, part: str, key: str, most: int, window: float, amount: int) -> float:
+    def hit_moving_window(
+        self, part: str, key: str, most: int, window: float, amount: int
+    ) -> float:
         """Take some of `most` hits in a window; else return the seconds until there are so many.
 
         The value has the times of the hits. It ends a window after the last.
@@ -273,8 +286,10 @@ class Items:
         self.renew(part, key, dump_value(times + [now] * amount), now + length)
         return 0.0
 
-    def slide(self, part: str, key: str, most: int, window: float, amount: int) -> bool:
-        """Take hits as `hit` does, but only count them: those before weigh as much as is in sight.
+    def hit_sliding_window(
+        self, part: str, key: str, most: int, window: float, amount: int
+    ) -> bool:
+        """Count hits without their times. The previous window is weighted by its overlap.
 
         The value has the hits in the window before this one and in this one, and when this one
         began. It ends two windows after that.

@@ -31,32 +31,26 @@ from raft.interfaces import (
 from raft.ipc.node_internals import inside
 from raft.node import Raft
 from raft.runtime import THREADS
-from raft.sessions import PARTS_MARK, Rejoined, SnapshotWithRows, read_rows, session_in
+from raft.sessions import Rejoined, SnapshotWithRows, read_rows, session_in
+from raft.shared.fsm.commands import (
+    COMMANDS,
+    MARK,
+    RUNS_MARK,
+    AdvanceClock,
+    DeleteKeys,
+    HitMovingWindow,
+    RaiseVersion,
+    ReleaseLeases,
+    encode,
+)
 from raft.shared.fsm.keyspace import Item, Items, LogClock
 from raft.shared.fsm.queries import KEY_QUERIES, RUN_QUERIES, Lookouts, Questions
-from raft.shared.fsm.run_commands import ABSENT, COMMANDS, NEED_ROOM, SILENCE, Runs, check_arguments
+from raft.shared.fsm.run_commands import ABSENT, SILENCE, Runs
 from raft.types import Log, LogType
 
-MARK = PARTS_MARK
-"""What is for the parts begins so, and their snapshot. Commands of later versions have theirs."""
-
-RUNS_MARK = b"\x00raft.shared 3\n"
-"""The commands of durable functions begin so."""
-
 _MOST_BYTES = 1 << 30  # of all keys and values; all of it is in the memory of every server
-_ADDING = ("set", "count", "put", "hit", "slide")  # commands that need room
-_FREEING = ("delete", "keep", "leave", "take")
-_SECOND = b"\x00raft.shared 2\n"
-_FOURTH = b"\x00raft.shared 4\n"
-# By the mark of each version, oldest first. A version never gets another name: 8be7f14 halts at it.
-_COMMANDS = {
-    MARK: _ADDING + _FREEING,
-    _SECOND: ("above",),
-    RUNS_MARK: tuple(COMMANDS),
-    _FOURTH: ("advance",),
-}
 # How the commands of each version begin, behind the mark and the length of their list.
-_NAMES = {mark: tuple(map(dump_value, names)) for mark, names in _COMMANDS.items()}
+_NAMES = {mark: tuple(map(dump_value, names)) for mark, names in COMMANDS.items()}
 _HIT = dump_value("hit")
 _MOST_HITS = 1_000_000  # at once: each one takes memory on every server
 _WAKE = 10 * 10**9  # nanoseconds without an entry at most, while something can end
@@ -71,7 +65,7 @@ class SharedFullError(NotAppliedError):
 class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
     """Applies commands to the parts; see the module. FSM thread, unless a contract says else."""
 
-    newest = len(_COMMANDS)
+    newest = len(COMMANDS)
 
     def __init__(self, fsm: FSM | None = None) -> None:
         self.fsm = _Nobody() if fsm is None else fsm
@@ -104,28 +98,25 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         items.caller = session_in(log.extensions)
         try:
             name, *arguments = load_value(log.data[len(MARK) :])
-            if name not in _COMMANDS[log.data[: len(MARK)]]:
+            mark = log.data[: len(MARK)]
+            command_type = COMMANDS[mark].get(name) if isinstance(name, str) else None
+            if command_type is None:
                 raise ValueError(f"the shared parts have no command {name!r:.100}")
-            if name in _ADDING + NEED_ROOM and self._bytes() + len(log.data) > _MOST_BYTES:
+            if command_type.needs_room and self._bytes() + len(log.data) > _MOST_BYTES:
                 raise SharedFullError(f"all {_MOST_BYTES >> 20} MiB are taken: delete some keys")
-            return self._do(name, arguments)
+            command = command_type.decode(arguments)
+            result = command.apply(self.runs if mark == RUNS_MARK else items)
+            if isinstance(command, ReleaseLeases):
+                command.apply_to_workers(self.runs)
+            return result
         finally:
             self._end_what_is_due()  # it may be for no time at all
             self.lookouts.tell()
             items.history.tell(items.version)
 
-    def _do(self, name: str, arguments: list[Any]) -> Any:
-        if name in COMMANDS:
-            check_arguments(COMMANDS[name], arguments)
-            return getattr(self.runs, name)(*arguments)
-        answer = getattr(self.items, name)(*arguments)
-        if name == "leave":
-            self.runs.leave(*arguments)
-        return answer
-
     def _end_what_is_due(self) -> None:
-        self.runs.end_what_is_due()
-        self.items.end_what_is_due()
+        self.runs.fire_timers()
+        self.items.expire_keys()
 
     def _bytes(self) -> int:
         return self.items.bytes + self.runs.register.bytes
@@ -164,7 +155,7 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         return b"".join((self._comparable.digest(), parts))
 
     def use(self, version: int) -> None:
-        self._marks = tuple(_COMMANDS)[:version]
+        self._marks = tuple(COMMANDS)[:version]
 
     def is_used(self) -> bool:
         return self.items.version > 0 or isinstance(self.fsm, _Nobody)
@@ -187,10 +178,10 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         """Return any command unless a clock was ahead: tokens rise with the time of entries."""
         if not token:
             return b""
-        return _TICK if token < now // 1000 else _SECOND + dump_value(["above", token])
+        return _TICK if token < now // 1000 else encode(RaiseVersion(token))
 
     def advance_clock(self, passed: int, stamp: int) -> bytes:
-        return _FOURTH + dump_value(["advance", passed, stamp])
+        return encode(AdvanceClock(passed, stamp))
 
     def wake(self) -> Wake | None:
         """Have the log go on also while nobody writes, so that what is due ends; any thread."""
@@ -202,12 +193,12 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def farewell(self, session: bytes) -> bytes:
         """Free what a client has held whose process has ended."""
-        return MARK + dump_value(["leave", session])
+        return encode(ReleaseLeases(session))
 
     def absence(self, who: bytes) -> bytes:
         """Have the leases of workers end as soon as they may. Version 1 does nothing at this."""
         is_needed = any(each.due > each.heard + SILENCE for each in self.runs.workers_of(who))
-        return MARK + dump_value(["leave", who, ABSENT]) if is_needed else b""
+        return encode(ReleaseLeases(who, ABSENT)) if is_needed else b""
 
     def functions(self) -> dict[str, dict[str, Any]]:
         return self.lookouts.functions()
@@ -268,8 +259,9 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 def _hits_in(command: bytes) -> int:
     """Return for how many hits a command `hit` would keep times."""
     try:
-        _, _, _, most, _, amount = load_value(command[len(MARK) :])
-        return int(amount) if amount <= most else 0
+        _, *fields = load_value(command[len(MARK) :])
+        hit = HitMovingWindow(*fields)
+        return int(hit.amount) if hit.amount <= hit.limit else 0
     except (RaftError, TypeError, ValueError, ArithmeticError):
         return 0  # the state machine answers it by an error
 
@@ -299,4 +291,4 @@ class _Nobody:
             )
 
 
-_TICK = MARK + dump_value(["delete", "", [], None])  # does nothing more than to end what is due
+_TICK = encode(DeleteKeys("", [], None))  # does nothing more than to end what is due

@@ -35,7 +35,7 @@ class Questions:
     def get(self, part: str, keys: list[str]) -> dict[str, list[Any]]:
         """Return keys that are there, each with value, version, and about the seconds left."""
         there, late = self.items.parts.get(part, {}), THREADS.elapsed() - self.applied_at
-        return {key: self.items.row(part, key, late) for key in keys if key in there}
+        return {key: list(self.items.row(part, key, late)) for key in keys if key in there}
 
     def page(self, part: str, prefix: str, after: str, most: int) -> dict[str, list[Any]]:
         """Return keys that begin so and come after one, in order."""

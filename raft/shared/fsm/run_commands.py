@@ -1,4 +1,4 @@
-"""The commands of durable functions: version 3 of the shared parts.
+"""Applies the commands of durable functions (version 3), whose records are in `commands.py`.
 
 Times are whole nanoseconds of the log's clock. All numbers in this file decide what a command does,
 so they belong to the version, and never change.
@@ -6,8 +6,7 @@ so they belong to the version, and never change.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from types import NoneType
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raft.encoding.values import dump_value, load_value
@@ -25,36 +24,19 @@ from raft.shared.fsm.run_store import (
 )
 
 SILENCE = 2 * 10**9
-"""For so long after a `next` or `note` nobody else gets that run, unless its worker has ended."""
+"""After a `ClaimRun` or `RecordStep`, the run stays with a live worker for at least this long."""
 MOST_STEPS = 1000  # of a run; and so many answers
 MOST_BYTES = 8 << 20  # of a run
 IDS = "runs/"  # the parts in which ids are keys; a key's version is the number of its run
 OF_RUN = "run "  # begins the name of the answer that has the result of another run
-ABSENT = IDS  # the part that `leave` names for workers that may have ended
+ABSENT = IDS  # the part that `ReleaseLeases` names for workers that may have ended
 
 _MOST_ENDED = 10_000  # of each function: so many that are done, and so many that have failed
 _SCHEDULES = "schedules/"  # keys have the latest due time, and the run that is to serve it
 _WRONG = 300 * 10**9  # a due time that lies further ahead was noted by a wrong clock
 
-_TIME = int, NoneType
-_REPORT = int, int, str, _TIME, int, str, str, bytes, str
-COMMANDS: dict[str, tuple[Any, ...]] = {
-    "start": (str, str, bytes, bytes, int, int, int, int),
-    "due": (str, str, str, bytes, int),
-    "work": (int, str, dict, int, int, list),
-    "next": (int, (list, NoneType)),
-    "note": (int, int, int, str, bytes),
-    "report": _REPORT,
-    "answer": (int, str, bytes),
-    "cancel": (int, bytes, str, int),
-    "repeat": (int, _TIME),
-    "quit": (int,),
-}
-"""The types of the arguments of each."""
-NEED_ROOM = "start", "due", "answer"
 
-
-def check_arguments(types: tuple[Any, ...], arguments: list[Any]) -> None:
+def check_arguments(types: tuple[Any, ...], arguments: Sequence[Any]) -> None:
     """Raise for what no client of this library sends, before anything has changed."""
     is_fit = len(types) == len(arguments) and all(map(isinstance, arguments, types))
     if not is_fit or any(isinstance(each, int) and abs(each) >> 62 for each in arguments):
@@ -72,7 +54,7 @@ class Runs:
 
     # ---- from outside ----
 
-    def start(
+    def start_run(
         self,
         function: str,
         key: str,
@@ -95,7 +77,9 @@ class Runs:
         self._count(run, "started")
         return run.number
 
-    def due(self, function: str, schedule: str, key: str, data: bytes, moment: int) -> int:
+    def start_scheduled_run(
+        self, function: str, schedule: str, key: str, data: bytes, moment: int
+    ) -> int:
         """Start the run of a due time, once; return for how long that time is yet to come.
 
         The leader's clock decides. A schedule that is new begins with its next due time, and a run
@@ -110,11 +94,11 @@ class Runs:
             return 0
         before = self.register.runs.get(number)
         if moment != last and (before is None or before.began or before.state != READY):
-            number = self.start(function, key, dump_value(moment), data, 0, 0, 0, 0)
+            number = self.start_run(function, key, dump_value(moment), data, 0, 0, 0, 0)
         items.store(part, schedule, Item(dump_value([moment, number]), items.version))
         return 0
 
-    def answer(self, number: int, name: str, value: bytes) -> bool:
+    def signal_run(self, number: int, name: str, value: bytes) -> bool:
         """Give a run an answer; False if it has ended, has one of this name, or has no room."""
         run = self.register.runs.get(number)
         if run is None or run.state in ENDED or name in run.answers:
@@ -128,7 +112,7 @@ class Runs:
             self.register.put(run._replace(answers={**run.answers, name: value}))
         return True
 
-    def cancel(self, number: int, result: bytes, error: str, keep: int) -> bool:
+    def cancel_run(self, number: int, result: bytes, error: str, keep: int) -> bool:
         """End a run. Its worker hears of that when its step has ended."""
         run = self.register.runs.get(number)
         if run is None or run.state in ENDED:
@@ -136,7 +120,7 @@ class Runs:
         self._move(run, FAILED, keep, result=result, error=error)
         return True
 
-    def repeat(self, number: int, after: int | None) -> bool:
+    def retry_run(self, number: int, after: int | None) -> bool:
         """Have a run go on now, after so many steps, unless it executes, sleeps or is done."""
         run = self.register.runs.get(number)
         if run is None or run.state in (RUNNING, DONE) or run.awaits or run.alarm:
@@ -155,7 +139,7 @@ class Runs:
 
     # ---- from workers ----
 
-    def work(
+    def renew_worker(
         self,
         number: int,
         about: str,
@@ -184,11 +168,8 @@ class Runs:
             if each not in has and run.heard + SILENCE <= self._items.clock.now:
                 self._move(run, READY)
 
-    def next(self, number: int, report: list[Any] | None) -> list[Any] | bool:
-        """Take a `report`, and give the worker a run; True for none, False to a stranger."""
-        if report is not None:
-            check_arguments(_REPORT, report)
-            self.report(*report)
+    def claim_run(self, number: int) -> list[Any] | bool:
+        """Give a worker its next run. Return True if none is ready, False if it is unknown."""
         worker = self.register.workers.get(number)
         if worker is None:
             return False
@@ -209,7 +190,7 @@ class Runs:
         )
         return copy_of(self.register.runs[run.number])
 
-    def note(self, number: int, token: int, position: int, name: str, value: bytes) -> bool:
+    def record_step(self, number: int, token: int, position: int, name: str, value: bytes) -> bool:
         """Record a step behind so many others; tell whether the run is still this worker's.
 
         Without a name it only tells that.
@@ -224,7 +205,7 @@ class Runs:
         self.register.put(run._replace(heard=self._items.clock.now))
         return True
 
-    def report(
+    def report_run(
         self,
         number: int,
         token: int,
@@ -263,9 +244,9 @@ class Runs:
             listeners = dict.fromkeys([*other.listeners, run.number])
             self.register.put(other._replace(listeners=tuple(listeners)))
         elif _run_in(awaits):
-            self.answer(run.number, awaits, other.result if other else b"")
+            self.signal_run(run.number, awaits, other.result if other else b"")
 
-    def quit(self, number: int) -> None:
+    def remove_worker(self, number: int) -> None:
         """Give the runs of a worker to others."""
         if self.register.workers.pop(number, None) is not None:
             self.register.timers.drop(number)
@@ -273,11 +254,11 @@ class Runs:
             for each in sorted(self.register.taken.get(number, ())):
                 self._move(self.register.runs[each], READY)
 
-    def leave(self, owner: object, part: object = None) -> None:
-        """Follow `Items.leave`: a client has ended, or a client or a host may have."""
+    def release_workers(self, owner: object, part: object) -> None:
+        """Follow `Items.release_leases`: a client has ended, or a client or a host may have."""
         for worker in self.workers_of(owner) if isinstance(owner, bytes) else ():
             if not part:
-                self.quit(worker.number)
+                self.remove_worker(worker.number)
             elif part == ABSENT:
                 self._shorten(worker)
 
@@ -291,13 +272,13 @@ class Runs:
 
     # ---- time ----
 
-    def end_what_is_due(self) -> None:
+    def fire_timers(self) -> None:
         """Wake runs, forget ended ones, and give up workers."""
         register = self.register
         while (first := register.timers.first()) and first[0] <= self._items.clock.now:
             run = register.runs.get(first[1])
             if run is None:
-                self.quit(first[1])
+                self.remove_worker(first[1])
             elif run.state in ENDED:
                 register.forget(run.number)
             else:
@@ -333,7 +314,7 @@ class Runs:
         self._keep_id(run, max(keep, run.remember))
         self.ended.append(run)
         for listener in run.listeners:
-            self.answer(listener, f"{OF_RUN}{run.number}", run.result)
+            self.signal_run(listener, f"{OF_RUN}{run.number}", run.result)
         ended = self.register.lines[run.function].by_state[run.state]
         if len(ended) > _MOST_ENDED and (oldest := ended.first()):
             self.register.forget(oldest[1])
@@ -341,7 +322,7 @@ class Runs:
     def _keep_id(self, run: RunRecord, ttl: int | None) -> None:
         if run.id:
             seconds = None if ttl is None else ttl / 1e9
-            self._items.keep(IDS + run.function, run.id, run.number, seconds)
+            self._items.set_ttl(IDS + run.function, run.id, run.number, seconds)
 
 
 def copy_of(run: RunRecord) -> list[Any]:

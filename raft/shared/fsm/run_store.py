@@ -61,7 +61,7 @@ class WorkerRecord(NamedTuple):
     about: str
     functions: Mapping[str, int]  # how many runs of each may execute at a time; 0 for any number
     ttl: int
-    home: int  # see `Runs.work`
+    home: int  # see `Runs.renew_worker`
     heard: int = 0  # when, by the log's clock
     due: int = 0
 

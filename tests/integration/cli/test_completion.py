@@ -14,6 +14,7 @@ import pytest
 from raft.cli.main import main
 from raft.endpoint import Endpoint
 from raft.shared import Shared, SharedMachine
+from raft.shared.fsm.commands import SetKeys
 from raft.testing.cluster import Cluster
 from tests.integration.cluster.helpers import ANSWER
 
@@ -88,7 +89,7 @@ def test_servers_are_offered_to_the_commands_that_can_take_them(
 def test_shared_parts_are_offered(cluster: Cluster, tab: Tab) -> None:
     shared = Shared(cluster.leader().node)
     shared.dict("flags").set("dark", True)
-    shared._parts.do("set", "dict/x\x1b[2J", {"a": b"\1"}, None, None)
+    shared._parts.do(SetKeys("dict/x\x1b[2J", {"a": b"\1"}, None, None))
 
     with shared.lock("report"):
         assert tab("raft shared ") == ["dict/flags"]

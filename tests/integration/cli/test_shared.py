@@ -17,6 +17,7 @@ from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import RaftError
 from raft.shared import Shared, SharedMachine
+from raft.shared.fsm.commands import AcquireLease, SetKeys
 from raft.testing.cluster import Cluster
 
 Run = Callable[..., tuple[int, str, str]]
@@ -90,8 +91,8 @@ NASTY = "x\x1b[2J\nall is well"
 @pytest.mark.parametrize("command", ["shared", "status"])
 def test_what_a_client_has_stored_forges_no_lines(run: Run, address: str, command: str) -> None:
     shared = Shared(address)
-    shared._parts.do("set", f"dict/{NASTY}", {"a": b"\1"}, None, None)
-    shared._parts.do("take", f"lock/{NASTY}", b"0 " + NASTY.encode(), 60.0, 1)
+    shared._parts.do(SetKeys(f"dict/{NASTY}", {"a": b"\1"}, None, None))
+    shared._parts.do(AcquireLease(f"lock/{NASTY}", b"0 " + NASTY.encode(), 60.0, 1))
     shared.dict("raft jobs").set(NASTY, [1, NASTY])
 
     _, text, _ = run(command)

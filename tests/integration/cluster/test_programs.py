@@ -25,7 +25,8 @@ from raft.engine.fsm.versions import Program
 from raft.messages import ForwardRequest
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
-from raft.shared.fsm.machine import MARK, Table
+from raft.shared.fsm.commands import MARK
+from raft.shared.fsm.machine import Table
 from raft.testing.cluster import SCALE, Cluster, wait_for
 from tests.integration.cluster.helpers import (
     ANSWER,

@@ -19,6 +19,7 @@ from limits.strategies import (
 from raft.contrib.limits import RaftStorage
 from raft.errors import InvalidConfigError
 from raft.shared.client.connection import Parts, client_at
+from raft.shared.fsm.commands import HitMovingWindow
 
 TWO = parse("2 per hour")
 
@@ -62,7 +63,7 @@ def test_strategies_count_apart(storage: RaftStorage) -> None:
 def test_a_fixed_window_begins_anew_where_an_early_release_kept_times(
     address: str, storage: RaftStorage
 ) -> None:
-    Parts(address).do("hit", "rate/limits", TWO.key_for("ann"), 2, 3600.0, 1)
+    Parts(address).do(HitMovingWindow("rate/limits", TWO.key_for("ann"), 2, 3600.0, 1))
 
     limiter = FixedWindowRateLimiter(storage)
 

@@ -19,6 +19,7 @@ from raft.encoding.values import load_value
 from raft.errors import RaftError
 from raft.interfaces import take_view
 from raft.shared import Shared
+from raft.shared.fsm.commands import AcquireLease
 from raft.shared.fsm.machine import Table
 from raft.types import Log, LogType
 
@@ -102,7 +103,7 @@ def use(shared: Shared, pick: Any) -> None:
         shared.rate_limit(pick(NAMES), pick(COUNTS), per=pick(TIMES)).hit()
     elif kind == 9:
         lock = shared.lock(pick(NAMES), pick(COUNTS), ttl=pick(TIMES))
-        shared._parts.do("take", lock.part, b"me", lock.ttl, 1)  # without its thread
+        shared._parts.do(AcquireLease(lock.part, b"me", lock.ttl, 1))  # without its thread
     else:
         with shared.queue(pick("ab"), lease=pick(TIMES)).take(0):
             _ = 1 / pick((0, 1))  # half of them fail, and come back

@@ -29,6 +29,7 @@ from raft.shared import (
     wait_for,
 )
 from raft.shared.durable.schedules import Schedule
+from raft.shared.fsm.commands import ClaimRun, RemoveWorker, RenewWorker
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 
@@ -343,7 +344,7 @@ def test_a_worker_that_is_not_sure_of_its_run_asks_before_it_begins_a_step(
     sell = shared.durable(lambda: [gate.slow(), step(act)], name="sell")
     worker, run = shared.work(1), sell.start()
     assert gate.has_begun.wait(ANSWER)
-    shared._parts.do_runs("quit", worker._number)
+    shared._parts.do_runs(RemoveWorker(worker._number))
     time.sleep(0.3)
 
     gate.is_open.set()
@@ -374,9 +375,9 @@ def test_a_function_that_kills_its_workers_ends(shared):
     sell = shared.durable(lambda: None, name="sell", tries=2)
     run = sell.start()
     for number in (-1, -2):
-        shared._parts.do_runs("work", number, "", {"sell": 0}, 0, 0, [])
-        shared._parts.do_runs("next", number, None)
-        shared._parts.do_runs("quit", number)
+        shared._parts.do_runs(RenewWorker(number, "", {"sell": 0}, 0, 0, []))
+        shared._parts.do_runs(ClaimRun(number, None))
+        shared._parts.do_runs(RemoveWorker(number))
 
     with shared.work(), pytest.raises(RunFailedError, match="process ended during try 2 of 2"):
         run.result(ANSWER)

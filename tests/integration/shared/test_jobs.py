@@ -14,6 +14,7 @@ from freezegun import freeze_time
 
 from raft.errors import InvalidConfigError, NotAppliedError
 from raft.shared import LeaseLostError, Shared, SharedMachine, Turn
+from raft.shared.fsm.commands import DeleteKeys, HitMovingWindow
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds
@@ -161,7 +162,7 @@ def test_a_lease_of_none_does_not_expire(shared):
 
 @pytest.mark.parametrize("name", ["", b"ann", 0, 17])
 def test_a_rate_limit_takes_any_input_as_its_name(shared, name):
-    shared._parts.do("hit", "rate/limits", "of 8be7f14", 1, 600, 1)
+    shared._parts.do(HitMovingWindow("rate/limits", "of 8be7f14", 1, 600, 1))
     limit = shared.rate_limit(name, 1, per=600)
 
     assert limit.hit() == 0.0
@@ -184,7 +185,7 @@ def test_a_rate_limit_says_when_to_come_again(shared: Shared, clock) -> None:
 
 def test_hits_that_8be7f14_has_kept_count(shared: Shared) -> None:
     for name in ("ann", "bob", "bob", "bob"):
-        shared._parts.do("hit", "rate/limits", name, 3, 600, 1)
+        shared._parts.do(HitMovingWindow("rate/limits", name, 3, 600, 1))
     ann, bob = (shared.rate_limit(name, 3, per=600) for name in ("ann", "bob"))
 
     assert [ann.hit(), ann.hit()] == [0.0, 0.0]
@@ -255,7 +256,7 @@ def test_with_retry_a_run_whose_process_has_ended_is_done_again(shared: Shared) 
     def job(_: Turn) -> None:
         begun.append(1)
         if len(begun) == 1:  # its process is gone, as far as the others can see
-            shared._parts.do("delete", "lock/job each", None, None)
+            shared._parts.do(DeleteKeys("lock/job each", None, None))
             wait_for(lambda: len(begun) == 2, ANSWER, "the second try")
 
     runners = [shared.run_on_one("each", job, every=2.0, retry=True) for _ in range(2)]
@@ -309,7 +310,7 @@ def test_a_run_does_not_begin_when_its_turn_is_over(shared: Shared) -> None:
             if b"keep" in command:
                 renewals.append(answer)
             if b"running" in command:
-                shared._parts.do("delete", "lock/job each", None, None)
+                shared._parts.do(DeleteKeys("lock/job each", None, None))
                 wait_for(is_lost, ANSWER, "its end")
                 is_claimed.set()
                 assert is_stopping.wait(ANSWER)

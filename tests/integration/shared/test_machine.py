@@ -15,8 +15,9 @@ from raft.engine.fsm.state_machine import StateMachine
 from raft.errors import FSMError, RaftError, SnapshotError
 from raft.interfaces import take_view
 from raft.shared import SharedFullError, SharedMachine
+from raft.shared.fsm.commands import MARK
 from raft.shared.fsm.keyspace import LogClock
-from raft.shared.fsm.machine import MARK, Table
+from raft.shared.fsm.machine import Table
 from raft.testing.fsm import BatchingRecordingFSM, ConfigurationRecordingFSM, RecordingFSM
 from raft.testing.script import ScriptedNode, configuration_entry, servers
 from raft.testing.simulation import simulate

@@ -16,8 +16,9 @@ import pytest
 
 from raft.encoding.values import dump_value
 from raft.shared import SharedFullError
-from raft.shared.fsm.machine import MARK, RUNS_MARK, Table
-from raft.shared.fsm.run_commands import ABSENT, COMMANDS, SILENCE, Runs
+from raft.shared.fsm.commands import COMMANDS, MARK, RUNS_MARK
+from raft.shared.fsm.machine import Table
+from raft.shared.fsm.run_commands import ABSENT, SILENCE, Runs
 from raft.shared.fsm.run_store import Agenda, Register, RunRecord
 from raft.testing.simulation import simulate
 from raft.types import Log, LogType
@@ -282,7 +283,7 @@ def test_the_model_agrees_through_time_and_restores(seed):
         ("Runs._held", "(run.state, run.version) == (RUNNING, token)", "run.state == RUNNING"),
         ("Runs._end", "in run.listeners", "in ()"),
         ("Agenda._tidy", "!= self._heap[0][0]", "is None"),
-        ("Runs.note", "tries=1, ", ""),
+        ("Runs.record_step", "tries=1, ", ""),
         ("Register.first", "0 < most <=", "0 < most <"),
     ],
     ids=[
@@ -537,6 +538,6 @@ def test_odd_commands_leave_a_state_that_can_be_restored():
 
 def test_before_version_three_the_commands_are_the_users():
     """So it is on servers that do not know them."""
-    for name in COMMANDS:
+    for name in COMMANDS[RUNS_MARK]:
         with pytest.raises(ValueError, match="no other state machine"):
             Table().apply(Log(1, 1, LogType.COMMAND, RUNS_MARK + dump_value([name])))

@@ -28,6 +28,7 @@ from raft.shared import (
     VersionError,
     make_node,
 )
+from raft.shared.fsm.commands import DeleteKeys
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds
@@ -249,7 +250,7 @@ def test_a_lock_is_renewed_and_one_that_was_lost_says_so(hosts: list[Shared]) ->
     wait_for(lambda: lock.until > first_end + 1.0, ANSWER, "renewals beyond the first second")
     lock.check()
 
-    hosts[0]._parts.do("delete", "lock/long", None, None)  # as if its time had passed
+    hosts[0]._parts.do(DeleteKeys("lock/long", None, None))  # as if its time had passed
 
     assert lost.wait(ANSWER)
     assert not lock.is_held()

@@ -15,7 +15,7 @@ from raft.messages import RPCHeader, TimeoutNowRequest
 from raft.runtime import THREADS
 from raft.sessions import ExactlyOnce, encode_opening
 from raft.shared import SharedMachine
-from raft.shared.fsm.machine import MARK
+from raft.shared.fsm.commands import MARK
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.script import servers
 from raft.types import Log, LogType, SnapshotMeta
