@@ -6,8 +6,7 @@ import argparse
 import dataclasses
 import sys
 import threading
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, fields
 from datetime import date
@@ -20,17 +19,23 @@ from raft.engine.diagnostics.network_hints import advise
 from raft.errors import (
     CatchUpError,
     CatchUpInProgressError,
-    InvalidConfigurationError,
-    NotAppliedError,
     NothingNewToSnapshotError,
     RaftError,
     ResultTimeoutError,
 )
 from raft.ipc.admin import find_member
 from raft.runtime import THREADS
+from raft.service.operations import (
+    check_free,
+    check_majority,
+    leader_peers,
+    moment,
+    present_address,
+    wait_for,
+)
 from raft.shared import Shared
 from raft.shared.client.connection import describe_sizes
-from raft.types import Configuration, Peer, Server, ServerSuffrage, WriteTimes
+from raft.types import Peer, Server, ServerSuffrage, WriteTimes
 
 DONE, FAILED, NO_LEADER, TROUBLE = 0, 1, 3, 4
 """Exit statuses. Scripts rely on them, so they never change. 2 stands for wrong arguments."""
@@ -82,26 +87,6 @@ def check_served(client: RaftClient) -> None:
         client.is_ready(_START_SECONDS)
 
 
-def advise_on_socket(error: Exception) -> str:
-    """Return why no node answers at a socket, and what to do about it."""
-    text = str(error)
-    if "Permission denied" in text:
-        return f"{text}. Run this as the user of its service"
-    if "refused" in text or "No such file" in text:
-        return (
-            f"{text}. Start its service, or give another --socket. If it ends at once, its log says"
-            " why, and `raft inspect` what its folder holds"
-        )
-    return f"{text}. Its process may be busy, or hang: its log says more"
-
-
-def leader_peers(client: RaftClient) -> list[Peer]:
-    """Return what the leader knows of the others, or this node where it cannot ask that."""
-    with suppress(RaftError):
-        return client.peers(of_leader=True)
-    return client.peers()
-
-
 def status(client: RaftClient, _: argparse.Namespace) -> Answer:
     """Show the node and what it knows of the others."""
     stats, troubles, peers = client.stats(), client.explain(), client.peers()
@@ -127,7 +112,7 @@ def status(client: RaftClient, _: argparse.Namespace) -> Answer:
         with suppress(RaftError, TimeoutError):  # its state machine hangs: `troubles` says so
             sizes = Shared(client, timeout=_START_SECONDS).sizes()
             data |= {"shared": dict(sizes)}
-            lines.append(describe_sizes(**sizes))
+            lines.append(describe_sizes(sizes))
     text = "\n".join([*lines, *troubles, *(f"  {peer}" for peer in peers)])
     return Answer(text, data, DONE if leader else NO_LEADER, has_doubt=bool(troubles))
 
@@ -137,11 +122,6 @@ def history(client: RaftClient, _: argparse.Namespace) -> Answer:
     events = client.history()
     lines = [f"{moment(event.at)}  term {event.term}  {event.text}" for event in events]
     return Answer("\n".join(lines), {"events": [event._asdict() for event in events]})
-
-
-def moment(at: float) -> str:
-    """Return a time, given in seconds since 1970, as the clock of this host has it."""
-    return time.strftime("%Y-%m-%d %X", time.localtime(at))
 
 
 def ping(client: RaftClient, _: argparse.Namespace) -> Answer:
@@ -186,27 +166,6 @@ def add(client: RaftClient, options: argparse.Namespace) -> Answer:
     return Answer(text, data | {"suffrage": "nonvoter"})
 
 
-def check_free(client: RaftClient, server_id: str, address: str) -> None:
-    """Refuse to put a server in the place of one that answers: that would lose its vote."""
-    present = _present_address(client, server_id)
-    if present not in ("", address):
-        raise RaftError(
-            f"{server_id} answers at {present}, so a server at {address} needs another id. If"
-            f" {server_id} is to move there, say `raft move {server_id} {address}`"
-        )
-
-
-def _present_address(client: RaftClient, server_id: str) -> str:
-    """Return where a server answers the leader now, "" for nowhere."""
-    address, leader = client.leader_with_id()
-    living = {
-        peer.id: peer.address
-        for peer in leader_peers(client)
-        if peer.match_index is not None and not peer.failures
-    }
-    return (living | {leader: address}).get(server_id, "")
-
-
 def _give_vote(client: RaftClient, server_id: str, options: argparse.Namespace) -> None:
     """Have a server catch up and get a vote, also if an interrupted command has begun with that."""
     is_over = threading.Event()
@@ -225,16 +184,6 @@ def _give_vote(client: RaftClient, server_id: str, options: argparse.Namespace) 
         raise CatchUpError(advise(str(error))) from None
     finally:
         is_over.set()
-
-
-def wait_for(is_so: Callable[[], bool], seconds: float) -> bool:
-    """Ask the node until something is so: it cannot tell us by itself. False after `seconds`."""
-    until, pause = THREADS.monotonic() + seconds, threading.Event()
-    while not is_so():
-        if THREADS.monotonic() > until:
-            return False
-        pause.wait(_PAUSE)
-    return True
 
 
 def _show_progress(client: RaftClient, server_id: str, is_over: threading.Event) -> None:
@@ -279,7 +228,7 @@ def move(client: RaftClient, options: argparse.Namespace) -> Answer:
     server_id, address = options.id, options.address
     server = find_member(client.get_configuration(), server_id)
     if not options.yes and not wait_for(
-        lambda: _present_address(client, server_id) in ("", address), _START_SECONDS
+        lambda: present_address(client, server_id) in ("", address), _START_SECONDS
     ):
         raise RaftError(
             f"{server_id} still answers at {server.address}. Stop it there, and start it at"
@@ -322,34 +271,6 @@ def remove(client: RaftClient, options: argparse.Namespace) -> Answer:
     client.remove_server(options.id, timeout=_CHANGE_SECONDS)
     text = f"{options.id} is removed: now stop it, and its web server"
     return Answer(text, {"removed": options.id})
-
-
-def check_majority(client: RaftClient, leaver: str) -> None:
-    """Refuse to take a vote if too few of the other voters answer to commit that, or anything.
-
-    Only the leader knows.
-    """
-    peers = {peer.id: peer for peer in leader_peers(client)}
-    check_rest(client.get_configuration(), peers, leaver)
-
-
-def check_rest(members: Configuration, peers: Mapping[str, Peer], leaver: str) -> None:
-    """Do as `check_majority` does, by what the leader has said of its peers."""
-    voters = [server.id for server in members.voters() if server.id != leaver]
-    if not voters and members.has_vote(leaver):
-        raise InvalidConfigurationError(
-            f"{leaver} is the only voter, and a cluster needs one: `raft add` another server first"
-        )
-    missing = [
-        server_id
-        for server_id in voters
-        if server_id in peers and (peers[server_id].failures or peers[server_id].counts is False)
-    ]
-    if missing and len(voters) - len(missing) <= len(voters) // 2:
-        raise NotAppliedError(
-            f"without {leaver} no command would work, because {', '.join(missing)} of"
-            f" {', '.join(voters)} cannot be counted on. Mend or remove those first"
-        )
 
 
 def transfer(client: RaftClient, options: argparse.Namespace) -> Answer:

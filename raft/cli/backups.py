@@ -10,9 +10,10 @@ from typing import Any
 
 from raft.backup import open_backup
 from raft.cli import pipes
-from raft.cli.admin import DONE, NO_LEADER, Answer, UsageError, moment
+from raft.cli.admin import DONE, NO_LEADER, Answer, UsageError
 from raft.client import RaftClient
 from raft.errors import RaftError, SnapshotError
+from raft.service.operations import moment
 from raft.types import SnapshotMeta, plain
 
 _DOUBT = "No leader is known here, so the cluster may have more: see `raft doctor`"

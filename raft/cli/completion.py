@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import importlib
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import fields
 from typing import Any
@@ -24,7 +23,8 @@ _Offer = Callable[[argparse.Namespace], Iterable[str]]
 
 def complete(parser: argparse.ArgumentParser) -> None:
     """Tell a shell how its line may go on, and end the process."""
-    argcomplete = importlib.import_module("argcomplete")  # it needs an extra
+    import argcomplete  # an optional dependency
+
     files = argcomplete.completers.FilesCompleter()
     offers: dict[tuple[str, str], _Offer] = {
         ("add", "id"): lambda options: _ids(_members(options), has_vote=False),
@@ -52,7 +52,8 @@ def complete(parser: argparse.ArgumentParser) -> None:
             prepare(*each)
 
     prepare("", parser)
-    argcomplete.autocomplete(parser, always_complete_options=False, default_completer=_nothing)
+    nothing: Any = _nothing  # argcomplete accepts any callable, though its annotation does not
+    argcomplete.autocomplete(parser, always_complete_options=False, default_completer=nothing)
 
 
 def _commands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:

@@ -14,19 +14,10 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
-from raft.cli.admin import (
-    DONE,
-    FAILED,
-    NO_LEADER,
-    TROUBLE,
-    Answer,
-    advise_on_socket,
-    check_served,
-    describe_write,
-    wait_for,
-)
+from raft.cli.admin import DONE, FAILED, NO_LEADER, TROUBLE, Answer, check_served, describe_write
 from raft.client import RaftClient
 from raft.errors import RaftError
+from raft.service.operations import advise_on_socket, wait_for
 from raft.shared.client.discovery import connect
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
 

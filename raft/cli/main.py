@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import argparse
 import errno
-import importlib
 import json
 import logging
 import os
@@ -25,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from raft import __version__
 from raft.cli import admin, pipes, runs
 from raft.cli.admin import DONE, FAILED, NO_SOCKET, Answer, UsageError, check_served, for_json
 from raft.cli.backups import backup, inspect_backup, restore
@@ -44,6 +44,7 @@ from raft.cli.serve import PrintableFormatter, import_named, serve, web
 from raft.cli.shared import lock, shared
 from raft.cli.watch import watch
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
+from raft.service.operations import advise_on_socket
 from raft.shared.client.discovery import connect, find_address, local_address
 from raft.shared.fsm.run_store import STATES
 from raft.types import printable
@@ -101,7 +102,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
             try:
                 check_served(client)
             except EnqueueTimeoutError as error:
-                raise RaftError(admin.advise_on_socket(error)) from None
+                raise RaftError(advise_on_socket(error)) from None
         return run(client, options)
 
 
@@ -183,8 +184,7 @@ def _parser() -> argparse.ArgumentParser:
         " 3 if no leader is known. `doctor`: 4 with a leader and troubles. `compare`: 4 if states"
         " differ.",
     )
-    version = importlib.import_module("raft").__version__
-    parser.add_argument("--version", action="version", version=f"raft-threads {version}")
+    parser.add_argument("--version", action="version", version=f"raft-threads {__version__}")
     _add_socket(parser, _WHERE)
     parser.set_defaults(json=False, quiet=False, sockets=[])
     add = partial(_add, parser.add_subparsers(required=True, metavar="COMMAND"))
@@ -340,7 +340,8 @@ def _usages(parser: argparse.ArgumentParser, before: str = "") -> Iterator[tuple
 
 def _certificates(options: argparse.Namespace) -> Answer:
     """Make a private certificate authority, and certificates for the servers."""
-    run: Callable[..., Answer] = importlib.import_module("raft.cli.certificates").run  # an extra
+    from raft.cli.certificates import run  # needs an optional dependency
+
     try:
         return run(options)
     except ValueError as error:
@@ -350,10 +351,10 @@ def _certificates(options: argparse.Namespace) -> Answer:
 def _import_go(options: argparse.Namespace) -> Answer:
     """Take over what a stopped Go server has on disk."""
     try:
-        go_stores = importlib.import_module("raft.cli.import_hashicorp")  # it needs an extra
+        from raft.cli.import_hashicorp import take_over  # needs an optional dependency
     except ImportError as error:
         raise RaftError(f"{error}: pip install 'raft-threads[hashicorp]'") from None
-    go_stores.take_over(options.source, options.folder)
+    take_over(options.source, options.folder)
     found = look_into(options.folder)
     return Answer(describe(found), found)
 

@@ -16,10 +16,11 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 
 from raft.cli import systemd
-from raft.cli.admin import DONE, FAILED, NO_SOCKET, Answer, UsageError, moment
+from raft.cli.admin import DONE, FAILED, NO_SOCKET, Answer, UsageError
 from raft.cli.serve import start_log
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
+from raft.service.operations import moment
 from raft.shared import RunInfo, Shared, Worker
 from raft.shared.client.connection import Parts
 from raft.shared.client.discovery import await_address

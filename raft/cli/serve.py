@@ -81,17 +81,19 @@ def web(client: RaftClient, options: argparse.Namespace) -> Answer:
     """Serve a page that shows the cluster, and can change it."""
     token = os.environ.get("RAFT_WEB_TOKEN", "").strip()  # secret stores add a line end
     try:
-        page, waitress = map(importlib.import_module, ("raft.contrib.web", "waitress"))
+        import waitress
+
+        from raft.contrib.web import MOST_BYTES, make_page
     except ImportError as error:
         raise RaftError(f"{error}: pip install 'raft-threads[web]'") from None
     allow_many_files()
     try:
         server = waitress.create_server(
-            page.make_page(client, token=token),
+            make_page(client, token=token),
             map=_Sockets(),
             connection_limit=_MOST_CONNECTIONS,
             listen=_check_listen(options.listen),
-            max_request_body_size=page.MOST_BYTES,
+            max_request_body_size=MOST_BYTES,
         )
     except InvalidConfigError:
         raise RaftError(

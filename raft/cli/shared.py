@@ -10,10 +10,11 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-from raft.cli.admin import Answer, UsageError, moment
+from raft.cli.admin import Answer, UsageError
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.runtime import THREADS
+from raft.service.operations import moment
 from raft.shared import LockTakenError, Shared
 from raft.shared.client.connection import Parts, describe_sizes
 from raft.shared.dicts import SharedDict
@@ -37,7 +38,7 @@ def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
         return _show(parts, options.part, options.prefix)
     held, jobs = _held(parts._parts), list_jobs(parts._parts)
     sizes = dict(parts.sizes())
-    lines = [describe_sizes(**sizes)]
+    lines = [describe_sizes(sizes)]
     lines += [
         f"{row['part']}: {row['owner']}, {row['seconds']:.0f} s until it must be renewed"
         for row in held
@@ -54,7 +55,14 @@ def _held(parts: Parts) -> list[dict[str, Any]]:
     while len(page := list_holders(parts, found[-1][:2] if found else [], _PAGE)) == _PAGE:
         found += page
     return [
-        each._asdict() | {"part": plain(each.part), "key": plain(str(each.key))}
+        {
+            "part": plain(each.part),
+            "key": plain(str(each.key)),
+            "owner": each.owner,
+            "token": each.token,
+            "seconds": each.seconds,
+            "tries": each.tries,
+        }
         for each in found + page
     ]
 

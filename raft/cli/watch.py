@@ -15,10 +15,11 @@ from contextlib import suppress
 from statistics import median
 from typing import NamedTuple
 
-from raft.cli.admin import Answer, leader_peers
+from raft.cli.admin import Answer
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.runtime import THREADS
+from raft.service.operations import leader_peers
 from raft.types import Peer, Server, ServerID, printable
 
 _PERIOD = 1.0  # seconds between two pictures

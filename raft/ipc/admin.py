@@ -36,13 +36,12 @@ from raft.errors import (
     origin,
 )
 from raft.futures import Future, IndexFuture
-from raft.interfaces import WithErrands
+from raft.interfaces import PartsFSM, WithErrands
 from raft.ipc.backup_transfer import Copies
 from raft.ipc.node_internals import inside
 from raft.messages import RPC, ErrandRequest, ErrandResponse
 from raft.node import Raft
 from raft.runtime import THREADS
-from raft.shared.fsm.machine import has_parts
 from raft.types import Configuration, RaftState, Server, ServerID
 
 _ELECTION = 10.0  # seconds until the node hears of the next leader
@@ -116,6 +115,11 @@ def _of_leader(node: Raft, method: str) -> Any:
     return _METHODS[method](node)
 
 
+def _serves_shared(node: Raft) -> bool:
+    """Return True if the node's state machine includes that of `raft.shared`. Never blocks."""
+    return any(isinstance(machine, PartsFSM) for machine in inside(node).machines)
+
+
 def _do(method: Callable[..., object], node: Raft, *arguments: Any) -> Any:
     """Do what a client asks for by a method of `Raft`, with arguments in the order that it has."""
     names = list(inspect.signature(method).parameters)[1:]
@@ -131,7 +135,7 @@ def _do(method: Callable[..., object], node: Raft, *arguments: Any) -> Any:
 # Answers are plain data: named tuples are, too.
 _METHODS: dict[str, Callable[..., Any]] = {
     **{name: partial(_do, method) for name, method in OPERATIONS.items()},
-    "stats": lambda node: node.stats() | ({"shared": "true"} if has_parts(node) else {}),
+    "stats": lambda node: node.stats() | ({"shared": "true"} if _serves_shared(node) else {}),
     "explain": lambda node: node.explain(),
     "peers": lambda node: [asdict(peer) for peer in node.peers()],
     "is_ready": lambda node: node.is_ready(),

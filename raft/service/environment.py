@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -93,16 +92,18 @@ def prepare_metrics(
     if not address:
         return None, lambda: None
     try:
-        ours, theirs = map(importlib.import_module, ("raft.prometheus", "prometheus_client"))
+        from prometheus_client import start_http_server
+
+        from raft.prometheus import PrometheusSink
     except ImportError as error:
         raise InvalidConfigError(
             f"RAFT_METRICS is set: {error}: pip install 'raft-threads[prometheus]'"
         ) from None
-    sink, (host, port) = ours.PrometheusSink(own), split_address(address)
+    sink, (host, port) = PrometheusSink(own), split_address(address)
 
     def serve() -> None:
         try:
-            theirs.start_http_server(port, addr=host, registry=sink.registry)
+            start_http_server(port, addr=host, registry=sink.registry)
         except OSError as error:
             raise InvalidConfigError(
                 f"RAFT_METRICS: cannot listen at {address}: {error}. Give a free address"

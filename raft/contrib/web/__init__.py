@@ -35,7 +35,6 @@ from flask.sessions import SecureCookieSessionInterface
 from flask.typing import ResponseReturnValue
 from werkzeug.wrappers import Response
 
-from raft.cli.admin import advise_on_socket
 from raft.client import RaftClient
 from raft.contrib.web.actions import ACTIONS, act
 from raft.contrib.web.cluster import ClusterView, Watch
@@ -45,6 +44,7 @@ from raft.contrib.web.runs import find_run, show_run, show_runs
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, Throttle
+from raft.service.operations import advise_on_socket
 from raft.shared.durable.results import RunNotFoundError
 from raft.types import plain
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from raft.cli.admin import check_free, check_majority, wait_for
 from raft.client import RaftClient
 from raft.contrib.web.cluster import PATIENCE
 from raft.contrib.web.filters import clip
 from raft.contrib.web.primitives import LocalParts
 from raft.contrib.web.runs import read_run
 from raft.errors import InvalidConfigError, NotAppliedError, NothingNewToSnapshotError, RaftError
+from raft.service.operations import check_free, check_majority, wait_for
 from raft.shared.client.connection import Parts
 from raft.shared.durable.handles import Run
 from raft.shared.durable.results import RunNotFoundError

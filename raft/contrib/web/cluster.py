@@ -10,11 +10,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from raft.cli.admin import check_rest
 from raft.client import RaftClient
 from raft.compat.texts import voters_without
 from raft.errors import DiskFullError, RaftError
 from raft.runtime import start_thread
+from raft.service.operations import check_rest
 from raft.types import Configuration, LeadershipEvent, Peer, Server, ServerSuffrage
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import Any
 
-from raft.cli.admin import moment
+from raft.service.operations import moment
 from raft.types import one_line, printable
 
 _UNITS = (86400, "days"), (3600, "h"), (60, "min")

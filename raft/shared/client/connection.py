@@ -7,7 +7,7 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from math import inf
@@ -393,9 +393,10 @@ def _name_owner() -> bytes:
     return os.urandom(12).hex().encode() + b" " + where.encode(errors="replace")[:200]
 
 
-def describe_sizes(bytes: int, keys: dict[str, int]) -> str:
+def describe_sizes(sizes: Mapping[str, Any]) -> str:
     """Return in a line what the parts hold, the largest by name."""
+    size, keys = sizes["bytes"], sizes["keys"]
     most = sorted(keys, key=lambda part: -keys[part])[:_NAMED]
     named = "".join(f", {plain(str(part))}: {keys[part]}" for part in most)
     more = f", and {len(keys) - len(most)} more" if len(keys) > len(most) else ""
-    return f"shared parts: {bytes / 1e6:.1f} MB{named}{more}"
+    return f"shared parts: {size / 1e6:.1f} MB{named}{more}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Iterator
 from datetime import datetime
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -32,14 +31,14 @@ class Schedule:
 
     def _check_cron(self) -> None:
         try:
-            self._cronsim = importlib.import_module("cronsim")  # an extra
+            from cronsim import CronSim, CronSimError  # an optional dependency
         except ImportError as error:
             raise InvalidConfigError(
                 f"cron= needs a package: {error}: pip install 'raft-threads[cron]'"
             ) from None
         try:
-            next(self._cronsim.CronSim(self._cron, datetime.now(self.zone)))
-        except (self._cronsim.CronSimError, StopIteration, AttributeError) as error:
+            next(CronSim(self._cron, datetime.now(self.zone)))
+        except (CronSimError, StopIteration, AttributeError) as error:
             raise InvalidConfigError(
                 f"cron is {self._cron!r}: {str(error) or 'it is never due'}. Give minute, hour,"
                 ' day, month and weekday, as in "30 2 * * mon-fri"'
@@ -61,8 +60,10 @@ class Schedule:
         return self._known
 
     def _times(self, begin: float, *, reverse: bool) -> Iterator[float]:
+        from cronsim import CronSim
+
         at = datetime.fromtimestamp(int(begin), self.zone)
-        return (each.timestamp() for each in self._cronsim.CronSim(self._cron, at, reverse=reverse))
+        return (each.timestamp() for each in CronSim(self._cron, at, reverse=reverse))
 
 
 def find_zone(zone: str) -> ZoneInfo:

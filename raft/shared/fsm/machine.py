@@ -28,8 +28,6 @@ from raft.interfaces import (
     WrappingFSM,
     take_view,
 )
-from raft.ipc.node_internals import inside
-from raft.node import Raft
 from raft.runtime import THREADS
 from raft.sessions import Rejoined, SnapshotWithRows, read_rows, session_in
 from raft.shared.fsm.commands import (
@@ -181,7 +179,7 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         return _TICK if token < now // 1000 else encode(RaiseVersion(token))
 
     def advance_clock(self, passed: int, stamp: int) -> bytes:
-        return encode(AdvanceClock(passed, stamp))
+        return encode(AdvanceClock(elapsed_ns=passed, timestamp_ns=stamp))
 
     def wake(self) -> Wake | None:
         """Have the log go on also while nobody writes, so that what is due ends; any thread."""
@@ -264,11 +262,6 @@ def _hits_in(command: bytes) -> int:
         return int(hit.amount) if hit.amount <= hit.limit else 0
     except (RaftError, TypeError, ValueError, ArithmeticError):
         return 0  # the state machine answers it by an error
-
-
-def has_parts(node: Raft) -> bool:
-    """Tell whether a node's state machine has shared parts; never waits."""
-    return any(isinstance(machine, Table) for machine in inside(node).machines)
 
 
 class _Nobody:

@@ -25,6 +25,7 @@ from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import CatchUpInProgressError, EnqueueTimeoutError, SnapshotError
 from raft.ipc.protocol import HANDSHAKE
+from raft.service.operations import advise_on_socket
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.invariants import Invariants
 from raft.types import ReplicaComparison, ServerSuffrage
@@ -587,7 +588,7 @@ def test_the_version_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     ],
 )
 def test_only_a_service_that_does_not_run_is_to_be_started(reason: str, advice: str) -> None:
-    said = admin.advise_on_socket(EnqueueTimeoutError(f"no node serves x: {reason}"))
+    said = advise_on_socket(EnqueueTimeoutError(f"no node serves x: {reason}"))
 
     assert said.startswith(f"no node serves x: {reason}. {advice}")
 

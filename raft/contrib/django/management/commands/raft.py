@@ -20,7 +20,9 @@ def _find_functions() -> None:
         if application.label != "raft" and module_has_submodule(application.module, "tasks"):
             importlib.import_module(f"{application.name}.tasks")
     if django.VERSION >= (6,):
-        importlib.import_module("django.tasks").task_backends.all()
+        from django.tasks import task_backends
+
+        task_backends.all()
 
 
 class Command(BaseCommand):

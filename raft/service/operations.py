@@ -1,0 +1,99 @@
+"""Checks and messages for operators, which the command line and the web page both use."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+from raft.client import RaftClient
+from raft.errors import InvalidConfigurationError, NotAppliedError, RaftError
+from raft.runtime import THREADS
+from raft.types import Configuration, Peer
+
+_POLL_INTERVAL = 0.2  # seconds
+
+
+def advise_on_socket(error: Exception) -> str:
+    """Return why no node answers at a socket, and what to do about it."""
+    text = str(error)
+    if "Permission denied" in text:
+        return f"{text}. Run this as the user of its service"
+    if "refused" in text or "No such file" in text:
+        return (
+            f"{text}. Start its service, or give another --socket. If it ends at once, its log says"
+            " why, and `raft inspect` what its folder holds"
+        )
+    return f"{text}. Its process may be busy, or hang: its log says more"
+
+
+def leader_peers(client: RaftClient) -> list[Peer]:
+    """Return what the leader knows of the others, or this node where it cannot ask that."""
+    with suppress(RaftError):
+        return client.peers(of_leader=True)
+    return client.peers()
+
+
+def moment(at: float) -> str:
+    """Return a time, given in seconds since 1970, as the clock of this host has it."""
+    return time.strftime("%Y-%m-%d %X", time.localtime(at))
+
+
+def check_free(client: RaftClient, server_id: str, address: str) -> None:
+    """Refuse to put a server in the place of one that answers: that would lose its vote."""
+    present = present_address(client, server_id)
+    if present not in ("", address):
+        raise RaftError(
+            f"{server_id} answers at {present}, so a server at {address} needs another id. If"
+            f" {server_id} is to move there, say `raft move {server_id} {address}`"
+        )
+
+
+def present_address(client: RaftClient, server_id: str) -> str:
+    """Return where a server answers the leader now, "" for nowhere."""
+    address, leader = client.leader_with_id()
+    living = {
+        peer.id: peer.address
+        for peer in leader_peers(client)
+        if peer.match_index is not None and not peer.failures
+    }
+    return (living | {leader: address}).get(server_id, "")
+
+
+def wait_for(is_so: Callable[[], bool], seconds: float) -> bool:
+    """Ask the node until something is so: it cannot tell us by itself. False after `seconds`."""
+    until, pause = THREADS.monotonic() + seconds, threading.Event()
+    while not is_so():
+        if THREADS.monotonic() > until:
+            return False
+        pause.wait(_POLL_INTERVAL)
+    return True
+
+
+def check_majority(client: RaftClient, leaver: str) -> None:
+    """Refuse to take a vote if too few of the other voters answer to commit that, or anything.
+
+    Only the leader knows.
+    """
+    peers = {peer.id: peer for peer in leader_peers(client)}
+    check_rest(client.get_configuration(), peers, leaver)
+
+
+def check_rest(members: Configuration, peers: Mapping[str, Peer], leaver: str) -> None:
+    """Do as `check_majority` does, by what the leader has said of its peers."""
+    voters = [server.id for server in members.voters() if server.id != leaver]
+    if not voters and members.has_vote(leaver):
+        raise InvalidConfigurationError(
+            f"{leaver} is the only voter, and a cluster needs one: `raft add` another server first"
+        )
+    missing = [
+        server_id
+        for server_id in voters
+        if server_id in peers and (peers[server_id].failures or peers[server_id].counts is False)
+    ]
+    if missing and len(voters) - len(missing) <= len(voters) // 2:
+        raise NotAppliedError(
+            f"without {leaver} no command would work, because {', '.join(missing)} of"
+            f" {', '.join(voters)} cannot be counted on. Mend or remove those first"
+        )
