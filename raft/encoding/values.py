@@ -6,6 +6,7 @@ The library's own messages and records use `raft.codec`, which accepts far fewer
 from __future__ import annotations
 
 import hashlib
+from datetime import date, datetime
 from typing import Any
 
 import cbor2
@@ -17,14 +18,34 @@ from raft.errors import ProtocolError
 def dump_value(value: object) -> bytes:
     """Encode an application value as CBOR. Raise `ValueError` if it is not plain data."""
     try:
-        return cbor2.dumps(value)
+        try:
+            return cbor2.dumps(value)
+        except cbor2.CBOREncodeError:  # the hook is only a fallback, because passing it takes time
+            return cbor2.dumps(value, default=_encode_frozen_date)
     except (cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError) as error:
         raise ValueError(f"{type(value).__name__} is not plain data: {error}") from error
 
 
 def digest_value(value: object) -> bytes:
     """Return an 8-byte hash of a plain value, independent of the order of dict keys."""
-    return hashlib.blake2b(cbor2.dumps(value, canonical=True), digest_size=8).digest()
+    data = cbor2.dumps(value, canonical=True, default=_encode_frozen_date)
+    return hashlib.blake2b(data, digest_size=8).digest()
+
+
+def _encode_frozen_date(encoder: cbor2.CBOREncoder, value: Any) -> None:
+    """Encode the dates that cbor2 does not recognize while freezegun is in use.
+
+    cbor2 remembers the date classes that it sees first, which are either the real ones or
+    freezegun's. It rejects the others as unknown types.
+    """
+    if type(value).__module__ not in ("datetime", "freezegun.api") or not isinstance(value, date):
+        raise cbor2.CBOREncodeError(f"cannot encode type {type(value)}")
+    if not isinstance(value, datetime):
+        encoder.encode(cbor2.CBORTag(1004, value.isoformat()))
+    elif value.tzinfo is None:
+        raise cbor2.CBOREncodeError(f"naive datetime {value!r} has no timezone")
+    else:
+        encoder.encode(cbor2.CBORTag(0, value.isoformat().replace("+00:00", "Z")))
 
 
 def load_value(data: bytes) -> Any:

@@ -27,6 +27,28 @@ def test_a_cluster_elects_a_leader_if_raft_is_first_imported_under_freeze_time()
     subprocess.run([sys.executable, "-c", FIRST_IMPORT], check=True, timeout=25)
 
 
+DATES = """
+import datetime, sys
+from freezegun import freeze_time
+from raft.encoding.values import digest_value, dump_value, load_value
+
+def encode():
+    values = [datetime.datetime(2040, 1, 2, 3, 4, 5, 6, datetime.UTC), datetime.date(2040, 1, 2)]
+    assert load_value(dump_value(values)) == values
+    return dump_value(values), digest_value(values)
+
+results = [encode()] if sys.argv[1] == "real" else []
+with freeze_time("2040-01-01"):
+    results.append(encode())
+assert len({*results, encode()}) == 1
+"""
+
+
+@pytest.mark.parametrize("first", ["real", "frozen"])
+def test_real_and_frozen_dates_are_encoded_alike(first):
+    subprocess.run([sys.executable, "-c", DATES, first], check=True, timeout=25)
+
+
 @freeze_time("2040-01-01")
 def test_waiting_for_a_predicate_or_a_locked_store_ends(tmp_path):
     with pytest.raises((TimeoutError, AssertionError)):
