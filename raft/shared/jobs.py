@@ -135,7 +135,7 @@ class Runner:
         """Run the job for a due time that nobody has begun, unless the one before still runs."""
         while True:
             last = self._runs.entry(self._name) or Entry([due - 1, "", every], 0, None)
-            periods = round(due - _moment(last, every) / every, 6)  # since the last one
+            periods = _periods_since(last, due, every)
             is_again = periods == 0 and self._retry and last.value[1] == "running"
             if not (periods > 0 or is_again or (periods < 0 and _is_wrong(last, every))):
                 return  # it was begun, and is not to be repeated
@@ -155,6 +155,14 @@ class Runner:
                 _log.exception("a job has failed job=%s", self._name)
                 return "failed"
         return "done"
+
+
+def _periods_since(last: Entry, due: int, every: float) -> float:
+    """Return how many periods lie between the last run that began and period number `due`."""
+    number, _, *period = last.value  # 0.0.3 stored no period
+    # Divide the periods first: the ratio of equal ones is exactly 1, so rounding cannot make the
+    # period that has just run look like an earlier one.
+    return float(round(due - number * ((period or [every])[0] / every), 6))
 
 
 def _moment(last: Entry, every: float) -> float:

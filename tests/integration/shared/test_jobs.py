@@ -13,8 +13,9 @@ import pytest
 from freezegun import freeze_time
 
 from raft.errors import InvalidConfigError, NotAppliedError
-from raft.shared import LeaseLostError, Shared, SharedMachine, Turn
+from raft.shared import Entry, LeaseLostError, Shared, SharedMachine, Turn
 from raft.shared.fsm.commands import DeleteKeys, HitMovingWindow
+from raft.shared.jobs import _periods_since
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds
@@ -248,6 +249,12 @@ def test_each_due_time_is_begun_once(shared: Shared, clock) -> None:
 
     assert max(Counter(begun).values()) == 1
     assert runners[0].last() in ("done", "failed")
+
+
+def test_rounding_does_not_make_a_period_later_than_itself():
+    number = 7363296046  # multiplying by 0.3 and dividing by it gives a smaller number
+
+    assert _periods_since(Entry([number, "done", 0.3], 0, None), number, 0.3) == 0
 
 
 def test_with_retry_a_run_whose_process_has_ended_is_done_again(shared: Shared) -> None:
