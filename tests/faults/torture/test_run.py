@@ -67,7 +67,11 @@ def test_beside_a_released_state_every_other_server_from_the_second_on_has_its_s
 
 @pytest.mark.parametrize(
     ("name", "programs"),
-    [("2236290", ["member"]), ("8be7f14", ["member", "parts"])],
+    [
+        ("2236290", ["member"]),
+        ("8be7f14", ["member", "parts"]),
+        ("0.1.0", ["member", "parts", "runs"]),
+    ],
 )
 def test_the_programs_of_the_bench_run_with_released_sources(
     name: str, programs: list[str], tmp_path: Path
@@ -84,9 +88,9 @@ def test_the_programs_of_the_bench_run_with_released_sources(
 @pytest.mark.parametrize(
     ("arguments", "names"),
     [
-        (["--released", "1234567"], "2236290, 8be7f14"),
-        (["--released", "cef9055"], "2236290, 8be7f14"),
-        (["--released", "2236290", "--shared"], "8be7f14"),
+        (["--released", "1234567"], "0.1.0, 2236290, 8be7f14"),
+        (["--released", "cef9055"], "0.1.0, 2236290, 8be7f14"),
+        (["--released", "2236290", "--shared"], "0.1.0, 8be7f14"),
     ],
 )
 def test_a_state_that_the_bench_cannot_run_is_refused_with_the_names_of_those_that_it_can(
