@@ -24,7 +24,8 @@ from itertools import count, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raft.encoding.values import load_value
+import cbor2
+
 from raft.errors import NotAppliedError, RaftError
 from raft.shared import Shared
 from tests.faults.torture.sources import ROOT, options_for
@@ -260,7 +261,7 @@ def overlaps(what: str, times: list[Note]) -> list[str]:
 
 
 def _wrong_items(notes: dict[str, list[Note]], left: dict[str, list[Any]]) -> list[str]:
-    there = {load_value(bytes.fromhex(value)) for value, *_ in left.values()}
+    there = {cbor2.loads(bytes.fromhex(value)) for value, *_ in left.values()}
     done_at = {each["item"]: each["at"] for each in notes["done"]}
     begun_to_end = {each["item"] for each in notes["end"]}
     is_put = {each["item"] for each in notes["is put"]}
@@ -290,7 +291,7 @@ def _wrong_items(notes: dict[str, list[Note]], left: dict[str, list[Any]]) -> li
 
 def _wrong_numbers(notes: dict[str, list[Note]], left: dict[str, list[Any]]) -> list[str]:
     numbers = [each["number"] for each in notes["added"]]
-    value = load_value(bytes.fromhex(left[""][0])) if left else 0
+    value = cbor2.loads(bytes.fromhex(left[""][0])) if left else 0
     most = len(notes["add"]) - len(notes["not added"])
     wrong = []
     if len(set(numbers)) != len(numbers):
