@@ -315,6 +315,9 @@ def a_client(stack: ExitStack, folder: Path) -> World:
     calls = {
         "call": lambda: client.call(b"x", SOON),
         "call a node that was restarted": connect_again,
+        "apply": lambda: client.apply(b"x", SOON).result(SOON),
+        "barrier": lambda: client.barrier(SOON).result(SOON),
+        "read_barrier": lambda: client.read_barrier(SOON).result(SOON),
         "query": lambda: client.query(b"x", SOON),
         "reload_config": lambda: client.reload_config(client.reloadable_config()),
         "reload_all": lambda: client.reload_all({"trailing_logs": 100}),
