@@ -1,8 +1,10 @@
-"""For Flask: visitors get an HTTP status when the cluster cannot do what they want.
+"""Flask integration: turns Raft errors raised in views into HTTP error responses.
 
-app = Flask(__name__)
-handle_errors(app)
-client = RaftClient("unix:///run/shop/raft.sock")
+Usage:
+
+    app = Flask(__name__)
+    handle_errors(app)
+    client = RaftClient("unix:///run/shop/raft.sock")
 """
 
 from __future__ import annotations
@@ -16,10 +18,10 @@ from raft.types import plain
 
 
 def handle_errors(app: Flask) -> None:
-    """Turn each `RaftError` of a view into an HTTP answer, and log the error itself.
+    """Register a handler that logs any `RaftError` from a view and returns an HTTP error response.
 
-    The status is 503 with Retry-After if nothing was changed, 504 if that is not known, and 413 for
-    too large a command.
+    The status is 503 with Retry-After if the command was not applied, 504 if its outcome is
+    unknown, and 413 if it is too large. See `raft.contrib.http` for the other cases.
     """
 
     def answer(error: RaftError) -> ResponseReturnValue:

@@ -1,4 +1,4 @@
-"""What a web application answers when the cluster cannot do what a request wants."""
+"""Maps Raft errors to HTTP responses, for the Flask and Django integrations."""
 
 from __future__ import annotations
 
@@ -16,20 +16,21 @@ from raft.shared.durable.results import RunNotFoundError
 
 
 class Answer(NamedTuple):
-    """An HTTP status, and a sentence for the visitor that names no server."""
+    """An HTTP status code and a message for the end user. The message never names a server."""
 
     status: int
     text: str
 
     def headers(self) -> dict[str, str]:
-        """Return the headers that belong to it."""
+        """Return the HTTP headers for this response: `Retry-After` for status 503, else none."""
         return {"Retry-After": "1"} if self.status == _BUSY else {}
 
 
 _BUSY = 503
 _ANSWERS: tuple[tuple[type[Exception], Answer], ...] = (
     (CommandTooLargeError, Answer(413, "This is too large. Nothing was changed.")),
-    # Not 409: for an Idempotency-Key that means "still under way", and clients would retry.
+    # Use 422 rather than 409. With an Idempotency-Key header, 409 means that the original request
+    # is still in progress, so clients would retry.
     (OperationIDError, Answer(422, "Another request had the same id. Nothing was changed.")),
     (RunNotFoundError, Answer(404, "This is not known here.")),
     (InvalidConfigurationError, Answer(409, "This change is not possible. Nothing was changed.")),
@@ -48,7 +49,7 @@ _ANSWERS: tuple[tuple[type[Exception], Answer], ...] = (
 
 
 def answer_to(error: RaftError) -> Answer:
-    """Return the answer for a request that an error of this library has ended."""
+    """Return the HTTP status and message for a request that failed with `error`."""
     for kind, answer in _ANSWERS:
         if isinstance(error, kind):
             return answer

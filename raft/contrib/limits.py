@@ -1,10 +1,10 @@
-"""Rate limits of all hosts together, for `limits`, and so for Flask-Limiter and slowapi.
+"""Cluster-wide rate limit storage for the `limits` package, Flask-Limiter and slowapi.
 
-    import raft.contrib.limits  # makes the scheme known
+    import raft.contrib.limits  # registers the raft:// scheme
 
     RATELIMIT_STORAGE_URI = "raft:///run/shop/raft.sock"
 
-The node serves `raft.shared`.
+The node at that address must run the `raft.shared` state machine.
 """
 
 from __future__ import annotations
@@ -22,16 +22,18 @@ from raft.shared.client.validation import check_seconds, fit_key
 from raft.shared.fsm.commands import DeleteKeys, HitMovingWindow, HitSlidingWindow, Increment
 
 _PART = "rate/limits"
-_MOST_TIMES = 100_000  # hits in a moving window
+_MOST_TIMES = 100_000  # maximum number of hits in a moving window, which stores a timestamp per hit
 
 
 class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
-    """All strategies of `limits`. Time is that of the log, so no host's clock counts.
+    """A `limits` storage back end that supports fixed, moving and sliding windows.
 
-    The option `timeout` is for how many seconds a call waits for the node, 10 by default.
+    Windows are measured with the replicated log's clock, so clock skew between application hosts
+    does not affect them. The `timeout` option sets how many seconds a call waits for the node
+    (default 10).
     """
 
-    STORAGE_SCHEME = ["raft"]  # noqa: RUF012 - the base class has it so
+    STORAGE_SCHEME = ["raft"]  # noqa: RUF012 - the base class declares it as a list
     base_exceptions = RaftError
 
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
@@ -41,7 +43,7 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         self._parts = Parts(path and f"unix://{path}", timeout)
 
     def _look(self, key: str) -> tuple[Any, float]:
-        """Return what a key has, and for how many seconds; None if there is none."""
+        """Return the value of `key` and its remaining TTL in seconds, or (None, 0.0) if absent."""
         found = self._parts.ask("get", _PART, [key])
         return (load_value(found[key][0]), found[key][2]) if found else (None, 0.0)
 
@@ -63,10 +65,11 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         command = Increment(_PART, fit_key(key), amount, float(expiry))
         try:
             total = self._parts.do(command)
-        except TypeError:  # an early release has kept the times of a moving window there
+        # Older releases stored a moving window's timestamps under the counter's key.
+        except TypeError:
             self.clear(key)
             total = self._parts.do(command)
-        assert total is not None  # only with `must_exist`
+        assert total is not None  # Increment returns None only if `must_exist` is set
         return total
 
     def get(self, key: str) -> int:
@@ -103,7 +106,7 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         value, left = self._look(_slide_of(key))
         before, count, _ = value or (0, 0, 0)
-        if left <= expiry:  # another window has begun
+        if left <= expiry:  # the stored window has ended, so its count becomes the previous count
             before, count, left = count, 0, left + expiry
         return before, left - expiry if before else 0.0, count, left if count else 0.0
 
@@ -111,7 +114,8 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         self._parts.do(DeleteKeys(_PART, [_slide_of(key)], None))
 
 
-# Each strategy has a key of its own: they keep different things for the same limit.
+# Each rate limiting strategy uses its own key, because the strategies store different types of
+# value for the same limit.
 
 
 def _times_of(key: str) -> str:

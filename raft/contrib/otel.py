@@ -1,4 +1,4 @@
-"""OpenTelemetry: metrics, and traces that reach into the state machine of each replica.
+"""OpenTelemetry metrics, and traces that follow a command into every replica's state machine.
 
     Config(local_id="node1", metrics=OpenTelemetrySink("node1"), ...)
 
@@ -8,8 +8,9 @@
 
     call(node, b"order 17")  # in a web view, instead of node.call(b"order 17")
 
-The extra `otel` has what this needs: `pip install 'raft-threads[otel]'`. The application brings the
-SDK. What OpenTelemetry raises is logged now and then, and changes neither an answer nor a state.
+Install the OpenTelemetry API with `pip install 'raft-threads[otel]'`. The application provides the
+SDK. Exceptions from OpenTelemetry are logged at a limited rate, and never affect a command's result
+or the replicated state.
 """
 
 from __future__ import annotations
@@ -45,11 +46,11 @@ _UNITS = {Unit.NUMBER: "", Unit.MILLISECONDS: "ms", Unit.RATIO: "1", Unit.BYTES:
 
 
 class OpenTelemetrySink:
-    """A `MetricsSink` for the global `MeterProvider`, or the one given; any thread.
+    """A thread-safe `MetricsSink` that reports to `provider`, or to the global `MeterProvider`.
 
-    Words of names are parted: `raft.commitTime` is `raft.commit_time`. Units are those of
-    `METRICS`, and names that it does not list are ignored. Every series has the attribute
-    `node_id`.
+    Metric names are converted to snake case: `raft.commitTime` becomes `raft.commit_time`. Units
+    come from `METRICS`, and metrics that are not listed there are ignored. Every series has a
+    `node_id` attribute.
     """
 
     def __init__(self, node_id: ServerID, provider: MeterProvider | None = None) -> None:
@@ -58,15 +59,15 @@ class OpenTelemetrySink:
         self._instruments = {name: _made(meter, name, metric) for name, metric in METRICS.items()}
 
     def set_gauge(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
-        """See `MetricsSink`."""
+        """Set the OpenTelemetry gauge for the metric `name` to `value`."""
         self._emit(name, value, labels)
 
     def incr_counter(self, name: str, value: float = 1.0, labels: Labels = NO_LABELS) -> None:
-        """See `MetricsSink`."""
+        """Add `value` to the OpenTelemetry counter for the metric `name`."""
         self._emit(name, value, labels)
 
     def add_sample(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
-        """See `MetricsSink`."""
+        """Record `value` in the OpenTelemetry histogram for the metric `name`."""
         self._emit(name, value, labels)
 
     def _emit(self, name: str, value: float, labels: Labels) -> None:
@@ -76,7 +77,7 @@ class OpenTelemetrySink:
 
 
 def _made(meter: Meter, name: str, metric: Metric) -> Callable[[float, Mapping[str, str]], None]:
-    """Make an instrument, and return what takes its values."""
+    """Create the instrument for a metric, and return its `add`, `set` or `record` method."""
     name, unit = snake_case(name), _UNITS[metric.unit]
     if metric.kind is Kind.COUNTER:
         return meter.create_counter(name, unit, metric.about).add
@@ -90,13 +91,18 @@ def _made(meter: Meter, name: str, metric: Metric) -> Callable[[float, Mapping[s
 
 # ---- traces ----
 
-_tracer = trace.get_tracer("raft")  # of the global provider, also if that is set later
+_tracer = trace.get_tracer("raft")  # uses the global tracer provider, even if that is set later
 
-_complaints = Throttle(THREADS, 60.0)  # of several threads: at worst there is a line more
+# Limits "tracing failed" warnings to one per minute. Threads share the throttle without a lock; at
+# worst, a race logs one extra warning.
+_complaints = Throttle(THREADS, 60.0)
 
-# Where the trace stands in an entry's extensions; others may have theirs before and after it.
+# Matches the W3C trace context in a log entry's extensions, which may also hold other data before
+# or after it.
 _PARENT = re.compile(rb"traceparent=00-([0-9a-f]{32})-([0-9a-f]{16})-01")
-_LATE = 60 * 10**9  # nanoseconds; a node that starts applies old entries, whose traces are over
+# Entries older than this many nanoseconds are applied without a span. A restarting node replays old
+# entries, whose traces ended long ago.
+_LATE = 60 * 10**9
 
 
 def call(
@@ -106,31 +112,34 @@ def call(
     *,
     operation_id: str | None = None,
 ) -> Any:
-    """Do as `node.call` does, in a span that goes on in each state machine that is `traced`."""
+    """Run `node.call` in a new span, and send the trace context along with the command.
+
+    On every replica, an `apply` method decorated with `traced` continues the trace.
+    """
     with _Span("raft.call", SpanKind.PRODUCER):
         return node.call(command, timeout, operation_id=operation_id, extensions=trace_context())
 
 
 def trace_context() -> bytes:
-    """Return the current span for `Log.extensions`, as `Raft.apply_log` takes them.
+    """Return the current span's context, encoded for `Log.extensions` in `Raft.apply_log`.
 
-    It is empty if there is no span, or if its trace is not recorded.
+    Return empty bytes if there is no current span, or if its trace is not sampled.
     """
     try:
         span = trace.get_current_span().get_span_context()
         if not span.trace_flags.sampled:
             return b""
         return b"traceparent=00-%032x-%016x-01" % (span.trace_id, span.span_id)
-    except Exception as error:  # noqa: BLE001 - a command does not depend on its trace
+    except Exception as error:  # noqa: BLE001 - a tracing error must not fail the command
         _failed(error)
         return b""
 
 
 def traced(apply: Callable[[M, Log], R]) -> Callable[[M, Log], R]:
-    """Decorate `FSM.apply`: a command that comes with a trace is applied in a span of that trace.
+    """Decorate `FSM.apply` to create a child span for each command that carries a trace context.
 
-    The span is the current one meanwhile. It ends on the FSM thread, and a processor that exports
-    at once makes the state machine wait: use a `BatchSpanProcessor`.
+    The span is the current span while `apply` runs. It ends on the FSM thread, so a span processor
+    that exports synchronously blocks the state machine. Use a `BatchSpanProcessor`.
     """
 
     @wraps(apply)
@@ -145,7 +154,7 @@ def traced(apply: Callable[[M, Log], R]) -> Callable[[M, Log], R]:
 
 
 class _Span:
-    """A span round a block. What OpenTelemetry raises does not get out."""
+    """A context manager that runs a block in a span, and logs and suppresses tracing errors."""
 
     def __init__(
         self, name: str, kind: SpanKind, parent: re.Match[bytes] | None = None, index: int = 0
@@ -184,7 +193,7 @@ class _Span:
             return
         try:
             self._span.__exit__(kind, error, traceback)
-        except Exception as failure:  # noqa: BLE001 - the block has its answer, or its own error
+        except Exception as failure:  # noqa: BLE001 - keep the block's own result or exception
             _failed(failure)
 
 

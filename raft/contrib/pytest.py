@@ -1,8 +1,9 @@
-"""The fixture `raft_node`: a fresh node for each test. docs/testing.md is the guide.
+"""A pytest plugin whose `raft_node` fixture gives each test a fresh node. See docs/testing.md.
 
     pytest_plugins = ["raft.contrib.pytest"]  # in conftest.py
 
-It is no entry point, because pytest would then import this package in every run, before all else.
+The plugin is deliberately not registered as an entry point. Otherwise pytest would import this
+library at the start of every test run, before anything else.
 """
 
 from __future__ import annotations
@@ -19,22 +20,23 @@ from raft.service.dev_node import open_lone_node
 from raft.shared import SharedMachine
 from raft.shared.client.connection import redirect_to
 
-_START = 30.0  # seconds, on a machine that is very busy
+_START = 30.0  # seconds to wait for the node to become leader; allows for a heavily loaded machine
 
 
 @pytest.fixture
 def raft_machine() -> FSM:
-    """Return the state machine of `raft_node`. Override this fixture to use your own."""
+    """Return the state machine that `raft_node` runs. Override this fixture to use your own."""
     return SharedMachine()
 
 
 @pytest.fixture
 def raft_node(raft_machine: FSM) -> Iterator[Raft]:
-    """Run a fresh node during the test. Every `Shared` and cache with an address uses it instead.
+    """Run a fresh single-node cluster for the duration of the test.
 
-    Child processes find it by RAFT_SOCKET.
+    `Shared` objects and caches that were configured with an address are redirected to this node.
+    Child processes find the node through the RAFT_SOCKET environment variable.
     """
-    # The path of `tmp_path` may be too long for a socket.
+    # Avoid pytest's `tmp_path`, which can exceed the length limit for a Unix socket path.
     with tempfile.TemporaryDirectory(prefix="raft-") as folder:
         address = f"unix://{folder}/raft.sock"
         with (

@@ -1,8 +1,8 @@
-"""Metrics for statsd, and for what speaks its protocol: Telegraf, Datadog's agent, statsite.
+"""A metrics sink for statsd and compatible agents such as Telegraf, Datadog and statsite.
 
     Config(local_id="node1", metrics=StatsdSink("node1", "127.0.0.1", 8125), ...)
 
-It needs the standard library alone.
+This module needs only the standard library.
 """
 
 from __future__ import annotations
@@ -13,28 +13,30 @@ import socket
 from raft.metrics import METRICS, NO_LABELS, Labels
 from raft.types import ServerID
 
-_SPECIAL = re.compile(r"[^\w-]")  # in a name or a tag these would mean something
+# Characters that statsd could treat as syntax in a metric name or tag.
+_SPECIAL = re.compile(r"[^\w-]")
 
 
 class StatsdSink:
-    """A `MetricsSink` that sends each value in a UDP packet, and never waits; any thread.
+    """A thread-safe, non-blocking `MetricsSink` that sends each value in its own UDP packet.
 
-    Names begin with the node's id and end with what labels say: `node1.raft.replication.lag.node2`.
-    With `tags` both are tags in Datadog's form: `raft.replication.lag` with
-    `node_id:node1,peer_id:node2`. Telegraf reads them with `datadog_extensions = true`. Names that
-    `METRICS` does not list are ignored.
+    By default, the node id is prepended to the metric name and label values are appended:
+    `node1.raft.replication.lag.node2`. With `tags=True`, both are sent as Datadog-style tags:
+    `raft.replication.lag` with `node_id:node1,peer_id:node2`. Telegraf needs `datadog_extensions =
+    true` to read tags. Metrics that are not listed in `METRICS` are ignored.
 
-    The host's name is looked up once, here.
+    `host` is resolved once, in the constructor.
 
     Raises:
-        OSError: the name is not known.
+        OSError: `host` cannot be resolved.
     """
 
     def __init__(
         self, node_id: ServerID, host: str = "127.0.0.1", port: int = 8125, *, tags: bool = False
     ) -> None:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-        # Most statsd listen on IPv4 alone, and `localhost` is both.
+        # Prefer IPv4: `localhost` resolves to both IPv4 and IPv6, but most statsd servers listen
+        # only on IPv4.
         found.sort(key=lambda each: each[0] is not socket.AF_INET)
         family, kind, protocol, _, address = found[0]
         self._address = address
@@ -44,24 +46,26 @@ class StatsdSink:
         self._socket.setblocking(False)
 
     def set_gauge(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
-        """See `MetricsSink`. What is below 0 becomes 0: a sign would mean a change."""
+        """Send a gauge value. Negative values are sent as 0, because statsd reads a sign as a
+        delta.
+        """
         self._send(name, max(value, 0.0), "g", labels)
 
     def incr_counter(self, name: str, value: float = 1.0, labels: Labels = NO_LABELS) -> None:
-        """See `MetricsSink`."""
+        """Send a counter increment to statsd."""
         self._send(name, value, "c", labels)
 
     def add_sample(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
-        """See `MetricsSink`."""
+        """Send a sample to statsd as a timer value."""
         self._send(name, value, "ms", labels)
 
     def close(self) -> None:
-        """Send nothing more."""
+        """Close the UDP socket. Values reported after this call are dropped."""
         self._socket.close()
 
     def _send(self, name: str, value: float, kind: str, labels: Labels) -> None:
         if name not in METRICS:
-            return  # a legacy name: the same value comes with a label, too
+            return  # skip legacy metric names: the same value is also reported under a labeled name
         of_node = (("node_id", self._node_id), *labels)
         safe = [(label, _SPECIAL.sub("_", text)) for label, text in of_node]
         if self._tags:
@@ -72,4 +76,4 @@ class StatsdSink:
         try:
             self._socket.sendto(line.encode(), self._address)
         except OSError:
-            pass  # packets may be lost anyway
+            pass  # statsd delivery is best effort, so a failed send is treated as a lost packet

@@ -1,11 +1,11 @@
-"""For Django: a client for all views, answers for errors, and the operator's commands.
+"""Django integration: a client for views, error-handling middleware and `manage.py raft`.
 
     INSTALLED_APPS = [..., "raft.contrib.django"]
     MIDDLEWARE = [..., "raft.contrib.django.errors"]
     RAFT_SOCKET = "unix:///run/shop/raft.sock"
 
-The node has a process of its own: `manage.py raft serve shop.machine:make_node`. So neither
-`migrate` nor a second worker can start another one.
+The node runs in its own process, started with `manage.py raft serve shop.machine:make_node`. This
+keeps `migrate` and additional web workers from starting a second node by accident.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ _client_at = cache(connect)
 
 
 def client() -> RaftClient:
-    """Return the client of this process for the node at `settings.RAFT_SOCKET`.
+    """Return this process's cached client for the node at `settings.RAFT_SOCKET`.
 
-    Without that setting it finds the node as `Shared()` does.
+    If that setting is missing, the node is discovered in the same way as for `Shared()`.
     """
     return _client_at(await_address(getattr(settings, "RAFT_SOCKET", None)))
 
@@ -41,19 +41,23 @@ def client() -> RaftClient:
 def call_on_commit(
     command: bytes, *, operation_id: str | None = None, using: str | None = None
 ) -> None:
-    """Send a command when the database transaction of this view has been committed.
+    """Submit `command` to the cluster after the current database transaction commits.
 
-    A command cannot be rolled back with the transaction. If it fails, the log has the error.
+    The command is deferred because it could not be rolled back with the transaction. If the command
+    fails, Django logs the error and the view continues.
     """
 
-    def send() -> None:  # Django logs its name
+    def send() -> None:  # not a partial: Django logs the callback's name if it fails
         client().call(command, operation_id=operation_id)
 
     transaction.on_commit(send, using=using, robust=True)
 
 
 def errors(get_response: Callable[[HttpRequest], HttpResponse]) -> Callable[..., HttpResponse]:
-    """Answer `RaftError`s in views, as `raft.contrib.flask.handle_errors` does; a middleware."""
+    """Django middleware that turns a `RaftError` raised in a view into an HTTP error response.
+
+    The status codes are the same as for `raft.contrib.flask.handle_errors`.
+    """
 
     def middleware(request: HttpRequest) -> HttpResponse:
         return get_response(request)

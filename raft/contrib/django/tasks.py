@@ -1,6 +1,8 @@
-"""Django's tasks (6.0 and later), run by workers on all hosts: `manage.py raft work`.
+"""A back end for Django's task framework (Django 6.0 and later), built on durable functions.
 
-TASKS = {"default": {"BACKEND": "raft.contrib.django.tasks.RaftBackend"}}
+    TASKS = {"default": {"BACKEND": "raft.contrib.django.tasks.RaftBackend"}}
+
+Start workers on any host with `manage.py raft work`.
 """
 
 from __future__ import annotations
@@ -35,12 +37,17 @@ _STATES = {
 }
 _OPTIONS = {"tries", "pause", "most", "keep"}
 
-_made: dict[str, tuple[Shared, dict[str, Function[..., Any]]]] = {}  # by the settings of a back end
+# Caches the `Shared` connection and each queue's durable function, keyed by the back end's
+# settings.
+_made: dict[str, tuple[Shared, dict[str, Function[..., Any]]]] = {}
 _making = threading.Lock()
 
 
 class RaftBackend(BaseTaskBackend):
-    """Each queue is a durable function, with `tries`, `pause`, `most` and `keep` as OPTIONS."""
+    """A Django task back end that runs each task queue as a durable function.
+
+    The OPTIONS `tries`, `pause`, `most` and `keep` are passed on to `Shared.durable`.
+    """
 
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
 
@@ -57,7 +64,7 @@ class RaftBackend(BaseTaskBackend):
             )
         address = getattr(settings, "RAFT_SOCKET", None)
         key = repr((alias, address, sorted(self.queues), options))
-        with _making:  # Django makes a back end for each thread
+        with _making:  # Django creates one back end instance per thread
             if key not in _made:
                 shared, owner = Shared(address), "" if alias == "default" else f"{alias}/"
                 make = partial(shared.durable, _call, **options)
@@ -65,7 +72,7 @@ class RaftBackend(BaseTaskBackend):
         self._shared, self._functions = _made[key]
 
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
-        """Have a worker run a task; return when a majority knows of it."""
+        """Enqueue a task for a worker to run. Blocks until the cluster has committed the task."""
         self.validate_task(task)
         delay = (
             task.run_after.timestamp() - datetime.now(UTC).timestamp() if task.run_after else 0.0
@@ -80,9 +87,9 @@ class RaftBackend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
-        """Return what the cluster has of a task."""
+        """Return a task's current status and result, or raise `TaskResultDoesNotExist`."""
         try:
-            run = self._shared.run(result_id).look()  # type: ignore[arg-type]  # digits will do
+            run = self._shared.run(result_id).look()  # type: ignore[arg-type]  # accepts a str
         except RunNotFoundError:
             raise TaskResultDoesNotExist(result_id) from None
         if run.function not in [each.name for each in self._functions.values()]:
@@ -91,7 +98,11 @@ class RaftBackend(BaseTaskBackend):
 
 
 def _find_task(run: RunInfo) -> Task:
-    """Return the task of a run. Only a `Task` is ever called, whatever the log names."""
+    """Import and return the Django task that a run refers to.
+
+    Raise `StepError` if the imported object is not a `Task`, so that a log entry cannot make a
+    worker call an arbitrary function.
+    """
     path, _, _, alias, queue = run.args
     task = import_string(path)
     if not isinstance(task, Task):
@@ -126,13 +137,13 @@ def _as_error(error: BaseException, traceback: str) -> TaskError:
 
 
 def _call(path: str, args: list[Any], kwargs: dict[str, Any], alias: str, queue: str) -> Any:
-    """Run a task, on a thread of a worker."""
+    """Execute a Django task on a worker thread, and send its started and finished signals."""
     attempt = here.get()
     assert isinstance(attempt, Attempt), (path, queue)
     run = describe_run(attempt.run)
     try:
         task = _find_task(run)
-    except ImportError as error:  # a worker with newer code may have it
+    except ImportError as error:  # leave the run for a worker whose newer code may define the task
         attempt.misfit(f"this code lacks the task: {error}")
     sender, result = type(task_backends[alias]), _as_result(run, task)
     task_started.send(sender, task_result=result)

@@ -1,10 +1,10 @@
-"""A page for operators, with a cluster and what applications have there: a WSGI application.
+"""The admin web page: a WSGI application that shows the cluster, its locks, runs and queues.
 
     client = RaftClient("unix:///run/shop/raft.sock")
     application = make_page(client, token=os.environ["OPERATOR_TOKEN"])
 
-`raft web` serves it alone; a web application can mount it under a path (docs/web.md). It
-needs Flask. `/livez` and `/readyz` are for load balancers, and open to everybody.
+Serve the page with `raft web`, or mount it under a path in your own application (see docs/web.md).
+It requires Flask. The `/livez` and `/readyz` health checks for load balancers need no login.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ from raft.types import plain
 
 _log = get_logger(__name__)
 
-_SHORTEST_TOKEN = 16  # characters
-_OPEN = ("livez", "readyz")  # to everybody
-_VIEWS = ("show", "runs", "run", "locks")  # they change nothing
-_VIEW = re.compile(r"/(runs(/[0-9]+)?|locks)?(\?[!-~]*)?")  # the address of one of them
-_LONGEST_VISIT = timedelta(hours=12)  # without a look at the page
-MOST_BYTES = 64 * 1024  # of a form
-_LOG_PERIOD = 1.0  # seconds between two lines about strangers
+_SHORTEST_TOKEN = 16  # minimum length of the login token, in characters
+_OPEN = ("livez", "readyz")  # Flask endpoints that need no login
+_VIEWS = ("show", "runs", "run", "locks")  # Flask endpoints that only read data
+_VIEW = re.compile(r"/(runs(/[0-9]+)?|locks)?(\?[!-~]*)?")  # matches the URL of a read-only view
+_LONGEST_VISIT = timedelta(hours=12)  # a session cookie expires this long after it was last set
+MOST_BYTES = 64 * 1024  # maximum size of a request body, in bytes
+_LOG_PERIOD = 1.0  # minimum seconds between log records for each kind of rejected request
 
 
 def make_page(
@@ -65,13 +65,17 @@ def make_page(
     token: str = "",
     is_operator: Callable[[Request], bool] | None = None,
 ) -> Flask:
-    """Return the application. An operator is who knows the `token`, or whom `is_operator` accepts.
+    """Create the admin web page as a Flask application.
 
-    Operators see everything, also the arguments and results of runs. They can change the members,
-    free locks, and cancel and repeat runs. Nobody else sees more than `/livez` and `/readyz`. A new
-    token ends all visits.
+    A user is an operator if `is_operator` returns True for the request or, without `is_operator`,
+    after logging in with `token`. Changing the token ends all login sessions.
 
-    Raises `InvalidConfigError` unless there is one of the two, and the token is long.
+    Operators see everything, including the arguments and results of runs. They can change the
+    cluster's membership, free locks, and cancel and repeat runs. Other users can access only the
+    login form, `/livez` and `/readyz`.
+
+    Raises:
+        InvalidConfigError: `is_operator` is not given, and `token` is shorter than 16 characters.
     """
     if is_operator is None and len(token) < _SHORTEST_TOKEN:
         raise InvalidConfigError(
@@ -105,12 +109,18 @@ def make_page(
 
 
 def _slow_key(token: str) -> bytes:
-    """Return what signs the cookies: who has one needs long for each guess at the token."""
+    """Derive the cookie signing key from the login token.
+
+    scrypt is deliberately slow, which makes it expensive to brute-force the token from a cookie.
+    """
     return hashlib.scrypt(token.encode(), salt=b"raft page", n=2**14, r=8, p=1)
 
 
 def _back() -> str:
-    """Return the view from which a form was sent; never another place than this page."""
+    """Return the URL of the view that submitted the form, to redirect back to it.
+
+    Any other target is replaced with the overview page, which prevents open redirects.
+    """
     back = request.form.get("back", "")
     return request.script_root + back if _VIEW.fullmatch(back) else url_for("show")
 
@@ -122,17 +132,17 @@ def _render(view: str, **values: Any) -> str:
 
 
 class _Visits(SecureCookieSessionInterface):
-    """Cookies that never go over plain HTTP if they were made over HTTPS, behind a proxy, too."""
+    """Marks the session cookie as Secure once a session has used HTTPS, even behind a proxy."""
 
     def get_cookie_secure(self, app: Flask) -> bool:
-        """Tell whether the browser came by HTTPS."""
+        """Return True if the browser has used HTTPS at any time in this session."""
         if request.is_secure or request.headers.get("Origin", "").startswith("https://"):
             session["is_https"] = True
         return "is_https" in session
 
 
 class _Page:
-    """What the application answers."""
+    """The request handlers and access control of the admin web page."""
 
     def __init__(
         self, client: RaftClient, token: str, is_operator: Callable[[Request], bool] | None
@@ -141,13 +151,15 @@ class _Page:
         self._watch = Watch(client)
         self._token = token
         self._is_operator = is_operator or self._has_logged_in
-        self._ended: set[object] = set()  # visits; it grows only by what operators do
+        # Ids of the sessions that have ended. Only authenticated operators can add to this set, so
+        # it needs no size limit.
+        self._ended: set[object] = set()
         self._complaints = defaultdict[str, Throttle](lambda: Throttle(THREADS, _LOG_PERIOD))
 
-    # ---- who may do what ----
+    # ---- access control ----
 
     def check(self) -> ResponseReturnValue | None:
-        """Refuse strangers, and whatever another site has made a browser send."""
+        """Reject unauthenticated and cross-site requests. Return None to let a request proceed."""
         g.nonce = secrets.token_urlsafe(16)
         if request.endpoint in _OPEN:
             return None
@@ -165,7 +177,10 @@ class _Page:
         return "Only operators may see this.\n", 403
 
     def _has_logged_in(self, _: Request) -> bool:
-        """Tell whether the cookie is of a visit that goes on: copies of it outlive a logout."""
+        """Return True if the cookie belongs to a login session that has not been revoked.
+
+        The server tracks revoked sessions because copies of a cookie remain valid after a logout.
+        """
         visit = session.get("is_operator")
         return bool(visit) and visit not in self._ended
 
@@ -174,9 +189,9 @@ class _Page:
             self._ended.add(visit)
 
     def _is_ours(self) -> bool:
-        """Tell whether the page itself has sent a form, or a program that says so.
+        """Return True if the request has a valid CSRF token, or an Origin that matches its Host.
 
-        The name of the host does not tell: proxies put their own in its place.
+        The Origin check alone is not enough, because a reverse proxy may rewrite the Host header.
         """
         known, given = session.get("form", ""), request.form.get("form", "")
         if known and hmac.compare_digest(given.encode(), known.encode()):
@@ -191,7 +206,7 @@ class _Page:
             )
 
     def protect(self, response: Response) -> Response:
-        """Let the browser run nothing but the page's own script."""
+        """Add security headers, including a CSP that allows only the page's own script."""
         own = f"'nonce-{g.nonce}'"
         response.headers["Content-Security-Policy"] = (
             f"default-src 'none'; style-src {own}; script-src {own};"
@@ -203,30 +218,31 @@ class _Page:
         return response
 
     def login(self) -> ResponseReturnValue:
-        """Take the token."""
+        """Start a login session if the token is correct, and redirect back to the view."""
         given = request.form.get("token", "").encode()
         back = re.sub(r"[?&]wrong=1$", "", _back())
         if self._token and hmac.compare_digest(given, self._token.encode()):
             self._end_visit()
-            session["is_operator"] = secrets.token_urlsafe(16)  # names the visit
+            # The value doubles as the session id.
+            session["is_operator"] = secrets.token_urlsafe(16)
             return redirect(back, 303)
         self._complain("a wrong token")
         return redirect(f"{back}{'&' if '?' in back else '?'}wrong=1", 303)
 
     def logout(self) -> ResponseReturnValue:
-        """End the visit, also for copies of its cookie, as long as this process runs."""
+        """End the login session. This process rejects copies of its cookie until it restarts."""
         self._end_visit()
         session.clear()
         return redirect(url_for("show"), 303)
 
-    # ---- the page ----
+    # ---- views and actions ----
 
     def show(self) -> ResponseReturnValue:
-        """Show whether the cluster is up, what applications have there, and the servers."""
+        """Render the overview: the cluster's health, the shared primitives and the servers."""
         return self._view("home", lambda parts, _: show_parts(parts))
 
     def runs(self) -> ResponseReturnValue:
-        """Show the runs of a function or of all, or lead to the one with an id or a number."""
+        """Render the list of runs, or redirect to the run whose id or number was searched for."""
         function, state, wanted = (request.args.get(n, "") for n in ("function", "state", "find"))
         most = request.args.get("most", 0, int)
 
@@ -238,18 +254,21 @@ class _Page:
         return self._view("runs", read, function=function, wanted=wanted)
 
     def run(self, number: int) -> ResponseReturnValue:
-        """Show a run with its steps."""
+        """Render the detail page of a run, including its steps."""
         return self._view("run", partial(show_run, number=number), number=number)
 
     def locks(self) -> ResponseReturnValue:
-        """Show the locks whose names begin in some way."""
+        """Render the list of locks, filtered by the name prefix in the query string."""
         name = request.args.get("name", "")
         return self._view("locks", lambda parts, _: show_locks(parts, name), name=name)
 
     def _view(
         self, view: str, read: Callable[[LocalParts, ClusterView], dict[str, Any]], **more: Any
     ) -> ResponseReturnValue:
-        """Show the state of the cluster, and below it what can be read of the shared parts."""
+        """Render a view with the cluster's status and the template variables returned by `read`.
+
+        If the shared state cannot be read, the view shows the error below the cluster's status.
+        """
         cluster = self._watch.look()
         try:
             if "shared" not in cluster.stats:
@@ -262,7 +281,7 @@ class _Page:
         return _render(view, cluster=cluster, **more, **found), status
 
     def act(self, action: str) -> ResponseReturnValue:
-        """Do what an operator has asked for, and show the page again."""
+        """Perform an operator's action, and redirect back with a result message."""
         if action not in ACTIONS:
             return "The page does not know this action.\n", 404
         _log.info("operator asks for action=%s id=%s", action, plain(request.form.get("id", "")))
@@ -270,18 +289,18 @@ class _Page:
         return redirect(_back(), 303)
 
     def fail(self, error: RaftError) -> ResponseReturnValue:
-        """Say that the node does not answer; why, only to operators."""
+        """Respond with 503 if the local node is unreachable. Only operators see the cause."""
         if request.endpoint in _OPEN:
             return "no answer\n", 503
         return _render("away", why=advise_on_socket(error)), 503
 
-    # ---- for load balancers ----
+    # ---- health checks for load balancers ----
 
     def livez(self) -> ResponseReturnValue:
-        """Tell whether the node answers."""
+        """Liveness check: respond with status 200 if the local node is reachable."""
         self._client.stats()
         return "ok\n"
 
     def readyz(self) -> ResponseReturnValue:
-        """Tell whether requests can be served here: see `Raft.is_ready`."""
+        """Readiness check: respond with 200 if `Raft.is_ready` is true, and 503 otherwise."""
         return ("ok\n", 200) if self._client.is_ready() else ("not ready\n", 503)

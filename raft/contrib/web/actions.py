@@ -1,4 +1,7 @@
-"""What the buttons of the web page do. Each action takes the fields of its form."""
+"""Handlers for the buttons on the admin web page.
+
+Each handler takes the submitted form fields, and returns a message to show to the operator.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +20,18 @@ from raft.shared.durable.results import RunNotFoundError
 from raft.shared.fsm.commands import DeleteKeys
 from raft.shared.inspection import LOCKS
 
+# Timeouts, in seconds, for membership changes and for commands on locks and runs.
 _CHANGE_SECONDS = 10.0
 _COMMAND_SECONDS = 5.0
-_LONGEST_MESSAGE = 500  # characters: it travels in a cookie
+_LONGEST_MESSAGE = 500  # characters; the result message must fit in the session cookie
+# Maximum length of a numeric form field, so that its value fits in a signed 64-bit integer.
 _MOST_DIGITS = 18
 
 Form = Mapping[str, str]
 
 
 def act(client: RaftClient, action: str, form: Form) -> str:
-    """Do one of the `ACTIONS`, and return what has come of it."""
+    """Run the handler `ACTIONS[action]`, and return a message that describes the outcome."""
     try:
         _check_reach(client, needs_leader=action != "snapshot")
         said = ACTIONS[action](client, form)
@@ -38,7 +43,11 @@ def act(client: RaftClient, action: str, form: Form) -> str:
 
 
 def _check_reach(client: RaftClient, *, needs_leader: bool) -> None:
-    """Refuse soon what would wait for a node or a leader: the page may have been an old one."""
+    """Raise `NotAppliedError` if the local node is unreachable, or a required leader is unknown.
+
+    The operator may have clicked a button on an outdated page. Failing early avoids waiting for the
+    action's full timeout.
+    """
     try:
         client.is_ready(PATIENCE)
     except (RaftError, TimeoutError):
@@ -47,7 +56,7 @@ def _check_reach(client: RaftClient, *, needs_leader: bool) -> None:
         raise NotAppliedError("no leader is known here")
 
 
-# ---- servers ----
+# ---- server actions ----
 
 
 def _transfer(client: RaftClient, form: Form) -> str:
@@ -80,11 +89,11 @@ def _remove(client: RaftClient, form: Form) -> str:
     return f"{server_id} is removed. Now stop it."
 
 
-# ---- what applications have ----
+# ---- lock and run actions ----
 
 
 def _free(client: RaftClient, form: Form) -> str:
-    """Take a lock from the owner that the page has shown, and never from the next one."""
+    """Force-release a lock, but only if the owner that the page displayed still holds it."""
     part, key, token = form.get("id", ""), form.get("key", ""), _number(form, "token")
     if not part.startswith(LOCKS):
         raise NotAppliedError(f"{part!r} is no lock")
@@ -110,7 +119,11 @@ def _repeat(client: RaftClient, form: Form) -> str:
 
 
 def _run(client: RaftClient, form: Form) -> Run[object]:
-    """Return a run that is there: in a cluster with older servers a command would only wait."""
+    """Return a handle for the run named in the form, or raise `RunNotFoundError`.
+
+    The run is looked up locally first. If some servers are too old for durable functions, a command
+    would block waiting for their upgrade instead of failing.
+    """
     known = read_run(LocalParts(client), _number(form, "id"))
     return Run(Parts(client, _COMMAND_SECONDS), known.number)
 

@@ -1,4 +1,4 @@
-"""What the web page says of the cluster: whether it is up, and how each server is."""
+"""Collects the health of the cluster and of each server for the admin web page."""
 
 from __future__ import annotations
 
@@ -20,14 +20,15 @@ from raft.types import Configuration, LeadershipEvent, Peer, Server, ServerSuffr
 T = TypeVar("T")
 
 PATIENCE = 1.0
-"""Seconds that the page waits for an answer that it wants to show."""
+"""How many seconds the page waits for a response from the local node or the leader."""
 
+# The maximum number of leadership changes that the page lists.
 _MOST_EVENTS = 10
-_LATE = 1000  # entries by which a server that keeps up may be behind
+_LATE = 1000  # a follower that is more than this many entries behind is shown as lagging
 
 
 class _Report(NamedTuple):
-    """What only the leader knows."""
+    """Status that only the leader has: follower progress, problems and state machine versions."""
 
     peers: list[Peer]
     troubles: list[str]
@@ -35,7 +36,10 @@ class _Report(NamedTuple):
 
 
 class _Write(NamedTuple):
-    """What has become of a write. Both are empty if none can be timed from this host."""
+    """The latency of a test write, or a description of why the write failed.
+
+    Both fields keep their defaults if this host cannot measure write latency.
+    """
 
     seconds: float | None = None
     fault: str = ""
@@ -45,7 +49,7 @@ _SLOW = _Write(fault="a write takes more than a second")
 
 
 class ServerView(NamedTuple):
-    """A member, and the actions on it that can work now."""
+    """A cluster member as the page shows it, with the actions that are currently possible."""
 
     server: Server
     peer: Peer | None
@@ -55,40 +59,45 @@ class ServerView(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The cluster, as the node of this host and the leader know it."""
+    """The state of the cluster, combined from the local node and the leader for display."""
 
     stats: dict[str, str]
     leader: str
     verdict: str
-    """Whether it is up, in a sentence."""
+    """A one-sentence summary of the cluster's health, shown as the page's heading."""
     mood: str
-    """`well`, `poor` or `bad`."""
+    """The CSS class for the health summary: `well` (healthy), `poor` (degraded) or `bad`."""
     troubles: list[str]
     servers: list[ServerView]
     has_report: bool
-    """Whether the leader has answered. If not, no change of the members would reach it."""
+    """True if the leader sent its status. Otherwise this host cannot submit membership changes."""
     too_old: str
-    """The voters for whose upgrade durable functions wait."""
+    """Names the voters that must be upgraded before durable functions can run; empty if none."""
     write_seconds: float | None
     room: int | None
     events: list[LeadershipEvent]
 
     @property
     def now(self) -> float:
-        """The time of the node, in seconds since 1970."""
+        """The local node's wall-clock time, as a Unix timestamp."""
         return float(self.stats["wall_clock"])
 
 
 class _Inquiry(Generic[T]):
-    """A question that may get no answer for long. Visitors share it, so that none pile up."""
+    """Runs a potentially slow query on a background thread, at most once at a time.
+
+    Concurrent page requests share the query in flight, so threads do not pile up when it hangs.
+    """
 
     def __init__(self, ask: Callable[[], T]) -> None:
         self._ask = ask
-        self._lock = threading.Lock()  # guards the next
-        self._latest: dict[int, Future[T]] = {}  # by process: a forked child asks for itself
+        self._lock = threading.Lock()  # guards `_latest`
+        # The most recent query, keyed by process id. A forked child must start its own query,
+        # because the thread that would complete the parent's future does not exist in the child.
+        self._latest: dict[int, Future[T]] = {}
 
     def begin(self) -> Future[T]:
-        """Return what will have the answer: that of the question under way, or of a new one."""
+        """Return the future of the query in flight, starting a new query if there is none."""
         with self._lock:
             future = self._latest.get(os.getpid())
             if future is not None and not future.done():
@@ -100,12 +109,12 @@ class _Inquiry(Generic[T]):
     def _answer(self, future: Future[T]) -> None:
         try:
             future.set_result(self._ask())
-        except Exception as error:  # noqa: BLE001 - it is for all who wait
+        except Exception as error:  # noqa: BLE001 - the future passes the error to all waiters
             future.set_exception(error)
 
 
 class Watch:
-    """Looks at a cluster, and never waits long for its leader. Any thread calls."""
+    """Collects the cluster's status, waiting only briefly for the leader. Thread-safe."""
 
     def __init__(self, client: RaftClient) -> None:
         self._client = client
@@ -113,9 +122,11 @@ class Watch:
         self._write = _Inquiry(self._time_write)
 
     def look(self) -> ClusterView:
-        """Return how the cluster is; `RaftError` if the node of this host does not answer."""
+        """Return the cluster's current status. Raise `RaftError` if the local node is down."""
         client = self._client
-        is_ready = client.is_ready(PATIENCE)  # first: the other calls wait much longer for a node
+        # Call is_ready() first, so that an unreachable node fails fast. The other calls have much
+        # longer timeouts.
+        is_ready = client.is_ready(PATIENCE)
         report, write = self._hear() if client.leader_with_id()[1] else (None, _Write())
         stats, leader = client.stats(), client.leader_with_id()[1]
         own, troubles, members = stats["server_id"], client.explain(), client.get_configuration()
@@ -125,7 +136,8 @@ class Watch:
             report = None
         if report is not None:
             others = [each for each in report.troubles if not each.startswith(f"{own} says: ")]
-            troubles += [f"{leader} reports: {each}" for each in others]  # it says "this server"
+            # Prefix each problem with the leader's id, because its text refers to "this server".
+            troubles += [f"{leader} reports: {each}" for each in others]
         peers = {peer.id: peer for peer in (client.peers() if report is None else report.peers)}
         verdict, mood = _judge(leader, write, is_ready, troubles)
         held_back = voters_without("raft.shared", 3, report.versions if report else "")
@@ -152,12 +164,17 @@ class Watch:
         )
 
     def _hear(self) -> tuple[_Report | None, _Write]:
+        # Query the leader and time a test write concurrently, with one timeout for both.
         report, write = self._report.begin(), self._write.begin()
         wait(list[Future[Any]]((report, write)), PATIENCE)
         return report.result() if report.done() else None, write.result() if write.done() else _SLOW
 
     def _ask_leader(self) -> _Report | None:
-        """Return None if the leader is of an early release, is silent, or this host has no vote."""
+        """Fetch the leader's status, or return None if it is not available.
+
+        That happens if the leader runs an older release or does not respond, or if the local node
+        is not a voter.
+        """
         client = self._client
         with suppress(RaftError, TimeoutError):
             versions = client._look("stats", of_leader=True).get("fsm_versions", "")
@@ -171,12 +188,14 @@ class Watch:
             return _SLOW
         except DiskFullError:
             return _Write(fault="its disk is too full for writes")
-        except RaftError:  # only the leader's host can time one, or leadership changes just now
+        # Only the leader's host can time a write. This host is not the leader, or leadership is
+        # changing.
+        except RaftError:
             return _Write()
 
 
 def _judge(leader: str, write: _Write, is_ready: bool, troubles: list[str]) -> tuple[str, str]:
-    """Return whether the cluster is up, and how bad that is."""
+    """Return a one-sentence summary of the cluster's health, and the CSS class for its severity."""
     if not leader:
         return "The cluster is down, as seen from this host: there is no leader.", "bad"
     if write.fault:
@@ -189,7 +208,7 @@ def _judge(leader: str, write: _Write, is_ready: bool, troubles: list[str]) -> t
 
 
 def _health(peer: Peer | None) -> str:
-    """Return in a word how a follower is, as its leader knows it; nothing if that is not known."""
+    """Return a short label for a follower's replication state, or "" if the state is unknown."""
     if peer is None:
         return ""
     if peer.failures:
@@ -202,7 +221,7 @@ def _health(peer: Peer | None) -> str:
 
 
 def _actions(members: Configuration, peers: Mapping[str, Peer], server: Server) -> list[str]:
-    """Return what can be done with a follower now."""
+    """Return the names of the actions that an operator can currently perform on a follower."""
     has_vote = server.suffrage is ServerSuffrage.VOTER
     is_sound = _health(peers.get(server.id)) not in ("silent", "does not count")
     actions = ["transfer" if has_vote else "add"] if is_sound else []

@@ -1,4 +1,4 @@
-"""How the web page writes numbers, times, and the values of an application."""
+"""Jinja filters that format numbers, times and application values for the admin web page."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _UNITS = (86400, "days"), (3600, "h"), (60, "min")
 
 
 def duration(seconds: float) -> str:
-    """Return a span of time, roughly."""
+    """Format a duration, rounded to whole seconds, minutes, hours or days."""
     for size, unit in _UNITS:
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
@@ -21,12 +21,12 @@ def duration(seconds: float) -> str:
 
 
 def counted(number: int, noun: str) -> str:
-    """Return a number with its noun, as in `1 run` and `2,000 runs`."""
+    """Format a count with a singular or plural noun, as in `1 run` and `2,000 runs`."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def clip(text: object, most: int = 200) -> str:
-    """Return what an application has named or said as one printable line of limited length."""
+    """Return `text` as a single printable line, truncated with an ellipsis if it is too long."""
     whole = str(text)
     return one_line(whole if len(whole) <= most else f"{whole[:most]}…")
 
@@ -44,7 +44,7 @@ def _moment(at: datetime | float) -> str:
 def _value(value: object, most: int = 2000) -> str:
     try:
         return clip(repr(value), most)
-    except Exception:  # noqa: BLE001 - an error of the application's own class, or a huge number
+    except Exception:  # noqa: BLE001 - repr() can fail for a custom class or a huge integer
         return f"<{type(value).__name__}>"
 
 
@@ -58,4 +58,4 @@ FILTERS: dict[str, Callable[..., Any]] = {
     "printable": printable,
     "value": _value,
 }
-"""By their names in the templates."""
+"""Maps the filter names used in the templates to their functions."""

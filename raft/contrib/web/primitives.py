@@ -1,4 +1,4 @@
-"""What the web page shows of the shared parts: locks, functions, queues, jobs and sizes."""
+"""Builds the admin web page's views of locks, durable functions, queues, jobs and data sizes."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from raft.shared.client.connection import Parts
 from raft.shared.fsm.run_store import FAILED, READY
 from raft.shared.inspection import JOBS, LOCKS, Holder, list_holders, list_jobs
 
-_FEW = 10  # rows of a table on the first page
-_MOST = 100  # rows of any other table
+_FEW = 10  # maximum rows in the overview's tables of locks, queues and sizes
+_MOST = 100  # maximum rows in the tables of functions and jobs, and on the locks page
 
 
 class LocalParts(Parts):
-    """Reads what the node of this host has, which needs no leader and may be a moment old."""
+    """Reads shared state from the local node. Reads need no leader, but may be slightly stale."""
 
     def __init__(self, client: RaftClient) -> None:
         super().__init__(client, PATIENCE)
 
     def ask(self, name: str, *arguments: Any, is_consistent: bool = False) -> Any:
-        """Return the answer to a question, never by way of the leader."""
+        """Run a query on the local node, ignoring `is_consistent` so that no leader is needed."""
         return super().ask(name, *arguments, is_consistent=False)
 
     def ask_newer(self, name: str, *arguments: Any) -> Any:
-        """Return the same, or None if the node is of a release that lacks the question."""
+        """Run a query on the local node, or return None if the node does not support it."""
         try:
             return self.ask(name, *arguments)
         except ValueError:
@@ -36,16 +36,16 @@ class LocalParts(Parts):
 
 
 class QueueView(NamedTuple):
-    """A queue that has items. A node of an earlier release tells only how many."""
+    """A non-empty queue as the page shows it. Nodes on older releases report only its size."""
 
     name: str
     size: int
     taken: int | None = None
-    oldest: float | None = None  # when that item was put, in seconds since 1970
+    oldest: float | None = None  # Unix time at which the oldest item was enqueued
 
 
 def show_parts(parts: LocalParts) -> dict[str, Any]:
-    """Return the values for the first page."""
+    """Return the template variables for the shared primitives on the overview page."""
     sizes = parts.ask("sizes")
     keys: dict[str, int] = {str(part): count for part, count in sizes["keys"].items()}
     queues = {part: count for part, count in keys.items() if part.startswith("queue/")}
@@ -65,7 +65,7 @@ def show_parts(parts: LocalParts) -> dict[str, Any]:
 
 
 def show_locks(parts: LocalParts, beginning: str) -> dict[str, Any]:
-    """Return the values for the page of the locks whose names begin so."""
+    """Return the template variables for the locks page, filtered by a name prefix."""
     locks = _locks(parts, beginning, _MOST + 1)
     return {"locks": locks and locks[:_MOST], "has_more": len(locks or ()) > _MOST}
 
@@ -75,7 +75,11 @@ def _largest(keys: Mapping[str, int]) -> dict[str, int]:
 
 
 def _functions(parts: LocalParts) -> dict[str, Any]:
-    """Return the functions, None if the node is too old. Those in trouble are never left out."""
+    """Return the template variables for the table of durable functions.
+
+    "functions" is None if the node is too old to support them. If the table is truncated, functions
+    with failed runs, or with ready runs but no workers, are kept first.
+    """
     try:
         found = parts.ask_runs("functions")
     except NotAppliedError as error:
@@ -95,7 +99,10 @@ def _functions(parts: LocalParts) -> dict[str, Any]:
 
 
 def _locks(parts: LocalParts, beginning: str, most: int) -> list[Holder] | None:
-    """Return the first owners of locks and semaphores, None if the node is too old to say."""
+    """Return the holders of the locks and semaphores with a name prefix, sorted by name.
+
+    Return None if the node's release is too old to list holders.
+    """
     try:
         found = [
             holder
@@ -113,6 +120,8 @@ def _queues(parts: LocalParts, sizes: Mapping[str, int]) -> list[QueueView]:
     views = []
     for part, count in sizes.items():
         taken, key = known.get(part, (None, ""))
-        oldest = int(key) / 1e6 if str(key).isdecimal() else None  # the version of its entry
+        # An item's key is the version of the log entry that added it, which is a Unix time in
+        # microseconds.
+        oldest = int(key) / 1e6 if str(key).isdecimal() else None
         views.append(QueueView(part.removeprefix("queue/"), count, taken, oldest))
     return views

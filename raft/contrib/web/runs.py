@@ -1,4 +1,4 @@
-"""What the web page shows of the runs of durable functions, and why each is not further."""
+"""Builds the admin web page's views of durable function runs, and explains each run's status."""
 
 from __future__ import annotations
 
@@ -24,30 +24,35 @@ from raft.shared.fsm.run_store import (
 )
 from raft.types import MOST_NAME_BYTES
 
-_FEW, _MOST = 50, 500  # runs in a list: at first, and on request
-_MOST_FUNCTIONS = 100  # among which an id is looked for
+# Number of runs listed by default, and the maximum that a request can ask for.
+_FEW, _MOST = 50, 500
+_MOST_FUNCTIONS = 100  # maximum number of functions searched when looking up a run id
+# The maximum number of workers that the page lists for a function.
 _MOST_WORKERS = 20
 
 
 class RunView(NamedTuple):
-    """A run, and what can be done with it now."""
+    """A durable function run as the page shows it, with the actions that are currently possible."""
 
     info: RunInfo
     why: str
-    """Why it is not further, in a sentence or two."""
+    """A sentence or two that explain what the run is doing or waiting for."""
     child: int
-    """The run whose result it waits for, or 0."""
+    """The number of the child run whose result this run is waiting for, or 0 if none."""
     seconds: float | None
-    """Until it goes on by itself, or is forgotten."""
+    """Seconds until the run resumes or, if it has ended, is deleted. None if unknown or never."""
     can_cancel: bool
     repeat: str
-    """What the button says that has it go on now; empty if that cannot work."""
+    """The label of the button that resumes the run immediately; empty if it cannot be resumed."""
 
 
 def show_runs(
     parts: LocalParts, cluster: ClusterView, function: str, state: str, most: int
 ) -> dict[str, Any]:
-    """Return the values for the list of a function's runs, or of all, in a state or in any."""
+    """Return the template variables for the list of runs.
+
+    `function` and `state` filter the list. An empty string matches all runs.
+    """
     state, most = state if state in STATES else "", min(max(most, _FEW), _MOST)
     functions = parts.ask_runs("functions")
     chosen = [each for name, each in functions.items() if function in ("", name)]
@@ -65,14 +70,14 @@ def show_runs(
 
 
 def show_run(parts: LocalParts, cluster: ClusterView, number: int) -> dict[str, Any]:
-    """Return the values for the page of a run; `RunNotFoundError` if there is none."""
+    """Return the template variables for a run's detail page, or raise `RunNotFoundError`."""
     record = read_run(parts, number)
     (view,) = _views(parts, cluster, parts.ask_runs("functions"), [record])
     return {"run": view}
 
 
 def read_run(parts: LocalParts, number: int) -> RunRecord:
-    """Return a run; `RunNotFoundError` if there is none."""
+    """Read a run's record from the local node, or raise `RunNotFoundError`."""
     row = None if number >> 62 else parts.ask_runs("run", number)
     if row is None:
         raise RunNotFoundError(f"there is no run {clip(number)}")
@@ -80,7 +85,7 @@ def read_run(parts: LocalParts, number: int) -> RunRecord:
 
 
 def find_run(parts: LocalParts, function: str, wanted: str) -> int:
-    """Return the number of the run that has this id or number, 0 for none."""
+    """Look up a run by its id or number. Return the run's number, or 0 if there is no match."""
     if len(wanted) > MOST_NAME_BYTES:
         return 0
     for name in [function] if function else list(parts.ask_runs("functions"))[:_MOST_FUNCTIONS]:
@@ -101,7 +106,7 @@ def _views(
     hindrances = {name: _hindrance(parts, name, functions.get(name)) for name in ready}
     views = []
     for run, due in zip(runs, dues, strict=True):
-        seconds = due if cluster.leader else None  # the log's clock stops without one
+        seconds = due if cluster.leader else None  # the log clock does not advance without a leader
         why = hindrances[run.function] if run.state == READY else _why(run, seconds)
         if not cluster.leader and run.state not in ENDED:
             why = "There is no leader, so no step begins. " + ("" if run.state == READY else why)
@@ -120,7 +125,7 @@ def _views(
 
 
 def _hindrance(parts: LocalParts, name: str, function: Mapping[str, Any] | None) -> str:
-    """Return why the ready runs of a function do not begin."""
+    """Return a sentence that explains why a function's ready runs have not started."""
     if function is None or not function["workers"]:
         return "No worker knows this function. Start one with `raft work MODULE`."
     limits = [most for _, most, _ in parts.ask_newer("workers", name) or ()]
@@ -133,7 +138,10 @@ def _hindrance(parts: LocalParts, name: str, function: Mapping[str, Any] | None)
 
 
 def _why(run: RunRecord, seconds: float | None) -> str:
-    """Return where a run is that is not ready; `seconds` are those until its time wakes it."""
+    """Describe the status of a run in any state other than READY.
+
+    `seconds` is the time until the run's timer fires, or None if that is unknown.
+    """
     error = clip(run.error.partition("\n")[0], 300)
     if run.state in ENDED:
         return "Has finished." if run.state == DONE else error

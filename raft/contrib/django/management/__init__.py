@@ -1,1 +1,1 @@
-"""The commands of `manage.py`."""
+"""Django management commands provided by this app."""

@@ -1,1 +1,1 @@
-"""`manage.py raft`."""
+"""Contains the `manage.py raft` management command."""

@@ -1,4 +1,4 @@
-"""`manage.py raft status` and the like: the command `raft`, for the node of `settings`."""
+"""The `manage.py raft` command, which runs the `raft` CLI against `settings.RAFT_SOCKET`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from raft.cli.main import main
 
 
 def _find_functions() -> None:
-    """Import `tasks` of all applications, and make the back ends of Django's own tasks."""
+    """Register all durable functions before a worker starts.
+
+    Imports each installed app's `tasks` module, and instantiates Django's task back ends.
+    """
     for application in apps.get_app_configs():
         if application.label != "raft" and module_has_submodule(application.module, "tasks"):
             importlib.import_module(f"{application.name}.tasks")
@@ -26,17 +29,17 @@ def _find_functions() -> None:
 
 
 class Command(BaseCommand):
-    """Passes everything on to `raft`."""
+    """A management command that forwards its arguments to the `raft` CLI."""
 
     help = "Run the node of this application, look at it, and change the members."
     requires_system_checks = ()
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Leave all arguments to `raft`, `--help` included."""
+        """Pass all arguments, including `--help`, to the `raft` CLI without parsing them."""
         if argv[2:3] == ["work"]:
             _find_functions()
         sys.exit(main(argv[2:]))
 
     def handle(self, *_: Any, **__: Any) -> None:
-        """Refuse `call_command`: programs use the client."""
+        """Raise `CommandError`: `call_command` is not supported, and code should use `client()`."""
         raise CommandError("use raft.contrib.django.client() in programs")
