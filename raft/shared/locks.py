@@ -11,13 +11,16 @@ expires it in `Items.expire_keys`, both in `raft/shared/fsm/keyspace.py`. The re
 
 from __future__ import annotations
 
+import dis
 import inspect
 import sys
+import weakref
 from collections.abc import Callable
+from contextlib import AsyncExitStack, ExitStack
 from copy import copy
 from math import inf
-from types import CodeType
-from typing import Self
+from types import CodeType, FrameType
+from typing import NamedTuple, Self
 
 from raft.errors import InvalidConfigError, NotAppliedError, RaftError
 from raft.runtime import THREADS
@@ -27,6 +30,7 @@ from raft.shared.client.lease import Hold
 from raft.shared.client.validation import check_seconds, part_of
 
 _HANDOVER_TIMEOUT = 15.0  # seconds that a thread waits for a lock that it may have handed over
+_GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
 class LockTakenError(NotAppliedError, TimeoutError):
@@ -35,6 +39,14 @@ class LockTakenError(NotAppliedError, TimeoutError):
 
 class LockLostError(RaftError):
     """The lock has expired, so another process may hold it now."""
+
+
+class _Use(NamedTuple):
+    """A block that has been entered and has not ended."""
+
+    who: object  # the thread or task that entered it
+    hold: Hold
+    scope: object  # see `_scope_of`
 
 
 class Lock:
@@ -71,7 +83,7 @@ class Lock:
         self._most = most
         self._wait = wait
         self._on_lost = on_lost
-        self._uses: list[tuple[object, Hold]] = []  # who is in a block, and what that has
+        self._uses: list[_Use] = []
         self._latest: Hold | None = None  # of the block that was entered last, even if it has ended
 
     # ---- taking it, whoever runs when it is given back ----
@@ -103,77 +115,98 @@ class Lock:
     def __enter__(self) -> Self:
         """Wait for the lock; `LockTakenError` after `wait` seconds."""
         self._refuse_own()
-        hold = self.take()
-        if _may_hand_over(sys._getframe(1).f_code):
-            hold.handover_timeout = _HANDOVER_TIMEOUT
-        return self._begin(hold)
+        return self._begin(self.take(), sys._getframe(1))
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         """Give the lock to others; `LockLostError` if that has happened already."""
-        if hold := self._end(error):
+        if hold := self._end(error, sys._getframe(1)):
             hold.give_back()
 
     async def __aenter__(self) -> Self:
         """Wait for the lock, while other tasks go on."""
         self._refuse_own()
-        return self._begin(await async_bridge.take(self.take, Hold.give_back))
+        return self._begin(await async_bridge.take(self.take, Hold.give_back), sys._getframe(1))
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         """Give the lock to others, as `__exit__` does."""
-        if hold := self._end(error):
+        if hold := self._end(error, sys._getframe(1)):
             await async_bridge.in_thread(hold.give_back)
 
     def _refuse_own(self) -> None:
         """Raise `LockTakenError` if the caller would wait forever for a lock that it holds."""
-        who = async_bridge.who_runs()
-        own = self._parts.blocks.get((who, self.part))
-        if own is None or self._wait is not None or self._most > 1:
-            return
-        may_wait = (who, own) not in self._uses and not async_bridge.runs_loop()
-        if not own.wait_until_released(own.handover_timeout if may_wait else 0.0):
+        if self._wait is None and self._waits_for_itself():
             raise LockTakenError(
                 f"the caller has {self.part} already: it would wait for itself. If another thread"
                 " will release the lock, pass wait=SECONDS"
             )
 
-    def _begin(self, hold: Hold) -> Self:
+    def _waits_for_itself(self) -> bool:
+        """Return True if the caller holds every slot that it could get. May wait for a handover."""
+        who, blocks = async_bridge.who_runs(), self._parts.blocks
+        own = blocks.get((who, self.part, "0"))
+        if self._most == 1 and own is not None and own.part == self.part:
+            is_reentry = any(use[:2] == (who, own) for use in tuple(self._uses))
+            may_wait = not is_reentry and not async_bridge.runs_loop()
+            if not own.wait_until_released(own.handover_timeout if may_wait else 0.0):
+                return True
+        # A dispatcher may hand all slots to slow workers, so only nested blocks count here.
+        for part in filter(None, (self.part, self._early)):
+            slots = (blocks.get((who, part, str(slot))) for slot in range(self._most))
+            if all(hold and not hold.handover_timeout and hold.is_held() for hold in slots):
+                return True
+        return False
+
+    def _begin(self, hold: Hold, caller: FrameType) -> Self:
         """Note that the caller is in a block; return what tells of that block alone."""
         who = async_bridge.who_runs()
-        self._uses.append((who, hold))
-        self._parts.blocks[who, self.part] = self._latest = hold
+        if _may_hand_over(caller.f_code):
+            hold.handover_timeout = _HANDOVER_TIMEOUT
+        self._uses.append(_Use(who, hold, _scope_of(caller)))
+        for each in filter(None, (hold, hold.also)):
+            self._parts.blocks[who, each.part, each.key] = hold
+        self._latest = hold
         use = copy(self)
-        use._uses, use._latest = [(None, hold)], hold
+        use._uses, use._latest = [_Use(None, hold, None)], hold
         return use
 
-    def _end(self, error: object) -> Hold | None:
+    def _end(self, error: object, caller: FrameType) -> Hold | None:
         """End the caller's block, and return the hold to release, if there is one.
 
         Raise `LockLostError` if the block no longer had the lock, unless that would hide `error`.
         """
-        use = self._mine()
+        use = self._entered_in(_scope_of(caller)) or self._mine()
         if use is None:
             if error is None:
                 raise LockLostError(f"{self.part} was not taken")
             return None
         self._uses.remove(use)
-        who, hold = use
-        if self._parts.blocks.get((who, self.part)) is hold:
-            del self._parts.blocks[who, self.part]
+        who, hold, _ = use
+        for each in filter(None, (hold, hold.also)):
+            if self._parts.blocks.get((who, each.part, each.key)) is hold:
+                del self._parts.blocks[who, each.part, each.key]
         if error is None and not hold.is_held():
             hold.give_back()
             raise self._lost()
         return hold
 
-    def _mine(self) -> tuple[object, Hold] | None:
+    def _entered_in(self, scope: object) -> _Use | None:
+        """Return the latest block of a scope. Within one scope, blocks end in reverse order."""
+        me = async_bridge.who_runs()
+        for use in reversed(tuple(self._uses)):
+            if use.scope == scope and (scope is not None or use.who == me):
+                return use
+        return None
+
+    def _mine(self) -> _Use | None:
         me, uses = async_bridge.who_runs(), tuple(self._uses)
-        own = tuple(use for use in uses if use[0] == me)
+        own = tuple(use for use in uses if use.who == me)
         found = own or uses
         return found[-1] if found else None
 
     def _current(self) -> Hold | None:
         """Return the hold of the caller's block, or else of the latest block."""
         use = self._mine()
-        return use[1] if use else self._latest
+        return use.hold if use else self._latest
 
     # ---- what a block may ask ----
 
@@ -197,18 +230,39 @@ class Lock:
     def is_held(self) -> bool:
         """Tell whether the lock is certainly still held."""
         use = self._mine()
-        return use is not None and use[1].is_held()
+        return use is not None and use.hold.is_held()
 
     def check(self) -> None:
         """Raise `LockLostError` unless the lock is certainly still held."""
-        if not self.is_held():
-            raise self._lost()
+        if self.is_held():
+            return
+        hold = self._current()
+        if hold is None:
+            raise LockLostError(f"{self.part} was not taken")
+        if hold.has_ended():
+            raise LockLostError(f"{self.part} was released: others may have it")
+        raise self._lost()
 
     def _lost(self) -> LockLostError:
         return LockLostError(
             f"{self.part} was not renewed for {self.ttl:g} s, because this process or its node"
             " stood still, or a parent process has it: others may have it"
         )
+
+
+def _scope_of(caller: FrameType) -> object:
+    """Identify the generator or exit stack that enters or ends a block; None for other callers.
+
+    `__exit__` is not told which block ends, and the blocks of such scopes may end in any order.
+    The result does not keep the scope alive, because collecting a generator ends its blocks.
+    """
+    if caller.f_code.co_flags & _GENERATOR_FLAGS:
+        return id(caller), caller.f_code
+    if caller.f_globals.get("__name__") == "contextlib":
+        stack = caller.f_locals.get("self")
+        if isinstance(stack, ExitStack | AsyncExitStack):
+            return weakref.ref(stack)
+    return None
 
 
 def _may_hand_over(caller: CodeType) -> bool:
@@ -218,4 +272,6 @@ def _may_hand_over(caller: CodeType) -> bool:
     can resume. A `with` block of a plain function always ends on its own thread. The answer only
     decides how soon a self-deadlock is reported, never who gets the lock.
     """
-    return "__enter__" in caller.co_names or bool(caller.co_flags & inspect.CO_GENERATOR)
+    has_with = dis.opmap["WITH_EXCEPT_START"] in caller.co_code[::2]
+    is_explicit = not has_with or not {"__enter__", "__aenter__"}.isdisjoint(caller.co_names)
+    return is_explicit or bool(caller.co_flags & _GENERATOR_FLAGS)

@@ -49,6 +49,10 @@ class Hold:
         """Return True if this is no longer held, after waiting for up to `timeout` seconds."""
         return not self.is_held() or self._left.wait(timeout) or not self.is_held()
 
+    def has_ended(self) -> bool:
+        """Return True if the owner has given this up."""
+        return self._left.is_set()
+
     def is_inherited(self) -> bool:
         """Return True in a forked child of the process that this belongs to."""
         return self._pid != os.getpid()

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 
 import pytest
 
@@ -144,3 +145,84 @@ def test_an_early_release_does_not_hide_the_exception_of_the_block(shared):
 
     with pytest.raises(ZeroDivisionError):
         fail()
+
+
+def in_generator(lock):
+    def stream():
+        with lock as held:
+            yield held
+
+    generator = stream()
+    return next(generator), generator.close
+
+
+def in_exit_stack(lock):
+    stack = ExitStack()
+    return stack.enter_context(lock), stack.close
+
+
+@pytest.mark.parametrize("enter", [in_generator, in_exit_stack])
+def test_overlapping_blocks_each_release_their_own_slot(shared, enter):
+    semaphore = shared.semaphore("streams", 3)
+    with semaphore as outer:
+        (first, close_first), (second, close_second) = enter(semaphore), enter(semaphore)
+    assert [each.is_held() for each in (outer, first, second)] == [False, True, True]
+
+    close_first()
+
+    assert (first.is_held(), second.is_held()) == (False, True)
+    close_second()
+
+
+def test_overlapping_blocks_of_a_task_each_release_their_own_slot(shared):
+    semaphore = shared.semaphore("streams", 3)
+
+    async def stream():
+        async with semaphore as held:
+            yield held
+
+    async def main():
+        generator, stack = stream(), AsyncExitStack()
+        slots = [await anext(generator), await stack.enter_async_context(semaphore)]
+        async with semaphore as last:
+            await generator.aclose()
+            assert [each.is_held() for each in (*slots, last)] == [False, True, True]
+            await stack.aclose()
+            assert [each.is_held() for each in (*slots, last)] == [False, False, True]
+
+    asyncio.run(main())
+
+
+@pytest.mark.timeout(5)
+def test_nested_blocks_that_hold_every_slot_are_a_self_deadlock(shared):
+    lock, one, two = shared.lock("a"), shared.semaphore("a", 1), shared.semaphore("b", 2)
+    for outer, inner in ((lock, one), (one, lock)):
+        with outer, pytest.raises(LockTakenError, match="wait for itself"), inner:
+            pass
+    with two, two, pytest.raises(LockTakenError, match="wait for itself"), two:
+        pass
+
+
+@pytest.mark.parametrize("take", [by_call, by_exit_stack, by_generator])
+def test_a_thread_that_hands_over_every_slot_waits_without_a_limit(shared, monkeypatch, take):
+    monkeypatch.setattr(locks, "_HANDOVER_TIMEOUT", 0.001)
+    semaphore = shared.semaphore("jobs", 2)
+    with ThreadPoolExecutor(1) as dispatcher:
+        first, second = (dispatcher.submit(take, semaphore).result(ANSWER) for _ in range(2))
+        third = dispatcher.submit(take, semaphore)
+        line = next(iter(shared._parts._lines.values()))
+        wait_for(lambda: line.first.locked() or third.done(), ANSWER, "the dispatcher to wait")
+        first()
+        third.result(ANSWER)()
+        second()
+
+
+def test_check_outside_a_block_does_not_blame_a_renewal(shared):
+    lock = shared.lock("report")
+    with pytest.raises(LockLostError, match="was not taken"):
+        lock.check()
+    with lock as held:
+        pass
+    for each in (lock, held):
+        with pytest.raises(LockLostError, match="was released"):
+            each.check()
