@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -211,12 +212,18 @@ class _Copy(dict[str, Any]):
     def _follow(self, since: int = -1) -> None:
         """Have a thread follow the dict; in a forked child, where there is none, another one."""
         after_fork_in_child(self._follow)
-        start_thread("raft-shared-copy", partial(self._run, since))
+        start_thread("raft-shared-copy", partial(self._run, weakref.ref(self), self._of, since))
 
-    def _run(self, since: int) -> None:
+    @staticmethod
+    def _run(reference: weakref.ref[_Copy], of: SharedDict, since: int) -> None:
+        """Keep a copy current until it is garbage collected."""
         with suppress(RaftError):  # the client or the node was closed
-            for changes in self._of._follow("", since, self._known):
-                self._take(changes)
+            while reference() is not None:
+                news = of._parts.news(of._part, "", since)
+                if news is not None and (copy := reference()) is not None:
+                    since, changes = of._learn(news, copy._known)
+                    copy._take(changes)
+                    del copy  # so that it can be collected during the next wait
 
     def _take(self, changes: list[DictChange]) -> None:
         for change in changes:

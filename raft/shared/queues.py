@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import inf
+from math import inf, isfinite
+from numbers import Real
 
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS
 from raft.shared.client.connection import Parts
 from raft.shared.client.lease import Hold
-from raft.shared.client.validation import Value, check_seconds, fit_key, pack, part_of, unpack
+from raft.shared.client.validation import (
+    Value,
+    check_delay,
+    check_seconds,
+    fit_key,
+    pack,
+    part_of,
+    unpack,
+)
 from raft.shared.fsm.commands import DeleteKeys, Enqueue, HitMovingWindow, SetTTL
 
 _log = get_logger(__name__)
@@ -68,6 +77,7 @@ class Work:
         self._parts = parts
         self._hold = hold
         self._is_put_back = False  # by a call of `put_back`, which a block's end must not undo
+        self._is_done = False
         self.value = unpack(hold.part, hold.value)
         self.tries = int(hold.tries)
 
@@ -77,17 +87,22 @@ class Work:
         After a `NotAppliedError` the item is still yours: call `done` again, or `put_back`.
         """
         hold = self._hold
+        if self._is_done:
+            raise LeaseLostError("the item was already removed by an earlier call of done()")
         if self._is_put_back:
             raise LeaseLostError("the item was put back: others may work on it")
         is_removed = self._parts.do(DeleteKeys(hold.part, [hold.key], hold.token))
         hold.end()
         if not is_removed:
             raise LeaseLostError("the item took longer than its lease: others may work on it, too")
+        self._is_done = True
 
     def put_back(self, delay: float = 0.0) -> None:
         """Return the item to the queue, optionally after a delay in seconds."""
+        is_number = issubclass(type(delay), Real) and isfinite(delay)
+        seconds = float(delay) if is_number else check_delay("delay", delay)
         self._is_put_back = True
-        self._release(delay)
+        self._release(seconds)
 
     def _release(self, delay: float = 0.0) -> None:
         hold = self._hold

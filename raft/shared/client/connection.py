@@ -149,8 +149,8 @@ class Parts:
         self.is_closed = False
         self._node = None if isinstance(node, str) else node
         self._is_given = self._node is not None
-        self.blocks: dict[tuple[object, str], Any] = {}
-        """What threads and tasks have taken by `with`, by them and by part."""
+        self.blocks: dict[tuple[object, str, str], Any] = {}
+        """The holds of open `with` blocks, by thread or task, part and slot."""
         self.functions: dict[str, Any] = {}
         """The durable functions that were made with it, by name."""
         self._asked: dict[tuple[object, ...], Future[Any]] = {}
@@ -315,7 +315,11 @@ class Parts:
     def leave(self, owner: bytes, part: str, tries: int = 100) -> None:
         """Free what an owner has, now or as soon as a node answers; at the latest its time does."""
         try:
-            self.do(ReleaseLeases(owner, part))
+            if self.is_closed and not self._is_given:  # a block may end after `close`
+                with connect(find_address(self.address)) as client:
+                    Parts(client, _LATER).do(ReleaseLeases(owner, part))
+            else:
+                self.do(ReleaseLeases(owner, part))
         except (RaftError, TimeoutError) as error:
             if tries > 1 and not self.has_ended(error):
                 _log.warning("it is given back later part=%s cause=%s", part, error)
