@@ -47,6 +47,8 @@ _PICKLED = b"\xdaraft"
 """In front of a pickle: a tag of CBOR, with which no plain data begins, whoever has typed it."""
 _SERIALIZED = b"\xd9\xd9\xf7"
 """Marks a serializer's output. All releases read it: decoders skip this CBOR tag, 55799."""
+_VERBATIM = _SERIALIZED * 2
+"""Marks a string or bytes that no serializer has written, so that none parses it later."""
 _PLAIN = (type(None), bool, int, float, str, bytes, Decimal, date)
 
 
@@ -56,6 +58,8 @@ class OwnNames(NamedTuple):
     start: str
     rest: str
     """What comes next, as a regular expression."""
+    is_ambiguous: bool = False
+    """Whether the names of other caches may match, too. Then `clear` only hides the values."""
 
     def have(self, name: str) -> bool:
         """Tell whether a name is one of these."""
@@ -179,6 +183,24 @@ class Cache:
         self._delete_if_hidden(name)
         return self._grow(_OVERHEAD, Increment(self._part, name, amount, _fit(ttl), must_exist))
 
+    def increment(self, name: str, amount: int) -> int | None:
+        """Add to an existing number atomically, even a serialized one; None if it is missing."""
+        while isinstance(self._form, _Serialized):
+            rows, _ = self._fetch([name])
+            found = self._read(rows)
+            if name not in found:
+                return None
+            data, version, left = rows[name]
+            if type(load_value(data)) is int:  # the state machine can add to it
+                break
+            number: int = found[name] + amount
+            is_done, *conflict = self._set({name: number}, left, version)
+            if is_done:
+                return number
+            if not conflict:  # the node is silent, and errors are ignored
+                return None
+        return self.count(name, amount, must_exist=True)
+
     def touch(self, name: str, ttl: float | None) -> bool:
         """Let a value live for so many seconds from now on; tell whether it was there."""
         self._delete_if_hidden(name)
@@ -194,7 +216,7 @@ class Cache:
         if self._own_names is None:
             return self._do(None, DeleteKeys(self._part, None, None)) is not None
         names, marker = self._own_names(), self._clear_marker()
-        if names is not None and self._try(None, lambda: self._drop(names)) is None:
+        if names and not names.is_ambiguous and self._try(None, lambda: self._drop(names)) is None:
             return False
         if marker is None:
             return True
@@ -306,7 +328,7 @@ class _AnyValue:
     def dump(self, value: Any) -> bytes:
         with suppress(ValueError, RecursionError):
             if _is_plain(value) and not _is_pickle(value):
-                return dump_value(value)
+                return (_VERBATIM if type(value) in (str, bytes) else b"") + dump_value(value)
         if type(value) is object:
             raise _UnstorableError("an object() equals nothing but itself: it could not come back")
         try:
@@ -318,7 +340,7 @@ class _AnyValue:
     def load(self, data: bytes) -> Any:
         if data.startswith(_PICKLED):
             return pickle.loads(load_value(data[len(_PICKLED) :]))
-        if data.startswith(_SERIALIZED):
+        if data.startswith(_SERIALIZED) and not data.startswith(_VERBATIM):
             raise ValueError("a serializer has written it that is not set any more")
         return load_value(data)
 
@@ -336,6 +358,10 @@ class _Serialized:
 
     def load(self, data: bytes) -> Any:
         stored = load_value(data)
+        if data.startswith(_VERBATIM):
+            if self._reads_plain:
+                return stored
+            raise ValueError("it was stored without the serializer")
         try:
             return self._serializer.loads(stored)
         except Exception:

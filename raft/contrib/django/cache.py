@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from importlib import import_module
 from os.path import commonprefix
 from typing import Any
 
@@ -39,7 +40,9 @@ class RaftCache(BaseCache):
         options = params.get("OPTIONS", {})
         serializer = options.get("SERIALIZER")
         if isinstance(serializer, str):
-            serializer = import_string(serializer)
+            serializer = (import_string if "." in serializer else import_module)(serializer)
+        if isinstance(serializer, type) or (serializer and not hasattr(serializer, "dumps")):
+            serializer = serializer()  # a class or a factory
         has_most = "MAX_ENTRIES" in options
         share = self._max_entries // (self._cull_frequency or 1)  # that go when it is full
         # Another limit is another place: a small cache would empty a large one.
@@ -48,7 +51,7 @@ class RaftCache(BaseCache):
         self._cache = Cache(
             address,
             f"{_PART} {name}" if name else _PART,
-            serializer and serializer(),
+            serializer,
             wait=options.get("WAIT", WAIT),
             ignore_errors=options.get("IGNORE_ERRORS", False),
             own_names=None if name else self._own_names,
@@ -78,8 +81,20 @@ class RaftCache(BaseCache):
         names = self._sample_names("abcdefghij")
         start = commonprefix(names)  # noqa: RUF071 - they are no paths
         if names and all(name.startswith(f"{start}{n}") for n, name in enumerate(names)):
-            return OwnNames(start, rf"\d|{re.escape(str(self.version))}")
-        return OwnNames(start, "") if start else None
+            own = OwnNames(start, rf"\d|{re.escape(str(self.version))}")
+        elif start:
+            own = OwnNames(start, "")
+        else:
+            return None
+        return own._replace(is_ambiguous=self._needs_marker and self._matches_longer_prefix(own))
+
+    def _matches_longer_prefix(self, own: OwnNames) -> bool:
+        """Return True if the names of a cache such as `app2` would pass for those of `app`."""
+        try:
+            name = self.key_func("a", f"{self.key_prefix}2", self.version)
+        except Exception:  # noqa: BLE001 - a KEY_FUNCTION need only accept the application's prefix
+            return False
+        return name != self.make_key("a") and own.have(name)
 
     def _clear_marker(self) -> str | None:
         """Return the key that records the last `clear`, if this cache needs one.
@@ -153,7 +168,7 @@ class RaftCache(BaseCache):
 
     def incr(self, key: Any, delta: int = 1, version: Any = None) -> int:
         name = self._name(key, version)
-        number = self._cache.count(name, check_amount(delta), must_exist=True)
+        number = self._cache.increment(name, check_amount(delta))
         if number is None:
             raise ValueError(f"Key '{key}' not found")
         return number

@@ -125,6 +125,14 @@ def test_a_serializer_that_is_added_later_does_not_unpickle_cached_bytes(node: R
     assert not RaftCache(node, serializer=pickle).has("upload")
 
 
+@pytest.mark.parametrize("value", ["12", b"12", "[1]"])
+def test_a_serializer_that_is_added_later_does_not_parse_cached_text(node: Raft, value) -> None:
+    RaftCache(node).set("code", value)
+
+    assert RaftCache(node, serializer=json).get("code") == value
+    assert RaftCache(node).get("code") == Shared(node).dict("cache").get("code") == value
+
+
 def test_any_key_will_do(node: Raft) -> None:
     cache = RaftCache(node)
     keys = ["x" * 20_000, "x" * 20_001, "\ud800", ""]

@@ -6,13 +6,17 @@
 from __future__ import annotations
 
 import hashlib
+import json
+import pickle
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 from django.conf import settings
 from django.core.cache.backends.base import CacheKeyWarning
+from django.core.signing import JSONSerializer
 
 from raft import Raft
 from raft.contrib.django.cache import RaftCache
@@ -76,6 +80,19 @@ def test_clear_finds_what_a_key_function_has_named(node: Raft) -> None:
     assert (pages.get("a"), sessions.get("a")) == (None, 1)
 
 
+def test_clear_spares_a_cache_whose_prefix_continues_its_own(node: Raft) -> None:
+    def joined(key: str, prefix: str, version: int) -> str:
+        return f"{prefix}{key}"
+
+    app, app2 = cache(node, "app", function=joined), cache(node, "app2", function=joined)
+    app.set("a", 1)
+    app2.set("a", 2)
+
+    app.clear()
+
+    assert (app.get("a"), app2.get("a")) == (None, 2)
+
+
 def digest(key: str, prefix: str, version: int) -> str:
     return hashlib.sha256(repr((key, prefix, version)).encode()).hexdigest()
 
@@ -133,6 +150,29 @@ def test_a_key_function_need_not_accept_every_key(node: Raft) -> None:
     assert (users.incr("17"), users.get("17")) == (2, 2)
     users.clear()
     assert users.get("17") is None
+
+
+@pytest.mark.parametrize(
+    "serializer",
+    [json, pickle, "json", JSONSerializer, JSONSerializer(), "django.core.signing.JSONSerializer"],
+)
+def test_incr_is_atomic_with_any_serializer(node: Raft, serializer: Any) -> None:
+    hits = cache(node, SERIALIZER=serializer)
+    hits.set("n", 0, timeout=600)
+
+    with ThreadPoolExecutor(4) as pool:
+        assert sorted(pool.map(hits.incr, ["n"] * 20)) == list(range(1, 21))
+
+    assert hits.get("n") == 20
+    assert 500 < Shared(node).dict("django cache").entry(":1:n").expires_in <= 600
+    with pytest.raises(ValueError, match="not found"):
+        hits.incr("missing")
+
+
+def test_text_that_was_cached_without_the_serializer_is_missing(node: Raft) -> None:
+    cache(node).set_many({"text": "12", "bytes": b"12"})
+
+    assert cache(node, SERIALIZER=JSONSerializer).get_many(["text", "bytes"]) == {}
 
 
 def test_a_limit_counts_for_one_cache(node: Raft) -> None:
