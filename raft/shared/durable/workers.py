@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -16,7 +17,14 @@ from raft.encoding.values import dump_value
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.node import Raft
-from raft.runtime import THREADS, Throttle, after_fork_in_child, calendar_time, start_thread
+from raft.runtime import (
+    THREADS,
+    Throttle,
+    after_fork_in_child,
+    calendar_time,
+    frozen_time_ns,
+    start_thread,
+)
 from raft.shared.client.connection import Parts
 from raft.shared.client.validation import check_count, nanoseconds
 from raft.shared.durable.execution import Attempt
@@ -36,6 +44,7 @@ _TTL = 15.0  # seconds after which a worker is given up that has not said that i
 _LOOK = 5.0  # seconds after which a worker asks again: who was told of a run may be paused
 _PAUSE = 0.2  # seconds before a node that has failed is asked again
 _TICK = 1.0  # seconds between two looks at the clock, which somebody may set
+_FROZEN_TICK = 0.02  # the same under freezegun, where a test waits for the effect of each tick
 _LAST_WORD = 2.0  # seconds for which a worker that stops tries to say so
 _REPORT = 10.0  # seconds between two records of trouble
 _HOME = 1 + int.from_bytes(os.urandom(7), "big")  # tells this process from the one before it
@@ -75,7 +84,7 @@ class Worker:
             *(self._threads, ",".join(self.functions)),
         )
         start_thread("raft-worker-lives", self._live)
-        start_thread("raft-worker-clock", self._follow_clock)
+        start_thread("raft-worker-clock", partial(self._follow_clock, calendar_time()))
         for number in range(self._threads):
             start_thread(f"raft-worker-{number}", self._work)
 
@@ -153,23 +162,29 @@ class Worker:
 
     # ---- schedules ----
 
-    def _follow_clock(self) -> None:
-        """Tell the cluster of each due time. All workers do, and the first one counts."""
+    def _follow_clock(self, started_at: float) -> None:
+        """Tell the cluster of each due time. All workers do, and the first one counts.
+
+        The first report only registers a new schedule, so it is for `started_at`. Otherwise a due
+        time that passes before this thread runs would start no run.
+        """
         told: dict[str, float] = {}
+        now = started_at
         while not self._stopping.is_set():
             pause = _TICK
             for function in self.functions.values():
                 try:
-                    pause = min(pause, self._tell_due(function, told))
+                    pause = min(pause, self._tell_due(function, told, now))
                 except (RaftError, TimeoutError) as error:
                     self._complain(error)
             self._stopping.wait(pause)
+            now = calendar_time()
 
-    def _tell_due(self, function: Function[..., Any], told: dict[str, float]) -> float:
+    def _tell_due(self, function: Function[..., Any], told: dict[str, float], now: float) -> float:
         """Tell the latest due time, unless that is done; return the seconds until the next look."""
         if (schedule := function.schedule) is None:
             return inf
-        due, following = schedule.around(calendar_time())
+        due, following = schedule.around(now)
         if told.get(function.name) != due:
             key, data = datetime.fromtimestamp(due, UTC).isoformat(), dump_value([[], {}, due])
             command = StartScheduledRun(
@@ -178,7 +193,8 @@ class Worker:
             if early := self._parts.do_runs(command):  # by the leader's clock
                 return float(early / 1e9)
             told[function.name] = due
-        return max(0.0, following - calendar_time())
+        pause = max(0.0, following - calendar_time())
+        return pause if frozen_time_ns() is None else min(pause, _FROZEN_TICK)
 
     # ---- runs ----
 
