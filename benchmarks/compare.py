@@ -3,7 +3,7 @@
     python -m benchmarks.compare
     python -m benchmarks.compare --systems ours,redis --rounds 1
 
-The results are in docs/compare.md. Requires Linux. Systems that are not installed are reported and
+The results are in docs/performance.md. Requires Linux. Systems that are not installed are reported and
 skipped.
 """
 

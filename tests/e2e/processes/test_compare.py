@@ -1,4 +1,4 @@
-"""Test that this library behaves in the experiments of docs/compare.md as that page reports."""
+"""Test that this library behaves in the experiments of docs/performance.md as that page reports."""
 
 import signal
 import sys
