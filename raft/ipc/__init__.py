@@ -1,1 +1,1 @@
-"""How other processes use a node: the two ends of an endpoint, and what is said between them."""
+"""The protocol by which other processes use a node, shared by `RaftClient` and `Endpoint`."""

@@ -1,9 +1,9 @@
-"""What clients ask of a node beside commands and questions, and how it gets to the leader.
+"""Admin requests: status, membership changes, backups and other operations for clients.
 
-The endpoint of a node (`raft.endpoint`) serves its clients by this. What only the leader can do is
-an errand: the node takes it there over the way of Raft's own messages, and the leader does it as if
-its own client had asked. It does so for voters alone. Who controls a voter could lead, and do the
-same. Nothing is done twice, though messages may come twice.
+`raft.endpoint` passes these requests here. If only the leader can handle a request, a follower
+forwards it over the Raft transport, and the leader runs it as if its own client had sent it. The
+leader accepts forwarded requests only from voters, which could become leader and do the same
+anyway. Each request has a random id, so it runs once even if its message is duplicated.
 """
 
 from __future__ import annotations
@@ -44,25 +44,28 @@ from raft.node import Raft
 from raft.runtime import THREADS
 from raft.types import Configuration, RaftState, Server, ServerID
 
-_ELECTION = 10.0  # seconds until the node hears of the next leader
-_LOOK = 1.0  # seconds that the leader waits for the end of an errand before it answers "not yet"
-_ANSWER = 3.0  # seconds that it has for each answer
-_PATIENCE = 10.0  # seconds for which it may be silent then
-_PAUSE = 0.2  # seconds until it is asked again then
-_MOST_BYTES = 60 * 1024  # of an answer between servers
-_NO_ERRAND = b""  # in place of a number, to ask whether there may be any
-_MOST_KEPT = 256  # errands that are remembered, because their question may come again
+_ELECTION = 10.0  # seconds to wait for a new leader after a leadership transfer
+_LOOK = 1.0  # seconds the leader waits for a request to finish before it responds "still running"
+_ANSWER = 3.0  # seconds to wait for each RPC to the leader
+_PATIENCE = 10.0  # seconds to keep retrying while the leader is unknown or unreachable
+_PAUSE = 0.2  # seconds between attempts to reach the leader
+_MOST_BYTES = 60 * 1024  # size limit of an encoded result that is sent to another server
+_NO_ERRAND = b""  # a request id that only asks whether the leader accepts admin requests
+_MOST_KEPT = 256  # finished requests whose results are kept, in case the sender retries
 
 
 def pack(answer: Any) -> bytes:
-    """Return an answer, or what a future holds, as bytes; an error if it cannot be sent."""
+    """Encode a result, or the outcome of a completed future, for another process.
+
+    A value that cannot be encoded is replaced by an `AnswerLostError`.
+    """
     if isinstance(answer, Future):
         error = answer.exception(0)
         answer = answer.result(0) if error is None else Raised(error)
         if error is not None and not isinstance(error, RaftError):
-            # The traceback stays here. Who reads the error there wants to know the line.
+            # The traceback is not sent to the client, so record where the error was raised.
             note = f"raised by the state machine, at {origin(error)}"
-            if note not in getattr(error, "__notes__", ()):  # it may raise one object each time
+            if note not in getattr(error, "__notes__", ()):  # the FSM may reuse one exception
                 error.add_note(note)
     try:
         return pack_answer(answer)
@@ -72,18 +75,18 @@ def pack(answer: Any) -> bytes:
 
 
 def start(name: str, work: Callable[..., None], *arguments: Any) -> None:
-    """Have a thread of its own do something; `NotAppliedError` if the process gets none."""
+    """Run `work` on a new daemon thread. Raise `NotAppliedError` if no thread can be started."""
     try:
         threading.Thread(target=work, args=arguments, name=name, daemon=True).start()
     except RuntimeError as error:
         raise NotAppliedError(f"the node's process has no thread for it: {error}") from None
 
 
-# ---- what a node can be asked for; each may wait ----
+# ---- request handlers, which may block ----
 
 
 def find_member(members: Configuration, server_id: ServerID) -> Server:
-    """Return the member with an id that somebody has typed, or raise `NoSuchServerError`."""
+    """Return the cluster member with this id, or raise `NoSuchServerError` listing the members."""
     server = members.server(server_id)
     if server is None:
         ids = ", ".join(each.id for each in members.servers) or "none yet"
@@ -92,7 +95,10 @@ def find_member(members: Configuration, server_id: ServerID) -> Server:
 
 
 def _knowing(node: Raft, server_id: ServerID) -> Raft:
-    """Return the node, if it does not lead: then it refuses. Refuse a misspelt id if it does."""
+    """Return `node`, after checking that `server_id` is a member if the node is the leader.
+
+    A follower skips the check, because it rejects the membership change anyway.
+    """
     if node.state() is RaftState.LEADER:
         find_member(node.get_configuration().result(), server_id)
     return node
@@ -100,7 +106,7 @@ def _knowing(node: Raft, server_id: ServerID) -> Raft:
 
 def _transfer(node: Raft, server_id: ServerID) -> ServerID:
     if server_id == inside(node).header.id and node.state() is RaftState.LEADER:
-        return server_id  # as was wanted
+        return server_id  # the target is already the leader
     if server_id:
         server = find_member(node.get_configuration().result(), server_id)
         node.leadership_transfer_to_server(server.id, server.address).result()
@@ -121,9 +127,9 @@ def _serves_shared(node: Raft) -> bool:
 
 
 def _do(method: Callable[..., object], node: Raft, *arguments: Any) -> Any:
-    """Do what a client asks for by a method of `Raft`, with arguments in the order that it has."""
+    """Call a `Raft` method with a client's positional arguments, and return plain data."""
     names = list(inspect.signature(method).parameters)[1:]
-    # An earlier client may give fewer. A later one may give more, which must not be ignored.
+    # An older client may send fewer arguments. Extra ones from a newer client must be an error.
     given = dict(zip(names, arguments, strict=len(arguments) > len(names)))
     answer = getattr(node, method.__name__)(**given)
     if isinstance(answer, IndexFuture):
@@ -132,7 +138,7 @@ def _do(method: Callable[..., object], node: Raft, *arguments: Any) -> Any:
     return asdict(answer) if isinstance(answer, ReloadableConfig) else answer
 
 
-# Answers are plain data: named tuples are, too.
+# Handlers by request name. Each must return plain data, which includes named tuples.
 _METHODS: dict[str, Callable[..., Any]] = {
     **{name: partial(_do, method) for name, method in OPERATIONS.items()},
     "stats": lambda node: node.stats() | ({"shared": "true"} if _serves_shared(node) else {}),
@@ -148,7 +154,8 @@ _METHODS: dict[str, Callable[..., Any]] = {
     "reload_config": lambda node, *values: node.reload_config(ReloadableConfig(*values)),
     "reload_all": lambda node, changes: node.reload_all(dict(changes)),
 }
-# Clients of 2236290 name a file. Only for processes that could write it themselves.
+# Clients of 0.0.2 send a file path for backup and restore. These methods are offered only on a Unix
+# socket, whose clients could access the file themselves.
 _FILE_METHODS: dict[str, Callable[..., Any]] = {
     "save_backup": lambda node, path: save_backup(node, path).index,
     "restore_backup": lambda node, path: restore_backup(node, path).index,
@@ -156,14 +163,14 @@ _FILE_METHODS: dict[str, Callable[..., Any]] = {
 
 
 class _NobodyAnswersError(Exception):
-    """No leader is known, or it is silent: nothing was done."""
+    """The leader is unknown or unreachable, so the admin request was not sent."""
 
 
 class _Errand(futures.Future[bytes]):
-    """One that this node does for another, and its answer."""
+    """The encoded result of an admin request that this node runs for another server."""
 
     def end(self, answer: Any) -> None:
-        """Give the answer to all who wait for it."""
+        """Encode the result and complete the future. An oversized result becomes an error."""
         packed = pack(answer)
         if len(packed) > _MOST_BYTES:
             packed = pack(Raised(AnswerLostError("the answer is too large for another server")))
@@ -171,38 +178,45 @@ class _Errand(futures.Future[bytes]):
 
 
 class Errands:
-    """What the clients of one node ask for, done here or by the leader. Any thread calls."""
+    """Runs clients' admin requests on this node, or forwards them to the leader. Thread-safe."""
 
     def __init__(self, node: Raft, *, has_files: bool) -> None:
-        """Let clients have the whole state, and replace it, if `has_files`."""
+        """Register with the node. Clients may back up and restore only if `has_files` is true."""
         self._node = node
         own = {name: partial(method, node) for name, method in _METHODS.items()}
         self._copies = Copies(node)
-        self._methods = own | self._copies.methods()  # for other voters
+        self._methods = own | self._copies.methods()  # also offered to other voters
         self.names: Collection[str] = (self._methods | _FILE_METHODS) if has_files else _METHODS
-        self._errands: dict[bytes, _Errand] = {}  # by number, the oldest first
-        self._willing = ("", 0)  # the latest leader that does errands, and its term
+        self._errands: dict[bytes, _Errand] = {}  # by request id, oldest first
+        self._willing = ("", 0)  # id and term of the last leader known to accept admin requests
         self._inside = inside(node)
         self._inside.take_errand = self.take
 
     def close(self) -> None:
-        """Do no more for other servers, unless another endpoint does."""
+        """Stop accepting forwarded requests, and abort all backup transfers.
+
+        If another endpoint has since registered its own handler, that handler stays in place.
+        """
         if self._inside.take_errand == self.take:
             self._inside.take_errand = None
         self._copies.close()
 
     def run(self, method: str, arguments: Sequence[Any]) -> Any:
-        """Do something here, or have the leader do it if this node does not lead."""
+        """Run an admin request and return its result, forwarding it to the leader if necessary.
+
+        Blocks. Raises `NotLeaderError` if the request could not be forwarded, and
+        `OutcomeUnknownError` if contact with the leader was lost after it was sent.
+        """
         if method in _FILE_METHODS:
             return _FILE_METHODS[method](self._node, *arguments)
-        # Who only wants to look is better off with what is known here.
+        # Status queries fail fast, so that the caller can fall back to this node's own view.
         patience = 0.0 if method == "of_leader" else _PATIENCE
         until = THREADS.monotonic() + patience
         while True:
             try:
                 return self._methods[method](*arguments)
             except NotLeaderError as refusal:
-                # A leader that is removed ends, often before it has answered.
+                # A leader that removes itself shuts down, often before it has responded.
                 is_its_end = [method, *arguments[:1]] == ["remove_server", refusal.leader_id]
                 outcome = partial(self._removed_at, refusal.leader_id) if is_its_end else int
                 try:
@@ -211,13 +225,13 @@ class Errands:
                     if index := outcome():
                         return index
                     raise
-                except _NobodyAnswersError:  # the next leader will
+                except _NobodyAnswersError:  # retry, in case a new leader is elected
                     if THREADS.monotonic() >= until:
                         raise refusal from None
             threading.Event().wait(_PAUSE)
 
     def _removed_at(self, server_id: ServerID) -> int:
-        """Return the committed configuration that lacks a server, 0 if this node knows of none."""
+        """Return the index of the committed configuration if it omits the server, or else 0."""
         committed, members = self._node.commit_index(), self._node.get_configuration()
         is_gone = members.result().server(server_id) is None and members.index() <= committed
         return members.index() if is_gone else 0
@@ -225,7 +239,10 @@ class Errands:
     def _ask_leader(
         self, refusal: NotLeaderError, question: bytes, patience: float, outcome: Callable[[], int]
     ) -> Any:
-        """Return what the leader answers; raise the refusal if that has certainly done nothing."""
+        """Forward an encoded request to the leader, and poll until the result is ready.
+
+        Raises `refusal` if the leader does not accept the request, in which case nothing was done.
+        """
         core, leader, new = self._inside, refusal.leader_id, os.urandom(16)
         transport = core.transport
         if not isinstance(transport, WithErrands):
@@ -242,7 +259,9 @@ class Errands:
             try:
                 try:
                     is_willing = ask(_NO_ERRAND).is_known
-                except ConnectionLostError:  # an early release ends it so, and a host that has gone
+                # Either the leader's host is down, or an older release closed the connection on an
+                # unknown RPC.
+                except ConnectionLostError:
                     is_willing = ask(_NO_ERRAND).is_known
             except (PeerUnreachableError, RPCTimeoutError, OSError):
                 raise _NobodyAnswersError from None
@@ -263,12 +282,13 @@ class Errands:
             raise found.error
         return found
 
-    # ---- for other voters ----
+    # ---- requests forwarded by other servers ----
 
     def take(self, rpc: RPC, may_begin: bool) -> None:
-        """Do what another server's client wants, or say how far that is; never blocks.
+        """Start a request forwarded by another server, or report its progress. Never blocks.
 
-        Only voters may begin. One that has asked to lose its vote gets its answer all the same.
+        Only voters may start a request (`may_begin`). Any server may poll, so a voter that
+        requested its own demotion still gets the result.
         """
         start("raft-errand", self._serve, rpc, may_begin)
 
@@ -278,7 +298,7 @@ class Errands:
         if errand is None and may_begin and request.question:
             new = _Errand()
             errand = self._errands.setdefault(request.number, new)
-            if errand is new:  # else the question came twice at a time
+            if errand is new:  # otherwise a concurrent duplicate has already started it
                 try:
                     start("raft-errand", self._do, errand, request.question)
                 except NotAppliedError as error:
@@ -295,7 +315,7 @@ class Errands:
             if method not in self._methods:
                 raise NotAppliedError(f"this server does not know {method!r}: upgrade it")
             errand.end(self._methods[method](*arguments))
-        except Exception as error:  # noqa: BLE001 - the client's
+        except Exception as error:  # noqa: BLE001 - returned to the client
             errand.end(Raised(error))
         over = [number for number, each in list(self._errands.items()) if each.done()]
         for number in over[:-_MOST_KEPT]:
@@ -305,7 +325,11 @@ class Errands:
 def _insist(
     ask: Callable[[], ErrandResponse], patience: float, outcome: Callable[[], int]
 ) -> ErrandResponse:
-    """Ask until there is an answer, for a while, or until the outcome is known without one."""
+    """Retry an RPC to the leader until it succeeds, and return the response.
+
+    Raises `OutcomeUnknownError` after `patience` seconds, or as soon as `outcome()` shows that the
+    request has taken effect.
+    """
     until = THREADS.monotonic() + patience
     while True:
         try:

@@ -1,7 +1,7 @@
-"""States on their way between a node and the file of a client: `raft backup` and `raft restore`.
+"""Streams snapshots between a node and a client's file, for `raft backup` and `raft restore`.
 
-Bytes cross the socket, not paths: the node may see other files, or be on another host. The client
-has the file, and all of it is checked before it counts.
+The protocol carries file contents instead of paths, because the node may be on another host or see
+a different file system. A backup is verified in full before it takes effect.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from raft.snapshots import FileSnapshotStore
 from raft.snapshots.metadata import decode_metadata, encode_metadata, with_checksum
 from raft.types import LogType, RaftState, SnapshotMeta
 
-_PIECE = 56 * 1024  # bytes; more would not fit into a message between servers
-_FEW = 1000  # entries that a new cluster may have without any command
-_MOST_COPIES = 16  # of a node at a time; each takes a file
-_MOST_READ = 1 << 20  # bytes in an answer
-# Seconds after which a copy that nobody uses is dropped. As a rule it ends with its connection, but
-# the leader does not hear of that if the client's node dies.
+_PIECE = 56 * 1024  # bytes per chunk, small enough for a message between servers
+_FEW = 1000  # log entries to scan for a command when deciding whether a cluster is new
+_MOST_COPIES = 16  # concurrent transfers per node; each holds an open file
+_MOST_READ = 1 << 20  # bytes returned by one `read_state` request
+# Seconds after which an idle transfer is dropped. A transfer normally ends with its client's
+# connection, but the leader is not notified if the node that forwards for the client crashes.
 _LONGEST_PAUSE = 600.0
 _UNKNOWN = "the node knows nothing of this copy any more: begin again"
 
@@ -45,26 +45,29 @@ def _unpack(data: bytes) -> SnapshotMeta:
     return meta if crc is None else with_checksum(meta, crc)
 
 
-# ---- the node ----
+# ---- node side ----
 
 
 @dataclass(slots=True)
 class _Copy:
     meta: SnapshotMeta
-    content: Any  # a reader, or a file that is being filled
+    content: Any  # the snapshot reader for a backup, or the temporary file for a restore
     used_at: float
 
 
 class Copies:
-    """Those of one node. Each method is called on a thread of its own, for a client that waits."""
+    """The backup and restore transfers in progress on one node.
+
+    Each client request runs on its own thread, so methods may block and may run concurrently.
+    """
 
     def __init__(self, node: Raft) -> None:
         self._node = node
         self._copies: dict[bytes, _Copy] = {}
-        self._places = threading.Semaphore(_MOST_COPIES)  # never waited for
+        self._places = threading.Semaphore(_MOST_COPIES)  # only acquired without blocking
 
     def methods(self) -> dict[str, Callable[..., Any]]:
-        """Return what clients may ask for."""
+        """Return the handlers for backup and restore requests, by request name."""
         return {
             "open_state": self.open_state,
             "describe_state": self.describe_state,
@@ -76,12 +79,15 @@ class Copies:
         }
 
     def close(self) -> None:
-        """Drop all copies."""
+        """Abort all transfers and close their files."""
         for number in list(self._copies):
             self._drop(number)
 
     def _add(self, begin: Callable[[], tuple[SnapshotMeta, object]]) -> tuple[bytes, SnapshotMeta]:
-        """Begin a copy if there is room for one more; return its number, and what it covers."""
+        """Start a transfer, and return its id and snapshot metadata.
+
+        Drops idle transfers first. Raises `NotAppliedError` if too many are still in progress.
+        """
         for number, copy in list(self._copies.items()):
             if THREADS.monotonic() - copy.used_at > _LONGEST_PAUSE:
                 self._drop(number)
@@ -106,7 +112,7 @@ class Copies:
 
     def _end(self, copy: _Copy) -> None:
         self._places.release()
-        with suppress(OSError):  # a full disk refuses the last bytes, which nobody needs
+        with suppress(OSError):  # flushing can fail on a full disk, but the data is not needed
             copy.content.close()
 
     def _find(self, number: bytes) -> _Copy:
@@ -117,25 +123,31 @@ class Copies:
         return copy
 
     def open_state(self) -> list[bytes]:
-        """Take a snapshot; return a number to read it by, and what it covers."""
+        """Take a snapshot for a backup, and return the transfer id and the encoded metadata."""
         number, meta = self._add(lambda: open_state(self._node))
         return [number, _pack(meta)]
 
     def describe_state(self) -> bytes:
-        """Return what the state covers; nothing in a new cluster, without any command."""
+        """Return encoded snapshot metadata for the current state, or b"" if the cluster is new.
+
+        A cluster is new if its log is short, uncompacted and contains no command.
+        """
         logs, last = inside(self._node).log_store, self._node.last_index()
         try:
             first = (logs.get_log(index).type for index in range(1, min(last, _FEW) + 1))
             if LogType.COMMAND not in first and last <= _FEW:
                 return b""
         except LogNotFoundError:
-            pass  # a snapshot has the beginning
+            pass  # the log has been compacted, so the cluster is not new
         meta, reader = open_state(self._node)
         reader.close()
         return _pack(meta)
 
     def read_state(self, number: bytes, size: int) -> bytes:
-        """Return the next bytes; none at the end, or for a size of 0, which ends it earlier."""
+        """Return the next chunk of a backup, or b"" at the end, which closes the transfer.
+
+        A `size` of 0 closes the transfer early.
+        """
         size = size if 0 <= size <= _MOST_READ else _MOST_READ
         data = cast(bytes, self._find(number).content.read(size)) if size else b""
         if not data:
@@ -143,7 +155,7 @@ class Copies:
         return data
 
     def begin_restore(self, packed: bytes) -> bytes:
-        """Make room for a backup; return a number to send it by."""
+        """Allocate temporary storage for an uploaded backup, and return the transfer id."""
         self._check_leads()
         meta, store = _unpack(packed), inside(self._node).snapshots
         if isinstance(store, FileSnapshotStore):
@@ -151,7 +163,7 @@ class Copies:
         return self._add(lambda: (meta, BytesIO()))[0]
 
     def write_restore(self, number: bytes, offset: int, data: bytes) -> None:
-        """Take bytes of it; the same may come twice."""
+        """Write one chunk of an uploaded backup at `offset`. Repeating a write is harmless."""
         if number not in self._copies:
             self._check_leads()
         copy = self._find(number)
@@ -166,10 +178,10 @@ class Copies:
         file.write(data)
 
     def restore(self, number: bytes) -> int:
-        """Put it in the place of the state of all servers, once it is here and whole."""
+        """Restore the cluster from a fully uploaded backup, and return the backup's last index."""
         if number not in self._copies:
             self._check_leads()
-        copy = self._copies.pop(number, None)  # so that nobody drops it under the restore
+        copy = self._copies.pop(number, None)  # so that no other thread closes the file mid-restore
         if copy is None:
             raise SnapshotError(_UNKNOWN)
         try:
@@ -180,28 +192,28 @@ class Copies:
         return copy.meta.index
 
     def drop_copy(self, number: bytes) -> None:
-        """End a copy early, here or at the leader."""
+        """Abort a transfer. On a follower, an unknown id raises `NotLeaderError`."""
         if number not in self._copies:
             self._check_leads()
         self._drop(number)
 
     def _check_leads(self) -> None:
-        """Raise `NotLeaderError` where another server leads: it is asked then."""
+        """Raise `NotLeaderError` on a non-leader, so that the request gets forwarded."""
         if self._node.state() is not RaftState.LEADER:
             raise inside(self._node).not_leader()
 
 
 class BegunCopies:
-    """The copies that one connection has begun, here or at the leader: they end with it."""
+    """Tracks the transfers that one connection has started, to abort them when it closes."""
 
     def __init__(self, run: Callable[[str, Sequence[Any]], Any]) -> None:
         self._run = run
         self.numbers: set[bytes] = set()
 
     def run(self, method: str, arguments: Sequence[Any]) -> Any:
-        """Do what the client asks for, and note which copy begins or ends by that; any thread."""
+        """Run an admin request, and record any transfer that it starts or ends. Thread-safe."""
         if method in ("restore", "drop_copy"):
-            self.numbers.discard(arguments[0])  # first: a restore goes on without its client
+            self.numbers.discard(arguments[0])  # first, so a disconnect cannot abort a restore
         answer = self._run(method, arguments)
         if method == "open_state":
             self.numbers.add(answer[0])
@@ -212,28 +224,28 @@ class BegunCopies:
         return answer
 
     def drop(self) -> None:
-        """End them all; this may wait for the leader."""
+        """Abort this connection's transfers. May block while contacting the leader."""
         for number in list(self.numbers):
-            with suppress(RaftError, TimeoutError):  # then `_LONGEST_PAUSE` ends it
+            with suppress(RaftError, TimeoutError):  # `_LONGEST_PAUSE` is the fallback
                 self.run("drop_copy", [number])
 
 
-# ---- the client ----
+# ---- client side ----
 
 
 class _Reader:
-    """The content of a state that a node has opened."""
+    """A file-like reader for a snapshot that a node has opened for backup."""
 
     def __init__(self, ask: Ask, number: bytes) -> None:
         self._ask = ask
         self._number = number
 
     def read(self, size: int = -1, /) -> bytes:
-        """Return some of the next bytes, none at the end."""
+        """Return the next chunk of the snapshot, or b"" at the end."""
         return cast(bytes, self._ask("read_state", self._number, size if size > 0 else _PIECE))
 
     def close(self) -> None:
-        """Let the node close it, if it has not come to the end."""
+        """Ask the node to close the snapshot, in case it was not read to the end."""
         with suppress(RaftError):
             self._ask("read_state", self._number, 0)
 
@@ -257,13 +269,13 @@ def send_state(ask: Ask, path: Place) -> int:
                 ask("write_restore", number, offset, data)
                 offset += len(data)
         except Exception:
-            with suppress(RaftError, TimeoutError):  # earlier releases do not offer it
+            with suppress(RaftError, TimeoutError):  # older releases lack this request
                 ask("drop_copy", number)
             raise
         return cast(int, ask("restore", number))
 
 
 def describe_state(ask: Ask) -> SnapshotMeta | None:
-    """Return what the state of a node covers, None for that of a new cluster."""
+    """Return snapshot metadata for the node's current state, or None if the cluster is new."""
     packed = ask("describe_state")
     return _unpack(packed) if packed else None

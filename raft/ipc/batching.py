@@ -1,6 +1,6 @@
-"""Groups what the clients of an endpoint ask at one time, and takes it to the leader together.
+"""Batches concurrent commands and queries from an endpoint's clients on their way to the leader.
 
-Nothing here waits, so that one thread can serve all clients.
+Nothing in this module blocks, so a single I/O thread can serve all clients.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ from raft.node import Raft
 from raft.runtime import THREADS, Deadline
 from raft.util.lockfree import Relay, take_out
 
-_MOST = 512  # requests that one waits for
+_MOST = 512  # largest number of requests that a batch waits to collect
 
 
 class _Prompt:
-    """The host of the futures. Callbacks run where the answer is given: they only queue."""
+    """A `FutureHost` that runs callbacks on the thread that completes the future.
+
+    This is safe because the endpoint's callbacks do not block.
+    """
 
     relay = Relay()
     gate = staticmethod(THREADS.gate)
@@ -36,42 +39,43 @@ class _Prompt:
         callback()
 
     def check_may_wait(self) -> None:
-        """Nobody waits for them."""
+        """Do nothing, because no thread waits on these futures."""
 
 
 _PROMPT = _Prompt()
 T = TypeVar("T")
 _Question = tuple[bytes, Future[Any], Deadline]
-_Begun = tuple[Future[Any], Callable[[], object]]  # the answer to come, and what ends the wait
+# A request's future, and a function to stop waiting.
+_Begun = tuple[Future[Any], Callable[[], object]]
 
 
 class _Group(Generic[T]):
-    """Requests of one kind, which wait for each other as those of the node's own callers do."""
+    """Requests of one kind, batched by the same policy as requests from in-process callers."""
 
     def __init__(self) -> None:
         self.waiting: deque[T] = deque()
         self._crowd = make_crowd(_MOST, THREADS)
-        self._unanswered: set[futures.Future[Any]] = set()  # also those that have not left
-        self._under_way = 0  # requests that had left and had no answer, at the latest look
+        self._unanswered: set[futures.Future[Any]] = set()  # includes unsent requests
+        self._under_way = 0  # requests sent but not completed, as of the last `look`
 
     def look(self) -> None:
-        """Note who has got an answer since the last look: before the next request is taken."""
+        """Report newly completed requests to the batcher. Call this before adding a request."""
         under_way = max(0, len(self._unanswered) - len(self.waiting))
         if under_way < self._under_way:
             self._crowd.answered(self._under_way - under_way, len(self.waiting))
             self._under_way = under_way
 
     def expect(self, future: futures.Future[Any]) -> None:
-        """Wait for the answer to a new request."""
+        """Track a new request until its future completes."""
         self._unanswered.add(future)
         future.add_done_callback(self.answer)
 
     def answer(self, future: futures.Future[Any]) -> None:
-        """Note that a request has its answer from the other servers; any thread."""
+        """Record that a request no longer waits for the other servers. Thread-safe."""
         self._unanswered.discard(future)
 
     def patience(self) -> float | None:
-        """Return for how many seconds those who wait do so for others, None if they leave now."""
+        """Return how many more seconds to hold the batch, or None if it must be sent now."""
         self.look()
         if not (count := len(self.waiting)):
             return None
@@ -85,7 +89,7 @@ class _Group(Generic[T]):
 
 
 class Batch:
-    """Commands and questions from one `send` to the next. One thread uses it."""
+    """Collects commands and queries until the next `send`. Used only by the I/O thread."""
 
     def __init__(self, node: Raft) -> None:
         self._node = node
@@ -103,17 +107,17 @@ class Batch:
         place: bytes = b"",
         is_in_doubt: int = False,
     ) -> _Begun:
-        """Begin what `Raft.call` does; `place` is that in the client's session.
+        """Start `Raft.call` without blocking. `place` is the command's position in its session.
 
-        A client that says 0 and 1 in place of False and True wants to hear when its session is
-        forgotten. Earlier nodes take both for the same.
+        A client that sends `is_in_doubt` as 0 or 1, instead of a bool, asks to be notified if its
+        session has expired. Older nodes treat both forms alike.
         """
         is_told = type(is_in_doubt) is int
         numbered = Numbered(place, bool(is_in_doubt), is_told) if place else None
         return self._begin(command, operation_id, extensions, numbered)
 
     def open_session(self) -> _Begun:
-        """Begin a session for a client."""
+        """Start opening a client session, without blocking."""
         return self._begin(b"", None, b"", self._core.forwarder.place_of_opening())
 
     def _begin(
@@ -126,7 +130,7 @@ class Batch:
         return begun
 
     def query(self, question: bytes, timeout: float | None, is_consistent: bool) -> _Begun:
-        """Begin what `Raft.query` does."""
+        """Start `Raft.query` without blocking."""
         future: Future[Any] = Future(_PROMPT)
         if is_consistent:
             self._questions.look()
@@ -137,10 +141,11 @@ class Batch:
         return future, partial(future.fail, ResultTimeoutError("no answer in time"))
 
     def send(self) -> float | None:
-        """Send the commands, and ask whether the state machine may be read.
+        """Send the batched commands, and request a read index for the batched queries.
 
-        If this node leads, it takes all commands at once, and is asked once for all readers. Return
-        in how many seconds this must be called again, for commands that wait for others.
+        On the leader, all commands are submitted together and all queries share one ReadIndex
+        request. Return the seconds until `send` must be called again, or None if nothing is held
+        back.
         """
         calls_wait = self._calls.patience()
         if calls_wait is None:
@@ -159,12 +164,12 @@ class Batch:
         else:
             self._wait_for_leader(questions)
 
-    # ---- any thread ----
+    # ---- called from any thread ----
 
     def _confirmed(
         self, questions: list[_Question], answer: Response | None, _: Exception | None
     ) -> None:
-        """Have the state machine answer, if it may be read."""
+        """Run the queries if the ReadIndex request succeeded; otherwise wait for a leader."""
         if isinstance(answer, ReadIndexResponse) and answer.index:
             for question, future, _deadline in questions:
                 self._read(question, future)
@@ -172,7 +177,7 @@ class Batch:
             self._wait_for_leader(questions)
 
     def _wait_for_leader(self, questions: list[_Question]) -> None:
-        """Have the next leader asked."""
+        """Queue each query behind a read barrier, which completes once a leader confirms it."""
         for question, future, deadline in questions:
             if not self._line.is_possible():
                 future.fail(self._core.not_leader())
@@ -191,5 +196,5 @@ class Batch:
             future.fail(error)
 
     def _read(self, question: bytes, future: Future[Any]) -> None:
-        self._questions.answer(future)  # now, as the state machine may answer much later
+        self._questions.answer(future)  # do not wait for the FSM, which may respond much later
         self._core.fsm.questions.ask(question, future)

@@ -1,4 +1,4 @@
-"""The connection of a `RaftClient` with a node in another process."""
+"""The client side of the connection between a `RaftClient` and a node in another process."""
 
 from __future__ import annotations
 
@@ -26,25 +26,26 @@ from raft.runtime import THREADS, Deadline, LateThread, after_fork_in_child, may
 from raft.transport.stream import SocketStream
 from raft.util.lockfree import Chore, Waiters, take_out
 
-_MOST_BYTES = 1 << 30  # of an answer
-_PROGRESS = 10.0  # seconds in which the node's process reads nothing of what is sent
-_LAST_WORD = 1.0  # seconds beyond a timeout for connecting, and for what has become of a call
+_MOST_BYTES = 1 << 30  # size limit of one response
+_PROGRESS = 10.0  # seconds a send may stall because the node is not reading
+_LAST_WORD = 1.0  # extra seconds after a timeout, to finish connecting or to learn a call's outcome
 
 
 class LinkLostError(OutcomeUnknownError):
-    """The process of the node has ended, or closed the connection, with requests unanswered."""
+    """The node exited or the connection was closed while the request awaited its response."""
 
 
 class NotServedError(NotAppliedError):
-    """A request was not sent: there is no connection, or none any more."""
+    """The request was not sent, because the connection could not be opened or is closed."""
 
 
 class Link:
-    """One connection, which begins with the first request and ends once.
+    """One connection to a node. It opens on the first request and is never reopened.
 
-    Its own threads connect, read, and send for callers whom a signal handler may interrupt, to
-    raise or to call: those hold nothing that others need. Other callers send themselves, which is
-    faster. The threads do not know the client, which may be garbage.
+    Background threads connect and read. They also send on behalf of the interpreter's main thread,
+    where a signal handler may raise or re-enter the client, so that thread never holds anything
+    that others need. Other threads send directly, which is faster. The background threads hold no
+    reference to the `RaftClient`, so it can be garbage collected.
     """
 
     def __init__(self, address: Address) -> None:
@@ -53,24 +54,27 @@ class Link:
         self._stream: SocketStream | None = None
         self._numbers = count(1)
         self._waiting: dict[int, Future[Any]] = {}
-        self._room = Waiters(THREADS)  # for callers while too many others wait
-        self._unsent: dict[int, bytes] = {}  # who takes a request out decides what becomes of it
-        # Numbers of requests to be sent; with a minus, of those that the node is to answer now.
+        self._room = Waiters(THREADS)  # callers blocked by the limit on in-flight requests
+        self._unsent: dict[int, bytes] = {}  # the thread that pops a request sends or cancels it
+        # Ids of the requests to send. A negated id asks the node to respond to that request now.
         self._outbox: Chore[int] = Chore(THREADS, self._send)
-        self._news = THREADS.gate()  # for the thread that sends
+        self._news = THREADS.gate()  # wakes the sender thread
         self._thread = LateThread("raft-client", self._run)
         self._dialed = Future[None]()  # done when connecting has succeeded or failed
         self._why = "the connection was closed"
         self._successor: dict[str, Link] = {}
         self.is_open = True
-        self.is_forbidden = False  # to this user: it does not help to try again
+        self.is_forbidden = False  # connecting failed with a permission error; do not retry
 
     def is_connected(self) -> bool:
-        """Tell whether requests are on their way."""
+        """Return True if the connection has been established and is still open."""
         return self.is_open and self._stream is not None
 
     def ask(self, deadline: Deadline, method: str, *arguments: Any) -> Any:
-        """Send a request and return the answer, or raise it; `NotServedError` if none was sent."""
+        """Send a request, block for the response, and return its result or raise its error.
+
+        Raises `NotServedError` if the request was never sent.
+        """
         self._wait_for_room(deadline)
         number, data, future = next(self._numbers), dump_value([method, *arguments]), Future[Any]()
         try:
@@ -132,7 +136,10 @@ class Link:
         return len(self._waiting) >= MOST_REQUESTS and self.is_open
 
     def _last_word(self, number: int, future: Future[Any]) -> Any:
-        """Return the answer of a node that is asked for it now: it knows what has an effect."""
+        """Ask the node for the outcome of a timed-out request, and wait briefly for the response.
+
+        Only the node knows whether the request can still take effect.
+        """
         self._put_out(-number)
         try:
             return future.result(_LAST_WORD)
@@ -142,7 +149,7 @@ class Link:
             raise
 
     def _take_back(self, number: int) -> bool:
-        """Withdraw a request; False if it was sent."""
+        """Withdraw an unsent request. Return False if it has already been sent."""
         if self._unsent.pop(number, None) is None:
             return False
         self._waiting.pop(number, None)
@@ -157,7 +164,10 @@ class Link:
             self._outbox.do()
 
     def _send(self, numbers: deque[int]) -> None:
-        """Send all that waits, whole: after half a request the node would understand no other."""
+        """Send all queued requests. Close the connection if the write does not complete.
+
+        After a partial frame, the node could not parse any further request.
+        """
         assert self._stream is not None
         is_whole = False
         try:
@@ -168,35 +178,35 @@ class Link:
             self._stream.send(b"".join(data), _PROGRESS)
             is_whole = True
         except (OSError, RaftError):
-            pass  # all who wait hear of it
+            pass  # closing the connection below fails all pending requests
         finally:
             if not is_whole:
                 self._end()
 
     def successor(self) -> Link:
-        """Return the connection that takes the place of this one: the same for all who ask."""
+        """Return the connection that replaces this one. Concurrent callers get the same object."""
         if self._pid != os.getpid():
-            self._leave_to_parent()  # not every fork runs the hooks of Python
+            self._leave_to_parent()  # a fork from C code may skip Python's at-fork hooks
         return self._successor.get("") or self._successor.setdefault("", Link(self._address))
 
     def is_usable(self) -> bool:
-        """Tell whether requests may be sent: not after the end, and not in a forked child."""
+        """Return True if the connection is open and was not inherited through a fork."""
         return self.is_open and self._pid == os.getpid()
 
     def _leave_to_parent(self) -> None:
-        """Close the descriptor in a forked child: else the node could not see the parent end."""
+        """Close the inherited socket in a forked child, so the node notices if the parent exits."""
         if self._stream is not None:
             self._stream.abandon()
 
     def close(self) -> None:
-        """End the connection, and those that took its place; who waits gets an error."""
+        """Close this connection and its successors, and fail all pending requests."""
         link: Link | None = self
         while link is not None:
             link._end()
             link = link._successor.get("")
 
     def let_go(self) -> None:
-        """Have the connection ended by its own thread; takes no lock."""
+        """Signal the sender thread to close the connection. Lock-free, for use in `__del__`."""
         self.is_open = False
         self._news.open()
 
@@ -221,10 +231,10 @@ class Link:
                 future.fail(error)
         self._room.wake_all()
 
-    # ---- its threads ----
+    # ---- background threads ----
 
     def _run(self) -> None:
-        """Connect, and send what there is until the end."""
+        """Connect, start the reader thread, and send queued requests until closed."""
         try:
             self._stream = self._address.dial(HANDSHAKE)
             after_fork_in_child(self._leave_to_parent)
@@ -233,7 +243,7 @@ class Link:
             while self.is_open:
                 self._news.wait()
                 self._outbox.do()
-        except Exception as error:  # noqa: BLE001 - all who wait hear of it
+        except Exception as error:  # noqa: BLE001 - reported to all pending requests
             self._why = describe_error(error)
             if isinstance(error, PermissionError):
                 self.is_forbidden = True
@@ -250,11 +260,11 @@ class Link:
                 if future is None:
                     continue
                 try:
-                    _answer(future, unpack_answer(data or b""))  # none if it was too long
+                    _answer(future, unpack_answer(data or b""))  # data is None if oversized
                 except ProtocolError as error:
                     future.fail(AnswerLostError(f"the answer cannot be read: {error}"))
         except (OSError, RaftError, ValueError, TypeError):
-            pass  # all who wait hear of it
+            pass  # closing the connection below fails all pending requests
         finally:
             self._end()
 

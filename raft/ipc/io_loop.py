@@ -1,8 +1,9 @@
-"""One thread that reads what all clients of an endpoint ask, and sends them the answers.
+"""The endpoint's I/O loop: one thread that reads requests and writes responses for all clients.
 
-So requests that come together are handled together, and answers leave together. With threads for
-each client, those of a thousand would keep the interpreter from the node's own. While it waits, who
-has an answer that is the only one for its client sends it, as to wake a thread takes longer.
+A single thread lets concurrent requests and responses be batched. With a thread per client, a
+thousand clients would starve the node's own threads of the GIL. While the loop is idle, a thread
+that completes a client's only request sends the response itself, which is faster than waking the
+loop.
 """
 
 from __future__ import annotations
@@ -24,82 +25,92 @@ from raft.util.lockfree import take_out
 
 _log = get_logger(__name__)
 
-_PIECE = 256 * 1024  # bytes that are read at a time
-_PATIENCE = 60.0  # seconds in which a client reads nothing of what is sent
+_PIECE = 256 * 1024  # bytes read from a socket at a time
+_PATIENCE = 60.0  # seconds a client may go without reading its responses before it is dropped
 
 
 class Client(Protocol):
-    """One client. Who has the turn of the switchboard calls, so nothing here may wait."""
+    """A connection served by the I/O loop. Methods run under the I/O lock and must not block."""
 
     stream: SocketStream
-    """Ready for sending and receiving; nobody else uses it from `add` to `end`."""
+    """The connected stream, used only by the I/O loop from `add` until `end`."""
 
     def take(self, data: memoryview) -> None:
-        """Handle bytes that have come; an exception ends the connection."""
+        """Handle received bytes. An exception closes the connection."""
 
     def give(self) -> bytes:
-        """Return what is to be sent next, b"" for nothing."""
+        """Return the next bytes to send, or b"" if there are none."""
 
     def held(self) -> int:
-        """Return how many bytes are kept for it; any thread may call."""
+        """Return the number of bytes buffered for this client. Thread-safe."""
 
     def end(self, error: Exception | None) -> None:
-        """Let go of everything, the stream included: the connection is over."""
+        """Release all resources, including the stream, after the connection has ended."""
 
     def close(self) -> None:
-        """Have the connection end, by shutting its socket down; any thread may call."""
+        """Shut the socket down, so that the I/O loop ends the connection. Thread-safe."""
 
 
 class Switchboard:
-    """Serves clients from `add` on, until their connection ends."""
+    """A selector loop that serves each added client until its connection ends."""
 
     def __init__(self, name: str, on_taken: Callable[[], float | None]) -> None:
-        """Call `on_taken` when all that has come was taken, and after the seconds it returns."""
+        """Create the loop, whose thread starts with the first client.
+
+        `on_taken` is called after each round of reads. It returns the longest time in seconds until
+        it must be called again, or None for no limit.
+        """
         self.clients: dict[Client, None] = {}
         self._on_taken = on_taken
         self._thread = LateThread(name, self._run)
         self._selector = selectors.DefaultSelector()
-        self._bell, self._ear = socket.socketpair()  # wakes the thread
+        self._bell, self._ear = socket.socketpair()  # wakes the I/O thread from select()
         self._selector.register(self._ear, EVENT_READ)
-        # Held by who serves clients: always the thread, but while it waits for news.
+        # The I/O lock. The I/O thread holds it at all times, except while it waits in select().
         self._turn = threading.Lock()
         self._turn.acquire()
-        self._sleeps: list[bool] = []  # not empty while the thread may wait: who takes it out rings
+        # Non-empty while the I/O thread may be in select(). The thread that pops the item wakes it.
+        self._sleeps: list[bool] = []
         self._new: deque[Client] = deque()
-        self._ready: deque[Client] = deque()  # those who have something to give
-        # What clients have not read yet, and until when they must go on: the most urgent first.
+        self._ready: deque[Client] = deque()  # clients with responses to send
+        # For each client whose socket is full: its deadline to resume reading, and the unsent
+        # bytes. Ordered by deadline, earliest first.
         self.unread: dict[Client, tuple[float, memoryview]] = {}
         self._is_closed = False
 
-    # ---- any thread ----
+    # ---- called from any thread ----
 
     def add(self, client: Client) -> None:
-        """Serve one more client."""
+        """Start serving a client. Raise `ConnectionLostError` if the loop has been closed."""
         self._thread.start()
         self.clients[client] = None
         self._new.append(client)
         self._ring()
-        if self._is_closed:  # perhaps nobody looks any more
+        if self._is_closed:  # the I/O thread may have exited without seeing this client
             raise ConnectionLostError("closed on this side")
 
     def send_to(self, client: Client, *, is_alone: bool = False) -> None:
-        """Send what a client gives; `is_alone` if nothing more is going to come soon."""
-        is_safe = is_alone and not may_run_handlers(THREADS)  # one that raises might keep the turn
+        """Send a client's pending responses, directly or through the I/O thread.
+
+        `is_alone` means that no other response is expected soon, so batching would gain nothing.
+        """
+        # A signal handler that raises on this thread could leave the I/O lock held.
+        is_safe = is_alone and not may_run_handlers(THREADS)
         if is_safe and self._turn.acquire(blocking=False):
             try:
-                if client not in self.unread:  # else it follows when that is read
+                if client not in self.unread:  # otherwise sent once the socket is writable
                     self._send(client)
                 is_unread = client in self.unread
             finally:
                 self._turn.release()
-            if is_unread:  # the thread is to watch over that
+            if is_unread:  # the I/O thread must wait for the socket to become writable
                 self._ring()
         else:
             self._ready.append(client)
             self._ring()
 
     def close(self, timeout: float | None) -> None:
-        """End all connections; wait for that."""
+        """Close all connections, and wait up to `timeout` seconds for the I/O thread to exit."""
         self._is_closed = True
         self._ring()
         if (thread := self._thread.chosen()) is not None:
@@ -113,14 +124,14 @@ class Switchboard:
                 self._sleeps.pop()
                 self._bell.send(b"\0")
             except (IndexError, OSError):
-                pass  # somebody else rings, or the thread has ended
+                pass  # another thread is already waking the I/O thread, or it has exited
 
-    # ---- who has the turn ----
+    # ---- called with the I/O lock held ----
 
     def _run(self) -> None:
         try:
             self._serve(memoryview(bytearray(_PIECE)))
-        except Exception:  # noqa: BLE001 - a thread's root: it must not end in silence
+        except Exception:  # noqa: BLE001 - top of the thread, so log any failure
             _log.exception("clients are not served any more")
         finally:
             self._is_closed = True
@@ -139,17 +150,17 @@ class Switchboard:
                 if events & EVENT_READ:
                     self._receive(key.data, piece)
             for client in take_out(self._new):
-                with suppress(ValueError):  # it was closed at once
+                with suppress(ValueError):  # the socket is already closed
                     self._selector.register(client.stream.sock, EVENT_READ, client)
-                self._receive(client, piece)  # what came with the handshake
+                self._receive(client, piece)  # data may have arrived with the handshake
             seconds = self._on_taken()
             for client in dict.fromkeys(take_out(self._ready)):
                 if client not in self.unread:
                     self._send(client)
 
     def _wait(self, seconds: float | None) -> list[tuple[selectors.SelectorKey, int]]:
-        """Wait for news, at most so long; let those go who have read nothing for too long."""
-        self._sleeps.append(True)  # first: who brings something from now on rings
+        """Drop clients that have stopped reading, then wait up to `seconds` for socket events."""
+        self._sleeps.append(True)  # set before checking the queues, so no wake-up is lost
         while self.unread:
             client, (until, _) = next(iter(self.unread.items()))
             left = until - THREADS.monotonic()
@@ -167,24 +178,24 @@ class Switchboard:
             self._sleeps.clear()
 
     def _receive(self, client: Client, piece: memoryview) -> None:
-        """Take what has come."""
+        """Read the available bytes from a client's socket and pass them to the client object."""
         stream = client.stream
         try:
-            # One attempt, which does not wait: the selector has done so.
+            # The selector has already waited, so this read does not block.
             while client in self.clients and (count := stream._try_receive(piece)) is not None:
                 if not count:
                     self._end(client, None)
                     return
                 client.take(piece[:count])
                 if not stream._may_hold:
-                    return  # the selector knows of all that is left
+                    return  # the stream buffers nothing, so the selector reports any more data
         except ConnectionError:
-            self._end(client, None)  # it has left, and has not read its last answers
-        except Exception as error:  # noqa: BLE001 - it ends this connection, and no other
+            self._end(client, None)  # the client disconnected with responses unread
+        except Exception as error:  # noqa: BLE001 - close only this connection
             self._end(client, error)
 
     def _send(self, client: Client) -> None:
-        """Send what there is, as much as the client takes at once."""
+        """Write as much of a client's pending output as its socket accepts without blocking."""
         if client not in self.clients:
             return
         _, rest = self.unread.get(client, (0.0, memoryview(b"")))
@@ -195,9 +206,9 @@ class Switchboard:
                 if rest:
                     break
         except OSError:
-            self._end(client, None)  # it has left
+            self._end(client, None)  # the client has disconnected
             return
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - close only this connection
             self._end(client, error)
             return
         if bool(rest) != (client in self.unread):
@@ -211,6 +222,6 @@ class Switchboard:
         if client in self.clients:
             del self.clients[client]
             self.unread.pop(client, None)
-            with suppress(KeyError, ValueError):  # it has just come
+            with suppress(KeyError, ValueError):  # the socket may not be registered yet
                 self._selector.unregister(client.stream.sock)
             client.end(error)

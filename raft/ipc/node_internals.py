@@ -1,6 +1,7 @@
-"""What may be used of the inside of a node by what serves other processes: this, and no more.
+"""The private parts of a node that the endpoint is allowed to use.
 
-Whoever changes one of these parts finds here who else relies on it. All else is `Raft`'s own.
+The protocol below makes that dependency explicit. Everything else in the engine is private to
+`Raft`.
 """
 
 from __future__ import annotations
@@ -20,24 +21,25 @@ from raft.node import Raft
 
 
 class Inside(Protocol):
-    """Parts of a node. Any thread may use them as their classes say."""
+    """The node components that the endpoint uses. Each class documents its own thread safety."""
 
     config: Config
-    header: RPCHeader  # what messages of this server begin with
+    header: RPCHeader  # the header of this server's RPCs
     transport: Transport
-    line: Line  # to the leader
-    forwarder: Forwarder  # takes commands there
-    follower_reads: FollowerReads  # and reads
-    fsm: FsmRunner  # answers questions
-    log_store: LogStore  # to be read only
+    line: Line  # sends requests to the leader
+    forwarder: Forwarder  # forwards commands to the leader
+    follower_reads: FollowerReads  # runs read barriers on a follower
+    fsm: FsmRunner  # runs queries against the state machine
+    log_store: LogStore  # the endpoint must not write to it
     snapshots: SnapshotStore
-    machines: tuple[FSM, ...]  # the state machine, and those inside it
-    take_errand: Callable[[RPC, bool], None] | None  # set by an endpoint; never blocks
+    machines: tuple[FSM, ...]  # the state machine, followed by the ones that it wraps
+    # Handles admin requests forwarded by other servers. Set by an endpoint; must not block.
+    take_errand: Callable[[RPC, bool], None] | None
 
     def not_leader(self) -> NotLeaderError:
-        """Return the refusal of a server that does not lead."""
+        """Return the `NotLeaderError` with which this server rejects a leader-only request."""
 
 
 def inside(node: Raft) -> Inside:
-    """Return the parts of a node."""
+    """Return the node's internal components, limited to those that the endpoint may use."""
     return node._core

@@ -1,7 +1,7 @@
-"""Tells when the process of a client has ended: what that held is free at once then.
+"""Detects that a client process has exited, so that its locks can be released immediately.
 
-A closed connection alone does not say so, because clients connect again. Linux tells whether a
-process has ended; elsewhere, and over TCP, what was held is free when its time is over.
+A closed connection is not proof of an exit, because clients reconnect. Detection uses a Linux
+pidfd. On other systems, and over TCP, a dead client's locks are released when their leases expire.
 """
 
 from __future__ import annotations
@@ -16,24 +16,27 @@ from select import POLLIN
 
 from raft.transport.stream import wait_for
 
-_CREDENTIALS = struct.Struct("3i")  # process, user, group
-# By number, because a Python that was built on an old system lacks the names on any kernel.
+_CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
+# Hard-coded, because a Python built on an old system lacks these constants even on a new kernel.
 _SO_PEERPIDFD, _PIDFD_OPEN = 77, 434
 _OTHER_NUMBERS = ("alpha", "ia64", "mips", "parisc", "sparc")
 _HAS_PIDFD = sys.platform == "linux" and not os.uname().machine.startswith(_OTHER_NUMBERS)
 
 
 class Process:
-    """The process at the other end of a socket file."""
+    """A handle on the peer process of a Unix socket, used to detect that it has exited."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._descriptor = -1
         if sock.family == socket.AF_UNIX and _HAS_PIDFD:
-            with suppress(OSError):  # the kernel is too old, or the process has ended already
+            with suppress(OSError):  # the kernel is too old, or the process has already exited
                 self._descriptor = _open_peer(sock)
 
     def has_ended(self, timeout: float) -> bool:
-        """Tell whether it has, or does within so many seconds; to be asked once."""
+        """Return True if the process exits within `timeout` seconds, or already has.
+
+        This closes the pidfd, so call it only once. Returns False if there is no pidfd.
+        """
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor < 0:
             return False
@@ -44,8 +47,8 @@ class Process:
 
 
 def _open_peer(sock: socket.socket) -> int:
-    """Return a descriptor of the process that has connected; -1 or `OSError` if there is none."""
-    with suppress(OSError):  # since Linux 6.5, also for a process in another container
+    """Return a pidfd for the socket's peer. Return -1 or raise `OSError` if none is available."""
+    with suppress(OSError):  # needs Linux 6.5; works even if the peer is in another container
         return sock.getsockopt(socket.SOL_SOCKET, _SO_PEERPIDFD)
     if not hasattr(socket, "SO_PEERCRED"):
         return -1

@@ -1,11 +1,11 @@
-"""The bytes between `raft.client` and `raft.endpoint`: frames of a length, a number, and CBOR.
+"""The wire protocol between `raft.client` and `raft.endpoint`: addresses, handshake and framing.
 
-A request is `[method, arguments...]`. Its answer has the same number, and is what `raft.encoding.results`
-writes. Requests are answered in any order. No data after the number of a request ends the wait for
-its answer.
+A frame is a length, a request id and a CBOR payload. A request is `[method, arguments...]`. Its
+response has the same id and is encoded by `raft.encoding.results`. Responses may arrive in any
+order. A frame with an empty payload asks the node to stop waiting and respond to that request now.
 
-Within one machine they go through a socket file, which only its owner may open. Over TCP both sides
-must prove who they are: by certificates, or by a secret that both know.
+Local clients use a Unix socket that only its owner can open. Over TCP, both sides must authenticate
+with certificates or a shared secret.
 """
 
 from __future__ import annotations
@@ -31,23 +31,24 @@ from raft.util.files import warn_of_others
 
 VERSION = 1
 GREETING = b"raft endpoint %d\n" % VERSION
-"""Both sides begin with it."""
+"""The first bytes that each side sends, to agree on the protocol version."""
 FULL = b"raft serves all\n"
-"""What an endpoint says instead when it can serve no more clients; as long as the greeting."""
+"""Sent instead of `GREETING` by an endpoint at its client limit. Both have the same length."""
 
-_CREDENTIALS = struct.Struct("3i")  # process, user, group
-_HEAD = struct.Struct(">IQ")  # the bytes of content, and the number of the request
-LARGE = 64 * 1024  # bytes of a request or an answer that counts against what clients may have kept
-_PIECE = 32 * 1024  # bytes that are read at a time; each connection has so many
-MOST_REQUESTS = 512  # of one client that have no answer; further ones wait there
-HANDSHAKE = 10.0  # seconds for connecting, and for the proofs of both sides
-_BACKLOG = 1024  # connections that have not been taken yet
-_LONGEST_PATH = 107 if sys.platform.startswith("linux") else 103  # as the system has it
+_CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
+_HEAD = struct.Struct(">IQ")  # frame header: payload length, request id
+LARGE = 64 * 1024  # bytes above which a payload is checked against the endpoint's memory limit
+_PIECE = 32 * 1024  # bytes in each client connection's read buffer
+MOST_REQUESTS = 512  # in-flight requests per client; further requests wait in the client
+HANDSHAKE = 10.0  # seconds allowed for connecting and authenticating
+_BACKLOG = 1024  # connections that may wait to be accepted
+# OS limit on a socket path, in bytes.
+_LONGEST_PATH = 107 if sys.platform.startswith("linux") else 103
 _UNIX, _TCP = "unix://", "tcp://"
 
 
 class Address:
-    """Where an endpoint is, and how the two sides prove who they are."""
+    """An endpoint's address, with the credentials that authenticate both sides."""
 
     def __init__(
         self,
@@ -56,7 +57,7 @@ class Address:
         tls: MutualTLS | None = None,
         authorize: Collection[ServerID] = (),
     ) -> None:
-        # It comes from a variable as a rule, and files of variables keep quotes and line ends.
+        # Addresses often come from env files, which can leave quotes and newlines in the value.
         address = address.strip().strip("'\"").strip()
         self.address = address
         self.path = address.removeprefix(_UNIX) if address.startswith(f"{_UNIX}/") else ""
@@ -98,7 +99,7 @@ class Address:
         return self.address
 
     def reload(self, tls: MutualTLS) -> None:
-        """Use other certificates from now on."""
+        """Use new TLS certificates for future connections."""
         if self._tls is None:
             raise InvalidConfigError(
                 f"{self} was made without certificates: there are none to renew"
@@ -106,7 +107,7 @@ class Address:
         self._tls = tls
 
     def listen(self) -> socket.socket:
-        """Return a socket that takes connections, at a port or a file of its own."""
+        """Return a listening TCP or Unix socket. Raise `InvalidConfigError` if binding fails."""
         try:
             if not self.path:
                 return socket.create_server(self._target, backlog=_BACKLOG)
@@ -114,10 +115,11 @@ class Address:
             _remove_left_behind(self.path)
             listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             try:
-                os.fchmod(listening.fileno(), 0o600)  # so Linux makes the file
+                os.fchmod(listening.fileno(), 0o600)  # Linux creates the file with this mode
                 listening.bind(self.path)
-                if not sys.platform.startswith("linux"):  # it would follow a link put there
-                    os.chmod(self.path, 0o600)  # nobody can connect before `listen`
+                # On Linux, avoid chmod(): it would follow a symlink planted at the path.
+                if not sys.platform.startswith("linux"):
+                    os.chmod(self.path, 0o600)  # no client can connect before `listen`
                 listening.listen(_BACKLOG)
             except BaseException:
                 listening.close()
@@ -127,12 +129,12 @@ class Address:
             raise InvalidConfigError(f"cannot listen at {self}: {error}") from error
 
     def dial(self, timeout: float) -> SocketStream:
-        """Connect; raise `OSError` or a `RaftError` if that fails, or takes too long."""
+        """Connect and perform the handshake. Raise `OSError` or `RaftError` on failure."""
         deadline = Deadline(THREADS, timeout)
         if self.path:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             try:
-                sock.setblocking(False)  # else a process that hangs could hold us for ever
+                sock.setblocking(False)  # a hung server could otherwise block connect() forever
                 sock.connect(self.path)
                 _check_user(sock, self.path)
             except BaseException:
@@ -149,7 +151,7 @@ class Address:
         return stream
 
     def stream(self, sock: socket.socket, peer: str, *, inbound: bool) -> SocketStream:
-        """Return the stream over a connected socket; `greet` makes it ready."""
+        """Wrap a connected socket in a stream. Call `greet` on the stream before using it."""
         if not self.path:
             tune(sock)
         if self._secrets is not None:
@@ -163,11 +165,11 @@ class Address:
 
 
 def _ignore(_: SocketStream) -> None:
-    """Nobody keeps a list."""
+    """Do nothing when a stream closes, because these streams are not tracked."""
 
 
 def _remove_left_behind(path: str) -> None:
-    """Remove a socket file whose process has ended."""
+    """Remove a stale socket file. Raise `InvalidConfigError` if it is in use or not a socket."""
     if not os.path.lexists(path):
         return
     if not stat.S_ISSOCK(os.lstat(path).st_mode):
@@ -181,18 +183,19 @@ def _remove_left_behind(path: str) -> None:
 
 
 def _is_bound(path: str) -> bool:
-    """Tell whether a process has a socket file that belongs to another user; if unsure, it has."""
+    """Return True if a process is bound to this socket path, or if that cannot be determined."""
     try:
-        with open("/proc/net/unix", "rb") as sockets:  # Linux has a line for each
+        with open("/proc/net/unix", "rb") as sockets:  # Linux lists every Unix socket here
             return b" %b\n" % os.fsencode(path) in sockets.read()
     except OSError:
         return True
 
 
 def _check_user(sock: socket.socket, path: str) -> None:
-    """Raise unless this user or root listens there; root believes the owner of the folder, too.
+    """Raise `WrongServerError` unless the server runs as this user or as root.
 
-    Anybody else could have made folder and file first, to read commands and to answer them.
+    A client that runs as root also trusts the owner of the socket's directory. Any other user could
+    have created the directory and socket first, in order to intercept commands and forge responses.
     """
     if not hasattr(socket, "SO_PEERCRED"):
         return
@@ -204,7 +207,7 @@ def _check_user(sock: socket.socket, path: str) -> None:
 
 
 def greet(stream: SocketStream, deadline: Deadline, greeting: bytes = GREETING) -> None:
-    """Prove to each other who both sides are, and agree on the protocol; raises if that fails."""
+    """Authenticate both sides and check the protocol version. Raise if the handshake fails."""
     proven = stream.secure(deadline.remaining())
     if proven is not None and not proven:
         raise WrongServerError(f"the certificate of {stream.peer} names no server")
@@ -223,27 +226,30 @@ def greet(stream: SocketStream, deadline: Deadline, greeting: bytes = GREETING) 
 
 
 def frame(number: int, data: bytes) -> bytes:
-    """Return what is sent for a request, or for the answer to it."""
+    """Return the frame that carries a request or response with this request id."""
     return _HEAD.pack(len(data), number) + data
 
 
 class Frames:
-    """Finds the frames in what one side sends."""
+    """An incremental parser that splits a byte stream into frames."""
 
     def __init__(self, most: int, has_room: Callable[[int], bool] = lambda _: True) -> None:
-        """Keep no data of more than `most` bytes, or without room: None comes instead."""
+        """Discard payloads that exceed `most` bytes, and large ones that `has_room` rejects."""
         self._most = most
         self._has_room = has_room
-        self.lacked_room = False  # was that why the latest None came?
+        self.lacked_room = False  # True if `has_room` rejected the most recent frame
         self._buffer = bytearray()
-        self._ignored = 0  # bytes to come of a frame that is too long
+        self._ignored = 0  # bytes of a discarded frame that have yet to arrive
 
     def held(self) -> int:
-        """Return the bytes of a frame that is not whole yet."""
+        """Return the number of bytes buffered for an incomplete frame."""
         return len(self._buffer)
 
     def take(self, piece: memoryview) -> Iterator[tuple[int, bytes | None]]:
-        """Yield the number and the data of each frame that is whole now."""
+        """Add received bytes, and yield the request id and payload of each complete frame.
+
+        The payload is None if the frame was discarded.
+        """
         skipped = min(self._ignored, len(piece))
         self._ignored -= skipped
         buffer = self._buffer
@@ -266,7 +272,10 @@ class Frames:
 
 
 def read_frames(stream: SocketStream, most: int) -> Iterator[tuple[int, bytes | None]]:
-    """Yield the frames that come, as `Frames` does, until the other side ends."""
+    """Yield `(request id, payload)` for each frame, until the peer closes the connection.
+
+    The payload is None if it exceeds `most` bytes.
+    """
     piece, frames = memoryview(bytearray(_PIECE)), Frames(most)
     while count := stream.receive_into(piece, None):
         yield from frames.take(piece[:count])

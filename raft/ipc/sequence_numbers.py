@@ -1,7 +1,7 @@
-"""Numbers for the commands of one client, so that each takes effect once though it is sent again.
+"""Sequence numbers for a client's commands, so that a retried command is applied only once.
 
-The node of the client's host opens a session in the log (`raft.sessions`). It outlives the node's
-process, so the client can send a command again to the next one.
+The node opens a session for the client in the log (see `raft.sessions`). The session survives a
+restart of the node, so the client can safely resend a command afterward.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from raft.util.lockfree import Chore, take_out
 
 
 class Numbers:
-    """Those of one session. Any thread and any signal handler calls."""
+    """Allocates the sequence numbers of one session. Safe in any thread or signal handler."""
 
     def __init__(self, session: str) -> None:
         self._session = session
         self._pid = os.getpid()
         self._next = count(1)
         self._ended: set[int] = set()
-        self._needed = 1  # nobody waits for answers to commands before this one
+        self._needed = 1  # the lowest sequence number whose result may still be needed
         self._news: Chore[int] = Chore(THREADS, self._look)
 
     def is_ours(self) -> bool:
-        """Tell whether this process may use them: a forked child begins a session of its own."""
+        """Return True if this process opened the session. A forked child must open its own."""
         return self._pid == os.getpid()
 
     def take(self) -> tuple[int, bytes]:
-        """Return the next number, and the place of its command as the log has it."""
+        """Return the next sequence number, and the session tag to store with its command."""
         number = next(self._next)
         return number, f"once/{self._session}/{number}/{self._needed}/".encode()
 
     def end(self, number: int) -> None:
-        """Say that nobody waits for the answer to a command any more."""
+        """Mark a command as finished, so that the servers may discard its cached result."""
         self._news.items.append(number)
         self._news.do()
 

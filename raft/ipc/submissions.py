@@ -30,7 +30,7 @@ class _Submission(NamedTuple):
 
 
 class Submissions:
-    """Hands clients' requests to the node without blocking. Used by the endpoint's I/O thread."""
+    """Submits clients' requests to the node without blocking. Used by the endpoint's I/O thread."""
 
     def __init__(self, node: Raft, host: FutureHost) -> None:
         self._node = node
@@ -38,16 +38,16 @@ class Submissions:
         self._waiting: deque[_Submission] = deque()
 
     def apply(self, command: bytes, timeout: float | None) -> IndexFuture[Any]:
-        """Start `Raft.apply`."""
+        """Start `Raft.apply` without blocking, and return its future."""
         check_type("command", command, bytes)
         return self._add(partial(self._append, LogType.COMMAND, command), timeout)
 
     def barrier(self, timeout: float | None) -> IndexFuture[Any]:
-        """Start `Raft.barrier`."""
+        """Start `Raft.barrier` without blocking, and return its future."""
         return self._add(partial(self._append, LogType.BARRIER, b""), timeout)
 
     def read_barrier(self, timeout: float | None, lease: bool) -> IndexFuture[Any]:
-        """Start `Raft.read_barrier`."""
+        """Start `Raft.read_barrier` without blocking, and return its future."""
         core = inside(self._node)
         if core.line.is_here() or not core.line.is_possible():
             return self._add(partial(self._read_on_leader, lease), timeout)
@@ -56,7 +56,7 @@ class Submissions:
         return future
 
     def withdraw(self, future: IndexFuture[Any]) -> None:
-        """Fail a request that still waits here. One that the node has accepted goes on."""
+        """Fail a request that is still queued here. Do nothing if the node has accepted it."""
         if any(each.future is future for each in self._waiting):
             future.fail(EnqueueTimeoutError("the request was withdrawn before the node took it"))
 
@@ -78,7 +78,7 @@ class Submissions:
         return submission.future
 
     def _submit(self, submission: _Submission) -> bool:
-        """Return False if the leader's queue has no room for this request."""
+        """Try to pass a request to the node. Return False if the leader's queue is full."""
         if submission.future.done():  # withdrawn, or timed out
             return True
         attempt = submission.attempt()
