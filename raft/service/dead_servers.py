@@ -1,8 +1,10 @@
-"""Remove servers that are gone for good, so that nobody has to do it at night.
+"""Automatic removal of servers that have been unreachable for a long time.
+
+Enable it when opening the node:
 
     open_node(..., remove_dead_after=86400)  # a day
 
-or, where a program makes its own `Raft`, from time to time on each server:
+An application that constructs `Raft` itself calls this periodically on every server:
 
     remove_dead_server(node, 86400)
 """
@@ -14,20 +16,21 @@ from raft.logs import get_logger
 from raft.node import Raft
 from raft.types import RaftState, ServerID, ServerSuffrage
 
-LEAST_VOTERS = 3  # with two, nobody may fail any more
-_PATIENCE = 30.0  # seconds for one removal
+LEAST_VOTERS = 3  # never shrink below this, because two voters tolerate no failure
+_PATIENCE = 30.0  # seconds to wait for each step of a removal
 
 _log = get_logger(__name__)
 
 
 def remove_dead_server(node: Raft, after: float) -> ServerID:
-    """On the leader, remove the member that has been silent for the longest time.
+    """On the leader, remove the member that has been unreachable longest, if over `after` seconds.
 
-    Returns its id, or an empty string if nobody was removed. `after` is in seconds, and counts only
-    while this node leads and its process runs. Three voters always stay: so a lost one of
-    three is removed once another server has taken its place. Blocks until the removal is committed.
+    Returns its id, or an empty string if no server was removed. Time counts only while this node is
+    the leader and its process is running. At least three voters are kept, so a dead voter in a
+    cluster of three is removed only after a replacement has joined. Blocks until the removal is
+    committed.
 
-    A server that was removed and comes back waits until somebody adds it again.
+    A removed server that comes back waits until an operator adds it again.
     """
     if node.state() is not RaftState.LEADER:
         return ""
@@ -35,7 +38,7 @@ def remove_dead_server(node: Raft, after: float) -> ServerID:
     if not server_id:
         return ""
     try:
-        # An answer of now ends a time in which this process, or the whole host, stood still.
+        # Contact the peers again first: they may only look dead because this process was paused.
         node.verify_leader().result(_PATIENCE)
         if server_id != _most_silent(node, after):
             return ""

@@ -1,4 +1,4 @@
-"""A cluster of one node without a port, for development and tests."""
+"""A single-node cluster that opens no network port, for development and tests."""
 
 from __future__ import annotations
 
@@ -11,10 +11,13 @@ from raft.transport import InmemTransport
 
 _NAME = "dev"
 _ADDRESS = "dev:0"
-_WAIT = 3.0  # seconds for the process before this one to give up the folder
+_WAIT = 3.0  # seconds to wait for a previous process to release the data directory
 
 
 def open_lone_node(folder: str | Path, fsm: FSM) -> Raft:
-    """Start such a node. Several can run on one machine, and no other user can reach them."""
+    """Start a single-node cluster on an in-memory transport.
+
+    It opens no port, so several can run on one machine, and other users cannot connect to it.
+    """
     transport = InmemTransport(_ADDRESS)
     return open_node(folder, fsm, _NAME, {_NAME: _ADDRESS}, transport=transport, wait=_WAIT)

@@ -1,4 +1,4 @@
-"""What nodes and their clients read from environment variables. Empty ones count as not set."""
+"""Reads node and client settings from environment variables. An empty variable counts as unset."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from raft.transport.listening import split_address
 from raft.types import ServerAddress, ServerID
 from raft.util.files import warn_of_readers
 
-_WAIT = 30.0  # seconds for the process before this one to give up the address
+_WAIT = 30.0  # seconds to wait for a previous process to release the address
 
 
 def read_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
-    """Return the servers of `n1=10.0.0.1:7000,n2=10.0.0.2:7000`, among which is `own`."""
+    """Parse a member list such as `n1=10.0.0.1:7000,n2=10.0.0.2:7000`, which must include `own`."""
     members: dict[ServerID, ServerAddress] = {}
     for each in _split(listed):
         name, _, address = map(str.strip, each.partition("="))
@@ -38,7 +38,10 @@ def read_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
 def open_transport(
     environment: Mapping[str, str], address: ServerAddress
 ) -> TCPTransport | TLSTransport | None:
-    """Return the transport of the server that others dial at `address`, None for a plain one."""
+    """Open the transport that the environment configures, advertising `address`.
+
+    Return None if no secret, TLS or listen address is set, so the default transport will do.
+    """
     listen = read_address(environment, "RAFT_LISTEN")
     where = (listen, address) if listen else (address, None)
     secret, tls = _read_proof(environment)
@@ -50,7 +53,7 @@ def open_transport(
 
 
 class Credentials(TypedDict):
-    """The arguments by which `Endpoint` and `RaftClient` prove who they are at a port."""
+    """The keyword arguments with which `Endpoint` and `RaftClient` authenticate over TCP."""
 
     secret: list[bytes] | None
     tls: MutualTLS | None
@@ -58,7 +61,7 @@ class Credentials(TypedDict):
 
 
 def read_credentials(environment: Mapping[str, str], address: str) -> Credentials:
-    """Return what either side needs at a port for clients."""
+    """Return the credentials for a TCP endpoint or client. Raise `InvalidConfigError` if unset."""
     secret, tls = _read_proof(environment)
     names = _split(environment.get("RAFT_AUTHORIZE", ""))
     if secret is None and tls is None:
@@ -87,7 +90,10 @@ def _read_proof(environment: Mapping[str, str]) -> tuple[list[bytes] | None, Mut
 def prepare_metrics(
     environment: Mapping[str, str], own: ServerID
 ) -> tuple[Config | None, Callable[[], None]]:
-    """Return the settings of a node, and what serves its metrics until the process ends."""
+    """Return a `Config` with a Prometheus sink, and a function that starts the metrics server.
+
+    If RAFT_METRICS is unset, return None and a function that does nothing.
+    """
     address = read_address(environment, "RAFT_METRICS")
     if not address:
         return None, lambda: None
@@ -113,9 +119,9 @@ def prepare_metrics(
 
 
 def _read_secrets(listed: str) -> list[bytes]:
-    """Return what files hold whose names have commas between them, the one to dial with first.
+    """Read one secret from each file in a comma-separated list. The first is used for dialing.
 
-    Lines of one file cannot stand for several secrets: a long or a binary one has line ends.
+    Each secret needs its own file, because a long or binary secret may contain newlines.
     """
     secrets = []
     for path in [listed] if os.path.exists(listed) else _split(listed):
@@ -125,7 +131,7 @@ def _read_secrets(listed: str) -> list[bytes]:
 
 
 def _read_certificates(folder: Path) -> MutualTLS:
-    """Return the contexts of a folder as `raft certificates` makes one for each server."""
+    """Load a server's TLS files from a directory created by `raft certificates`."""
     files = folder / "server.crt", folder / "server.key", folder / "authority.crt"
     if missing := [path.name for path in files if not path.exists()]:
         raise InvalidConfigError(
@@ -136,7 +142,7 @@ def _read_certificates(folder: Path) -> MutualTLS:
 
 
 def read_address(environment: Mapping[str, str], name: str) -> str:
-    """Return the HOST:PORT of a variable, "" if it is not set."""
+    """Return the validated HOST:PORT in an environment variable, or "" if it is unset."""
     address = environment.get(name, "").strip()
     try:
         if not address or all(split_address(address)):

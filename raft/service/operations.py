@@ -1,4 +1,4 @@
-"""Checks and messages for operators, which the command line and the web page both use."""
+"""Safety checks and messages for operators, shared by the command line and the web page."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _POLL_INTERVAL = 0.2  # seconds
 
 
 def advise_on_socket(error: Exception) -> str:
-    """Return why no node answers at a socket, and what to do about it."""
+    """Return the message of a connection error, followed by advice on how to fix it."""
     text = str(error)
     if "Permission denied" in text:
         return f"{text}. Run this as the user of its service"
@@ -29,19 +29,22 @@ def advise_on_socket(error: Exception) -> str:
 
 
 def leader_peers(client: RaftClient) -> list[Peer]:
-    """Return what the leader knows of the others, or this node where it cannot ask that."""
+    """Return the leader's view of its peers, or this node's view if the leader is unreachable."""
     with suppress(RaftError):
         return client.peers(of_leader=True)
     return client.peers()
 
 
 def moment(at: float) -> str:
-    """Return a time, given in seconds since 1970, as the clock of this host has it."""
+    """Format a Unix timestamp as a local date and time."""
     return time.strftime("%Y-%m-%d %X", time.localtime(at))
 
 
 def check_free(client: RaftClient, server_id: str, address: str) -> None:
-    """Refuse to put a server in the place of one that answers: that would lose its vote."""
+    """Raise `RaftError` if a live server already uses this id at a different address.
+
+    Reassigning the id would cost the cluster the live server's vote.
+    """
     present = present_address(client, server_id)
     if present not in ("", address):
         raise RaftError(
@@ -51,7 +54,7 @@ def check_free(client: RaftClient, server_id: str, address: str) -> None:
 
 
 def present_address(client: RaftClient, server_id: str) -> str:
-    """Return where a server answers the leader now, "" for nowhere."""
+    """Return the address at which a server responds to the leader, or "" if it does not respond."""
     address, leader = client.leader_with_id()
     living = {
         peer.id: peer.address
@@ -62,7 +65,7 @@ def present_address(client: RaftClient, server_id: str) -> str:
 
 
 def wait_for(is_so: Callable[[], bool], seconds: float) -> bool:
-    """Ask the node until something is so: it cannot tell us by itself. False after `seconds`."""
+    """Poll a predicate until it holds and return True, or return False after `seconds`."""
     until, pause = THREADS.monotonic() + seconds, threading.Event()
     while not is_so():
         if THREADS.monotonic() > until:
@@ -72,16 +75,16 @@ def wait_for(is_so: Callable[[], bool], seconds: float) -> bool:
 
 
 def check_majority(client: RaftClient, leaver: str) -> None:
-    """Refuse to take a vote if too few of the other voters answer to commit that, or anything.
+    """Raise if the voters other than `leaver` could not form a quorum without it.
 
-    Only the leader knows.
+    The check uses the leader's view, because only the leader knows which voters are reachable.
     """
     peers = {peer.id: peer for peer in leader_peers(client)}
     check_rest(client.get_configuration(), peers, leaver)
 
 
 def check_rest(members: Configuration, peers: Mapping[str, Peer], leaver: str) -> None:
-    """Do as `check_majority` does, by what the leader has said of its peers."""
+    """Raise if the voters other than `leaver` lack a quorum, according to the given peer status."""
     voters = [server.id for server in members.voters() if server.id != leaver]
     if not voters and members.has_vote(leaver):
         raise InvalidConfigurationError(

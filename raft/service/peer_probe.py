@@ -1,7 +1,8 @@
-"""A server without a leader asks everybody whom its log or `members` name how the cluster is.
+"""Lets a server that has no leader ask its peers for the current cluster membership.
 
-Its own log may be months old, and all servers in there gone. So the one that knows the latest
-members is believed. `raft recover` asks so, and `open_node` for `explain`.
+The server's own log may be months out of date and list only servers that no longer exist. It
+therefore probes every server in its log or in `members`, and trusts the one with the newest
+configuration. Used by `raft recover`, and by `open_node` for `explain`.
 """
 
 from __future__ import annotations
@@ -15,19 +16,24 @@ from raft.interfaces import Transport, WithPreVote
 from raft.messages import KnownVoters, RequestPreVoteRequest, RPCHeader
 from raft.types import NO_INDEX, NO_TERM, ServerAddress, ServerID
 
-_ANSWER = 2.0  # seconds that each server has
+_ANSWER = 2.0  # seconds to wait for each server's response
 
 
 @dataclass(slots=True)
 class Heard:
-    """What the servers that answer say."""
+    """The responses collected by probing the other servers."""
 
-    voters: dict[ServerID, KnownVoters] = field(default_factory=dict)  # by those that could lead
-    led: list[ServerID] = field(default_factory=list)  # who knows a leader
-    foreign: list[tuple[ServerID, ServerAddress]] = field(default_factory=list)  # other clusters
+    # The voters that each responding server knows. Only servers that could lead report them.
+    voters: dict[ServerID, KnownVoters] = field(default_factory=dict)
+    led: list[ServerID] = field(default_factory=list)  # servers that know a leader
+    # Servers that turned out to belong to a different cluster.
+    foreign: list[tuple[ServerID, ServerAddress]] = field(default_factory=list)
 
     def later_than(self, index: int) -> tuple[ServerID, tuple[ServerID, ...]] | None:
-        """Return who knows the latest voters, and those, if they are of a later entry than this."""
+        """Return the server with the newest configuration, and that configuration's voters.
+
+        Return None if no server reported a configuration newer than log index `index`.
+        """
         who = max(self.voters, key=lambda each: self.voters[each].since, default=None)
         if who is None or self.voters[who].since <= index:
             return None
@@ -37,9 +43,9 @@ class Heard:
 def ask_everybody(
     transport: Transport, own: RPCHeader, named: Iterable[tuple[ServerID, ServerAddress]]
 ) -> Heard:
-    """Ask one server after the other, at each of its addresses until it answers.
+    """Probe the servers one by one, trying each address until the server reports its voters.
 
-    The question is whether it would vote for a log without entries, which changes nothing.
+    The probe is a pre-vote request for an empty log, which changes no state. Blocks.
     """
     heard, asked = Heard(), {own.id}
     if not isinstance(transport, WithPreVote):
@@ -66,7 +72,7 @@ def ask_everybody(
 def describe_later(
     own: ServerID, address: ServerAddress, who: ServerID, voters: tuple[ServerID, ...]
 ) -> str:
-    """Return what to do about a server that has missed changes of the members."""
+    """Return advice for the operator of a server that has missed membership changes."""
     known = (
         f"The cluster has gone on: {who} knows later members, with the voters {', '.join(voters)}"
     )
