@@ -1,7 +1,8 @@
-"""The frozen formats and texts of `raft.shared` that every node needs.
+"""The frozen formats and names of `raft.shared` that every node needs.
 
-A node without the shared primitives has no `PartsFSM` to ask, but it may still lead servers that
-have them, and it must name what it lacks. These bytes are in released logs, so they never change.
+A node without the shared primitives has no `PartsFSM`, but it may still lead servers that have
+them, and it must be able to report which feature it is missing. These bytes appear in logs written
+by released versions, so they must never change.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ SHARED_NAME = "raft.shared"
 """The name of the shared primitives in error messages and in `stats()["fsm_versions"]`."""
 
 VERSION_ENTRY_DATA = b"\x00raft.shared 1\n\x81gversion"
-"""The data of an entry that raises versions: the mark of version 1, then `["version"]` in CBOR.
+"""The payload of a version upgrade entry: the version 1 prefix, then `["version"]` in CBOR.
 
-Release 0.0.3 takes it for an unknown command of the shared primitives, and halts.
+Release 0.0.3 treats it as an unknown command of the shared primitives, and halts.
 """
 
 _COMMAND_MARK = re.compile(rb"\0raft\.shared (\d{1,9})\n")

@@ -1,7 +1,7 @@
-"""Sentences that are part of a protocol, because another process recognizes them by their words.
+"""Message texts that are part of a protocol, because other processes match on their wording.
 
-Released servers and clients send and match exactly these texts, so they must never be reworded.
-New code should use a field or an error class instead of adding a text here.
+Released servers and clients send and match exactly these texts, so they must never be reworded. New
+code should use a field or an error class instead of adding a text here.
 """
 
 from __future__ import annotations
@@ -9,19 +9,20 @@ from __future__ import annotations
 import re
 
 LEADER_IS_KNOWN = "leader {} is known"
-"""Why a vote is rejected while the voter has a leader. `raft recover` must not go on then."""
+"""The vote rejection from a voter that has a leader. `raft recover` aborts when it sees this."""
 
 NOT_A_VOTER = "not a voter in the configuration"
-"""Why a vote is rejected if the candidate was removed or demoted. `explain` adds advice to it."""
+"""The vote rejection for a removed or demoted candidate. `explain` adds advice to it."""
 
 METHOD_NOT_OFFERED = "this endpoint does not offer"
-"""Starts the error for an unknown method. Clients then fall back to an older method."""
+"""The prefix of the error for an unknown method. Clients then fall back to an older method."""
 
 UNEXPECTED_COMMAND = "unexpected command"
-"""How hashicorp/raft rejects an RPC that it does not know, such as a pre-vote."""
+"""The error with which hashicorp/raft rejects an unknown RPC, such as a pre-vote."""
 
 VERSION_HELD_BACK = "{name}: version {used:d}, and {wanted} waits for {voters}"
-"""A clause of `stats()["versions"]`. The web page of any server reads the leader's."""
+"""The part of `stats()["versions"]` that lists voters blocking an upgrade; the web page parses it.
+"""
 
 
 def names_a_leader(rejection: str) -> bool:
@@ -35,6 +36,6 @@ def is_unknown_method(error: BaseException) -> bool:
 
 
 def voters_without(name: str, version: int, versions: str) -> str:
-    """Return the voters that hold a version back according to `stats()["versions"]`, or ""."""
+    """Return the voters that block an upgrade, parsed from `stats()["versions"]`, or "" if none."""
     found = re.search(rf"{re.escape(name)}: version \d+, and {version} waits for (.*)", versions)
     return found[1] if found else ""
