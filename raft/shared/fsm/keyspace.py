@@ -1,4 +1,8 @@
-"""What the shared parts hold, and the commands that change it."""
+"""The key-value store behind the shared primitives, and the commands that modify it.
+
+Keys are grouped into namespaces, called `part` in the code. Each dict, lock, queue or rate limit
+has a namespace. Expiry uses `LogClock`, so all servers expire a key at the same log entry.
+"""
 
 from __future__ import annotations
 
@@ -12,22 +16,24 @@ from raft.encoding.values import dump_value, load_value
 from raft.shared.fsm.watches import HELD, DictChange, History
 from raft.types import NO_TERM, Log
 
-_LONGEST_STEP = 15 * 10**9  # nanoseconds from one entry to the next; the leader adds one earlier
-_OVERHEAD = 200  # bytes that a key takes beside its text and value, about
-_FEW = 1000  # ends that are not worth looking through
+# Maximum nanoseconds that one entry can advance the log clock. While a timer is pending, the leader
+# appends entries more often than this.
+_LONGEST_STEP = 15 * 10**9
+_OVERHEAD = 200  # estimated bytes of memory per key, in addition to its name and value
+_FEW = 1000  # stale entries tolerated in the expiry heap before it is rebuilt
 
 
 class LogClock(NamedTuple):
-    """Time as the log tells it: the same on all servers, and never ahead of real time.
+    """A clock derived from log timestamps: identical on all servers, and never fast.
 
-    It goes on by the time between two entries of one leader, whatever its clock shows. The first
-    entry of another term adds nothing, because the clocks of two machines cannot be compared. So
-    what ends by this clock ends late, but never early.
+    The clock advances by the difference between the timestamps of consecutive entries of one term.
+    The first entry of a new term does not advance it, because the clocks of two leaders cannot be
+    compared. A TTL on this clock can therefore expire late, but never early.
     """
 
     now: int = 0  # nanoseconds
     term: int = NO_TERM
-    stamp: int = 0  # of the latest entry
+    stamp: int = 0  # the leader's timestamp on the last applied entry
 
     def after(self, log: Log) -> LogClock:
         step = log.appended_at - self.stamp if log.term == self.term else 0
@@ -35,41 +41,52 @@ class LogClock(NamedTuple):
 
 
 class Item(NamedTuple):
-    """What a key has."""
+    """The value and metadata stored under a key."""
 
-    value: bytes  # as `raft.encoding.values` encodes it; only commands that count look into it
+    # Encoded by `raft.encoding.values`. Only counters and rate limits decode it on the server.
+    value: bytes
     version: int
-    due: int = 0  # when it ends by the log's clock, or the time of its owner; 0 for never
-    owner: bytes = b""  # the session of a client, a NUL, and what that client calls the owner
-    tries: int = 0  # how often it was taken
+    due: int = 0  # log clock time at which the key or its lease expires; 0 means never
+    owner: bytes = b""  # the lease holder: client session, a NUL byte, and the client's owner id
+    tries: int = 0  # how many times the item has been leased
 
 
 NOTHING = Item(b"", 0)
 
 SetResult = tuple[Literal[True], int] | tuple[Literal[False], bytes, int, float | None]
-"""True and the new version; or False and the conflicting key's value, version and remaining TTL."""
+"""`(True, new version)`, or `(False, value, version, remaining TTL)` of the conflicting key."""
 
 AcquireResult = tuple[Literal[True], int, str, bytes, int] | tuple[Literal[False], int]
-"""True and the fencing token, key, value and number of tries; or False and the current version."""
+"""`(True, fencing token, key, value, tries)`, or `(False, current version)` if nothing is free."""
 
 
 class Items:
-    """Keys in parts, and what has changed of late. FSM thread only, but to look at `ends`."""
+    """All keys of the shared primitives, grouped by namespace, and their recent changes.
+
+    Owned by the FSM thread. Other threads may only read the first element of `ends`.
+    """
 
     def __init__(self, clock: LogClock, version: int) -> None:
         self.clock = clock
-        self.version = version  # of the latest command; it only rises
-        self.caller = b""  # the session that the command comes from
+        self.version = version  # version of the last applied command; never decreases
+        self.caller = b""  # client session that sent the command being applied
         self.parts: dict[str, dict[str, Item]] = {}
         self.bytes = 0
         self.history = History(version)
-        # What follows is made of the parts, so that no command has to look through them.
-        self.ends: list[tuple[int, int, str, str]] = []  # a heap; some have another end by now
+        # The remaining attributes are indexes, so that no command has to scan all keys.
+        # Heap of (expiry time, tiebreaker, namespace, key). An entry is stale if the key's expiry
+        # time has changed since the entry was pushed.
+        self.ends: list[tuple[int, int, str, str]] = []
         self._most_ends = _FEW
-        self._number = count()  # keys of early clients cannot be compared: in a heap this is first
-        self.held: defaultdict[bytes, dict[tuple[str, str], None]] = defaultdict(dict)  # by owner
-        self.free: dict[str, list[str]] = {}  # a heap of items that nobody has, some of the past
-        self.names: dict[str, list[str]] = {}  # in order, for parts that this server has listed
+        # Breaks ties in the expiry heap. Clients before 0.1.0 could send keys of types that cannot
+        # be compared with each other.
+        self._number = count()
+        # The leased (namespace, key) pairs, indexed both by client session and by owner id.
+        self.held: defaultdict[bytes, dict[tuple[str, str], None]] = defaultdict(dict)
+        # For each queue, a heap of the keys that are not leased. It may contain stale entries.
+        self.free: dict[str, list[str]] = {}
+        # The sorted keys of each namespace that a client has listed on this server.
+        self.names: dict[str, list[str]] = {}
 
     def expire_keys(self) -> None:
         """Expire each lock, queue lease and key whose deadline the log clock has reached.
@@ -89,9 +106,10 @@ class Items:
         return self.parts.get(part, {}).get(key, NOTHING)
 
     def row(self, part: str, key: str, late: float = 0.0) -> tuple[bytes, int, float | None]:
-        """Return what is told of a key: value, version, seconds left.
+        """Return a key's value, version, and remaining TTL in seconds (None if it has no TTL).
 
-        The log's clock is `late` while nobody writes. Commands must not look at that.
+        The log clock stands still between writes, so queries pass the seconds since the last
+        command as `late`. Commands must leave it at 0, because it differs between servers.
         """
         value, version, due, *_ = self.find(part, key)
         left = max(0.0, (due - self.clock.now) / 1e9 - late) if due else None
@@ -101,14 +119,20 @@ class Items:
         return 0 if ttl is None else self.clock.now + round(ttl * 1e9)
 
     def renew(self, part: str, key: str, value: bytes, due: int = 0) -> None:
-        """Give a key another value, and so another version, as the latest of its part."""
+        """Store a value under the current version, and make the key the newest in its namespace."""
         self.store(part, key, Item(value, self.version, due), "set", is_latest=True)
 
     def store(
         self, part: str, key: str, item: Item | None, why: str = "", *, is_latest: bool = False
     ) -> None:
-        """Have a key, or none, in place of what it was; tell of it if there is a reason."""
-        size = _size(part, key, item)  # first: it raises for what early clients send, and no key is
+        """Store `item` under a key, or delete the key if `item` is None, and update the indexes.
+
+        If `why` is not empty, watchers are notified of the change with that reason. `is_latest`
+        moves the key to the end of the eviction order.
+        """
+        # Compute the size before changing anything: it raises for the invalid keys that clients
+        # before 0.1.0 could send.
+        size = _size(part, key, item)
         items = self.parts.setdefault(part, {})
         old = items.get(key)
         self.bytes += size - _size(part, key, old)
@@ -138,15 +162,15 @@ class Items:
 
     def _expect(self, due: int, part: str, key: str) -> None:
         heapq.heappush(self.ends, (due, next(self._number), part, key))
-        if len(self.ends) > self._most_ends:  # most are of keys that live on, with other ends
+        if len(self.ends) > self._most_ends:  # rebuild the heap without its stale entries
             live = {(p, key): due for due, _, p, key in self.ends if self.find(p, key).due == due}
             ends = [(due, next(self._number), *at) for at, due in live.items()]
             heapq.heapify(ends)
-            self.ends = ends  # at once: other threads look at the first
+            self.ends = ends  # swap atomically, because other threads read the first entry
             self._most_ends = 2 * len(live) + _FEW
 
     def release(self, part: str, key: str, why: str = "deleted") -> None:
-        """End the time of a key: an item of a queue is for others then, and all else is gone."""
+        """Release or expire a key: a leased item returns to its queue, any other key is deleted."""
         found = self.find(part, key)
         if found.owner and found.value:
             self.store(part, key, found._replace(due=0, owner=b""), "set")
@@ -155,7 +179,7 @@ class Items:
         else:
             self.store(part, key, None, why)
 
-    # ---- the commands of `raft.shared.fsm.commands`; each is done whole, or not at all ----
+    # ---- commands (each is atomic; the records are in `raft.shared.fsm.commands`) ----
 
     def set_keys(
         self,
@@ -166,9 +190,10 @@ class Items:
         most: int | None,
         share: int,
     ) -> SetResult:
-        """Set all keys, or none if one has not the version that is wanted: 0 if it is absent.
+        """Set all keys, or none if `version` is given and any key has a different version.
 
-        If the part has more than `most` keys then, those that were set first go, at least `share`.
+        An absent key has version 0. If the namespace then holds more than `most` keys, evict the
+        least recently set keys, at least `share` of them.
         """
         for key in values:
             if version is not None and self.find(part, key).version != version:
@@ -181,7 +206,10 @@ class Items:
         return True, self.version
 
     def delete_keys(self, part: str, keys: list[str] | None, version: int | None) -> int:
-        """Delete these keys, or all; return how many there were."""
+        """Delete `keys`, or the whole namespace if None, and return the number of keys deleted.
+
+        If `version` is given, only keys with that version are deleted.
+        """
         there, count = self.parts.get(part, {}), 0
         for key in list(there) if keys is None else keys:
             if key in there and version in (None, there[key].version):
@@ -190,7 +218,7 @@ class Items:
         return count
 
     def set_ttl(self, part: str, key: str, version: int | None, ttl: float | None) -> bool:
-        """Give a key another end; False if it has not the version that is wanted."""
+        """Set a key's TTL. Return False if the key is absent or `version` does not match."""
         found = self.find(part, key)
         if found is NOTHING or version not in (None, found.version):
             return False
@@ -200,7 +228,10 @@ class Items:
     def increment(
         self, part: str, key: str, amount: int, ttl: float | None, must_exist: bool
     ) -> int | None:
-        """Add to a number, which keeps its end; return it. It begins at 0, unless it must exist."""
+        """Add `amount` to a counter and return the new value. An existing key keeps its TTL.
+
+        A missing counter starts at 0, unless `must_exist` is set, in which case None is returned.
+        """
         found = self.find(part, key)
         if found is NOTHING:
             if must_exist:
@@ -211,9 +242,10 @@ class Items:
         return number
 
     def acquire_lease(self, part: str, owner: bytes, ttl: float | None, most: int) -> AcquireResult:
-        """Give an owner the first key that nobody has, of a queue or of `most` places of a lock.
+        """Lease one of a lock's `most` slots to `owner`, or the next queue item if `most` is 0.
 
-        It is in its place meanwhile, and has another version, which is the owner's token.
+        The key stays in its namespace while it is leased. Its new version is the owner's fencing
+        token.
         """
         for key in map(str, range(most)) if most else self._next_free(part):
             found = self.find(part, key)
@@ -226,18 +258,19 @@ class Items:
         return False, self.version
 
     def names_in(self, part: str) -> list[str]:
-        """Return the keys of a part in order, and keep them so from now on."""
+        """Return the sorted keys of a namespace. The first call builds an index for later calls."""
         there = self.parts.get(part, {})
         if there and part not in self.names:
             self.names[part] = sorted([key for key in there if type(key) is str])
         return self.names.get(part, [])
 
     def _next_free(self, part: str) -> list[str]:
-        """Return the first item of a queue that nobody has, if there is one."""
+        """Return a list with the key of the queue's oldest unleased item, or an empty list."""
         there = self.parts.get(part)
         if there is None:
             return []
-        if part not in self.free:  # numbers rise, so this is a heap
+        # Queue keys are inserted in ascending order, so the list is already a valid heap.
+        if part not in self.free:
             self.free[part] = [key for key, item in there.items() if not item.owner]
         free = self.free[part]
         while free and (free[0] not in there or there[free[0]].owner):
@@ -245,25 +278,25 @@ class Items:
         return free[:1]
 
     def release_leases(self, owner: bytes, part: str | None) -> None:
-        """Free what an owner holds in a part; or in all, if it is a client that has ended."""
+        """Release an owner's leases in namespace `part`, or in all namespaces if it is None."""
         for at in list(self.held.get(owner, ())):
             if at[0] == part or (not part and at[0].startswith(HELD)):
                 self.release(*at)
 
     def raise_version(self, token: int) -> None:
-        """Go on above a token that was given out before a backup was restored (version 2)."""
+        """Raise the version above a fencing token that was issued before a backup was restored."""
         if type(token) is not int or token >= 1 << 62:
             raise ValueError(f"{token!r:.100} is not a token")
         self.version = max(self.version, token + 1)
 
     def advance_clock(self, passed: int, stamp: int) -> None:
-        """Move the clock as a test has moved its own with freezegun (version 4)."""
+        """Advance the log clock by `passed` nanoseconds that a test has skipped with freezegun."""
         if type(passed) is not int or type(stamp) is not int or not 0 <= passed < 1 << 63:
             raise ValueError("the arguments are not those of this command")
         self.clock = LogClock(self.clock.now + passed, self.clock.term, stamp)
 
     def enqueue(self, part: str, value: bytes) -> int:
-        """Add an item to a queue; return its number."""
+        """Append an item to a queue and return its sequence number."""
         key = f"{self.version:020d}"
         self.renew(part, key, value)
         if part in self.free:
@@ -273,9 +306,10 @@ class Items:
     def hit_moving_window(
         self, part: str, key: str, most: int, window: float, amount: int
     ) -> float:
-        """Take some of `most` hits in a window; else return the seconds until there are so many.
+        """Record `amount` hits against a limit of `most` hits per `window` seconds.
 
-        The value has the times of the hits. It ends a window after the last.
+        Return 0.0 if the hits are allowed. Otherwise record nothing, and return the seconds to
+        wait. The key stores the timestamp of every hit, and expires one window after the last hit.
         """
         now, length = self.clock.now, round(window * 1e9)
         found = self.find(part, key)
@@ -289,10 +323,11 @@ class Items:
     def hit_sliding_window(
         self, part: str, key: str, most: int, window: float, amount: int
     ) -> bool:
-        """Count hits without their times. The previous window is weighted by its overlap.
+        """Record hits against an approximate rate limit, and return True if they are allowed.
 
-        The value has the hits in the window before this one and in this one, and when this one
-        began. It ends two windows after that.
+        The key stores the counts of the previous and the current window, and the start of the
+        current window. The previous count is weighted by how much the sliding window still overlaps
+        it. The key expires two windows after the current one started.
         """
         now, length = self.clock.now, round(window * 1e9)
         found = self.find(part, key)
@@ -306,7 +341,7 @@ class Items:
 
 
 def _owners(item: Item | None) -> set[bytes]:
-    """Return the client that has an item, and what that calls its owner."""
+    """Return the client session and the owner id that hold an item's lease, if it is leased."""
     if item is None or not item.owner:
         return set()
     client, _, owner = item.owner.partition(b"\0")

@@ -1,7 +1,9 @@
-"""The state machine behind `raft.shared`.
+"""The replicated state machine behind `raft.shared`.
 
-The dicts, locks, counters and so on that users see are made of a few commands on keys. Commands and
-questions begin with `MARK`; what does not is for the user's own state machine, if there is one.
+Dicts, locks, counters and the other shared primitives are built from a small set of commands on
+keys. This module dispatches those commands and their queries, which it recognizes by a prefix such
+as `MARK`, and takes snapshots. Everything without such a prefix is passed on to the application's
+own state machine, if there is one.
 """
 
 from __future__ import annotations
@@ -46,28 +48,34 @@ from raft.shared.fsm.queries import KEY_QUERIES, RUN_QUERIES, Lookouts, Question
 from raft.shared.fsm.run_commands import ABSENT, SILENCE, Runs
 from raft.types import Log, LogType
 
-_MOST_BYTES = 1 << 30  # of all keys and values; all of it is in the memory of every server
-# How the commands of each version begin, behind the mark and the length of their list.
+# Size limit of the shared state. Every server holds the whole state in memory.
+_MOST_BYTES = 1 << 30
+# The CBOR-encoded wire names of each version. In an encoded command, the name follows the version
+# prefix and the one-byte array header.
 _NAMES = {mark: tuple(map(dump_value, names)) for mark, names in COMMANDS.items()}
 _HIT = dump_value("hit")
-_MOST_HITS = 1_000_000  # at once: each one takes memory on every server
-_WAKE = 10 * 10**9  # nanoseconds without an entry at most, while something can end
+_MOST_HITS = 1_000_000  # limit per rate-limit command, because every server stores each hit
+_WAKE = 10 * 10**9  # maximum nanoseconds between log entries while a timer is pending
 
 
 class SharedFullError(NotAppliedError):
-    """The shared parts have taken all the memory that they may: delete some keys."""
+    """The shared state has reached its size limit. Delete some keys to free space."""
 
     is_answer = True
 
 
 class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
-    """Applies commands to the parts; see the module. FSM thread, unless a contract says else."""
+    """The state machine of the shared primitives, wrapping the application's FSM if there is one.
+
+    Methods run on the FSM thread, except where a base class allows calls from any thread.
+    """
 
     newest = len(COMMANDS)
 
     def __init__(self, fsm: FSM | None = None) -> None:
         self.fsm = _Nobody() if fsm is None else fsm
-        # What the user's own state machine can do shows by the same methods.
+        # The node detects optional features by their methods, so expose only the optional methods
+        # that the wrapped FSM supports.
         if isinstance(self.fsm, BatchingFSM):
             self._batching = self.fsm
             self.apply_batch = self._apply_batch
@@ -77,7 +85,7 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             self._comparable = self.fsm
             self.digest = self._digest
         self._begin(Items(LogClock(), 0))
-        self._marks: tuple[bytes, ...] = (MARK,)  # of the versions that are in use
+        self._marks: tuple[bytes, ...] = (MARK,)  # command prefixes of the enabled versions
 
     def _begin(self, items: Items) -> None:
         self.items, self.runs = items, Runs(items)
@@ -85,9 +93,15 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         self._questions = Questions(items, self.runs.register)
 
     def apply(self, log: Log) -> Any:
-        """Apply a command: first what is due ends, on all servers at the same entry."""
+        """Apply a log entry, or pass it to the application's FSM if it is not a shared command.
+
+        Expired keys and timers are processed before each shared command, so that they expire at the
+        same log entry on every server.
+        """
         if not log.data.startswith(self._marks):
-            return self.fsm.apply(log)  # as on a server that knows no later version
+            # Commands of a version that is not enabled yet also take this path, as they do on older
+            # servers.
+            return self.fsm.apply(log)
         items = self.items
         items.clock = items.clock.after(log)
         self._questions.applied_at = THREADS.elapsed()
@@ -108,7 +122,7 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
                 command.apply_to_workers(self.runs)
             return result
         finally:
-            self._end_what_is_due()  # it may be for no time at all
+            self._end_what_is_due()  # the command may have set a TTL or delay of zero
             self.lookouts.tell()
             items.history.tell(items.version)
 
@@ -120,9 +134,10 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         return self.items.bytes + self.runs.register.bytes
 
     def _apply_batch(self, logs: Sequence[Log]) -> list[Any]:
-        """Have the user's own state machine apply its commands in batches.
+        """Apply a batch, passing consecutive application commands to the wrapped FSM together.
 
-        It gets configurations as where commands come one by one: early releases did only that.
+        Configuration entries go to `store_configuration` instead of `apply_batch`. Releases before
+        0.1.0 applied entries one at a time, and delivered configurations only that way.
         """
         answers: list[Any] = []
         for is_own, some in groupby(logs, self._is_own):
@@ -144,11 +159,14 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             return None
         try:
             return self.apply(log)
-        except Exception as error:  # noqa: BLE001 - the answer, as where commands come one by one
+        except Exception as error:  # noqa: BLE001 - becomes the result, as without batching
             return Raised(error)
 
     def _digest(self) -> bytes:
-        """Return the own state machine's, and how far the parts are: equal on all servers."""
+        """Return a value for detecting divergence between servers.
+
+        It consists of the wrapped FSM's digest, and the version and size of the shared state.
+        """
         parts = b"%d %d" % (self.items.version, self._bytes()) if self.is_used() else b""
         return b"".join((self._comparable.digest(), parts))
 
@@ -173,7 +191,11 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         return self.items.version and self.items.version + entries
 
     def behind_restore(self, token: int, now: int) -> bytes:
-        """Return any command unless a clock was ahead: tokens rise with the time of entries."""
+        """Return the command that keeps fencing tokens above `token` after a restore.
+
+        Tokens follow the timestamps of log entries, so a no-op is enough unless `token` was issued
+        by a leader whose clock was ahead.
+        """
         if not token:
             return b""
         return _TICK if token < now // 1000 else encode(RaiseVersion(token))
@@ -182,19 +204,28 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         return encode(AdvanceClock(elapsed_ns=passed, timestamp_ns=stamp))
 
     def wake(self) -> Wake | None:
-        """Have the log go on also while nobody writes, so that what is due ends; any thread."""
-        ends = [*self.items.ends[:1], self.runs.register.timers.first()]  # in one step each
+        """Return when the leader should append a no-op, or None if nothing can expire.
+
+        The log clock advances only when an entry is applied. Without the no-op, an idle cluster
+        would never expire a lock or fire a timer. Thread-safe.
+        """
+        # Each heap is read with one atomic slice, because the FSM thread may be modifying it.
+        ends = [*self.items.ends[:1], self.runs.register.timers.first()]
         due, clock = min([end[0] for end in ends if end], default=None), self.items.clock
         if due is None:
             return None
         return Wake(clock.term, clock.stamp + min(due - clock.now, _WAKE), _TICK)
 
     def farewell(self, session: bytes) -> bytes:
-        """Free what a client has held whose process has ended."""
+        """Return the command that releases all leases of a client whose process has exited."""
         return encode(ReleaseLeases(session))
 
     def absence(self, who: bytes) -> bytes:
-        """Have the leases of workers end as soon as they may. Version 1 does nothing at this."""
+        """Return the command that shortens the leases of workers that may have died.
+
+        Returns `b""` if no lease can be shortened. The command is a no-op on a version 1 server, so
+        it is safe to append to any log.
+        """
         is_needed = any(each.due > each.heard + SILENCE for each in self.runs.workers_of(who))
         return encode(ReleaseLeases(who, ABSENT)) if is_needed else b""
 
@@ -202,7 +233,7 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         return self.lookouts.functions()
 
     def query(self, question: bytes) -> Any:
-        """Answer a question; a `watch` perhaps later."""
+        """Execute a read-only query. A long poll, such as a watch, may return a future."""
         if not question.startswith(MARK):
             if is_queryable(self.fsm):
                 return self.fsm.query(question)
@@ -215,9 +246,9 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         return KEY_QUERIES[name](self._questions, *arguments)
 
     def snapshot(self) -> FSMSnapshot:
-        """Return a view of the parts, then of the user's own state machine."""
+        """Return a snapshot of the shared state, followed by that of the application's FSM."""
         if not self.is_used():
-            return take_view(self.fsm)  # which a program without the parts can restore
+            return take_view(self.fsm)  # an application without `raft.shared` can restore this
         parts = [(part, list(it), list(it.values())) for part, it in self.items.parts.items()]
         head, runs = [*self.items.clock, self.items.version], self.runs.register.rows()
 
@@ -231,15 +262,20 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         return SnapshotWithRows(MARK, rows, take_view(self.fsm))
 
     def restore(self, reader: BinaryIO) -> None:
-        """Restore the parts, and then the user's own state machine."""
+        """Restore the shared state and then the application's FSM from a snapshot."""
         self.fsm.restore(self.restore_parts(reader))
 
     def restore_parts(self, reader: BinaryIO) -> BinaryIO:
-        """Restore the parts, if the snapshot has any; return what has the rest."""
+        """Restore the shared state, and return a reader for the rest of the snapshot.
+
+        If the snapshot contains no shared state, the state is reset to empty.
+        """
         rows: Iterator[Any] = iter([[*LogClock(), 0]])
         begin = reader.read(len(MARK))
         if begin == MARK:
-            rows = read_rows(reader, load_value)  # early releases took keys of any length
+            # Decode without a size limit, because releases before 0.1.0 accepted keys of any
+            # length.
+            rows = read_rows(reader, load_value)
         else:
             reader = io.BufferedReader(Rejoined(begin, reader))
         *clock, version = next(rows)
@@ -255,17 +291,17 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
 
 def _hits_in(command: bytes) -> int:
-    """Return for how many hits a command `hit` would keep times."""
+    """Return how many timestamps an encoded `HitMovingWindow` command could store."""
     try:
         _, *fields = load_value(command[len(MARK) :])
         hit = HitMovingWindow(*fields)
         return int(hit.amount) if hit.amount <= hit.limit else 0
     except (RaftError, TypeError, ValueError, ArithmeticError):
-        return 0  # the state machine answers it by an error
+        return 0  # applying the malformed command returns an error to the client
 
 
 class _Nobody:
-    """In place of a state machine beside the parts."""
+    """Placeholder for the application's FSM when only the shared primitives are used."""
 
     def apply(self, _: Log) -> None:
         raise ValueError("the command is not of raft.shared, and there is no other state machine")
@@ -274,14 +310,15 @@ class _Nobody:
         return b""
 
     def digest(self) -> bytes:
-        return b""  # so that the parts are compared
+        return b""  # Having a digest method enables divergence checks of the shared state.
 
     def restore(self, reader: BinaryIO) -> None:
-        if reader.read(1):  # it would be lost
+        if reader.read(1):  # ignoring the application's data would silently lose it
             raise SnapshotError(
                 "the snapshot has the state of another state machine beside the shared parts: give"
                 " that to SharedMachine(...)"
             )
 
 
-_TICK = encode(DeleteKeys("", [], None))  # does nothing more than to end what is due
+# A no-op command. Applying it only advances the log clock and processes expirations.
+_TICK = encode(DeleteKeys("", [], None))

@@ -1,7 +1,7 @@
-"""Read-only queries of `raft.shared`, and the long polls that wait for a run or a result.
+"""Read-only queries of `raft.shared`, including the long polls for runs and their results.
 
-Queries do not go through the log, so everything here is local to one server. The tables at the end
-map each query's name on the wire to the method that handles it.
+Queries do not go through the log, so all state in this module is local to one server. The tables at
+the end map each query's wire name to the method that handles it.
 """
 
 from __future__ import annotations
@@ -25,30 +25,31 @@ _MOST_LISTED = 10_000
 
 
 class Questions:
-    """FSM thread only."""
+    """Handlers for queries about keys, leases and workers. Used only on the FSM thread."""
 
     def __init__(self, items: Items, register: Register) -> None:
         self.items = items
         self._register = register
-        self.applied_at = THREADS.elapsed()  # the latest command
+        self.applied_at = THREADS.elapsed()  # local monotonic time of the last applied command
 
     def get(self, part: str, keys: list[str]) -> dict[str, list[Any]]:
-        """Return keys that are there, each with value, version, and about the seconds left."""
+        """Return the value, version and approximate remaining TTL of each key that exists."""
         there, late = self.items.parts.get(part, {}), THREADS.elapsed() - self.applied_at
         return {key: list(self.items.row(part, key, late)) for key in keys if key in there}
 
     def page(self, part: str, prefix: str, after: str, most: int) -> dict[str, list[Any]]:
-        """Return keys that begin so and come after one, in order."""
+        """Return up to `most` entries, in key order, that match `prefix` and sort after `after`."""
         names = self.items.names_in(part)
         first = max(bisect_left(names, prefix), bisect_right(names, after) if after else 0)
         found = takewhile(lambda key: key.startswith(prefix), names[first : first + most])
         return self.get(part, list(found))
 
     def watch(self, part: str, prefix: str, since: int) -> Any:
-        """Return the changes after a version, or later the next ones, or the whole state.
+        """Return the changes after version `since`, or a future if there are none yet.
 
-        Who asks must do so with a read barrier: this server may be about to replay its log. Then a
-        version that is yet to come is of a past that a restored backup has ended.
+        If the history no longer covers `since`, return the full state instead. The caller must use
+        a read barrier, because this server may still have to replay its log. After the barrier, a
+        `since` above the current version can only predate the restore of a backup.
         """
         version = self.items.version
         changes = self.items.history.after(since, part, prefix) if since <= version else None
@@ -66,7 +67,10 @@ class Questions:
         return len(self.items.parts.get(part, ()))
 
     def owners(self, after: list[str], most: int) -> list[list[Any]]:
-        """Return who has what: part, key, client, owner, token, seconds left, tries."""
+        """Return up to `most` leases, starting after the `[namespace, key]` cursor `after`.
+
+        Each row is: namespace, key, client session, owner id, fencing token, remaining TTL, tries.
+        """
         late, rows = THREADS.elapsed() - self.applied_at, []
         owned = {at for there in self.items.held.values() for at in there if list(at) > after}
         for part, key in heapq.nsmallest(most, owned):
@@ -76,19 +80,19 @@ class Questions:
         return rows
 
     def queues(self, parts: list[str]) -> dict[str, list[Any]]:
-        """Return for each queue that has items how many are taken, and the oldest one's key."""
+        """Return the number of leased items and the oldest key of each non-empty queue."""
         owned = {at for there in self.items.held.values() for at in there}
         taken, known = Counter(part for part, _ in owned), self.items.parts
         return {part: [taken[part], next(iter(known[part]))] for part in parts if part in known}
 
     def dues(self, numbers: list[int]) -> list[float | None]:
-        """Return about the seconds until each run goes on or is forgotten, None for never."""
+        """Return the approximate seconds until each run wakes or is deleted; None if never."""
         late, now = THREADS.elapsed() - self.applied_at, self.items.clock.now
         runs = map(self._register.runs.get, numbers)
         return [max(0.0, (run.due - now) / 1e9 - late) if run and run.due else None for run in runs]
 
     def workers(self, function: str) -> list[list[Any]]:
-        """Return the workers of a function: who that is, its `most`, and the runs that it has."""
+        """Return the description, concurrency limit and run count of each worker of a function."""
         return [
             [each.about, each.functions[function], len(self._register.taken.get(each.number, ()))]
             for each in self._register.workers.values()
@@ -97,19 +101,25 @@ class Questions:
 
 
 class Lookouts:
-    """FSM thread only, unless a method says else."""
+    """Handlers for queries about runs, including the long polls of workers and result readers.
+
+    Used only on the FSM thread, except where a method says otherwise.
+    """
 
     def __init__(self, runs: Runs, history: History) -> None:
         self._runs = runs
         self._register = runs.register
         self._history = history
-        self._idle: dict[Future[Any], int] = {}  # with their workers
-        self._readers: dict[int, list[Future[Any]]] = {}  # of results, by run
+        self._idle: dict[Future[Any], int] = {}  # maps each pending long poll to its worker number
+        self._readers: dict[int, list[Future[Any]]] = {}  # long polls for a result, by run number
 
-    # ---- those who wait ----
+    # ---- long polls ----
 
     def look(self, worker: int) -> Any:
-        """Answer as soon as there is a run for a worker, or the worker is not known any more."""
+        """Long-poll until a run is ready for a worker, or the worker is no longer registered.
+
+        Return True if that is already the case, and otherwise a future that completes with True.
+        """
         known = self._register.workers.get(worker)
         if known is None or self._register.first(known.functions):
             return True
@@ -119,12 +129,12 @@ class Lookouts:
         return future
 
     def result(self, number: int) -> bytes | None:
-        """Return the result of a run; None if it goes on, and nothing if it is not known."""
+        """Return a run's encoded result: None if it is unfinished, `b""` if it is unknown."""
         run = self._register.runs.get(number)
         return b"" if run is None else run.result if run.state in ENDED else None
 
     def end(self, number: int) -> Any:
-        """Answer as `result` does, as soon as the run has ended."""
+        """Long-poll for a run's result. Return a future if the run has not ended yet."""
         if (result := self.result(number)) is not None:
             return result
         future: Future[Any] = Future()
@@ -133,7 +143,10 @@ class Lookouts:
         return future
 
     def tell(self) -> None:
-        """Answer those who wait for what a command has done: as many workers as may get a run."""
+        """Complete the long polls that the last command has satisfied.
+
+        Wake at most one idle worker for each run that may have become available.
+        """
         runs = self._runs
         while runs.ended:
             run = runs.ended.pop()
@@ -150,19 +163,22 @@ class Lookouts:
         runs.openings = 0
 
     def dismiss(self) -> None:
-        """Have all who wait ask again: the state is another one now."""
+        """Fail all long polls after a snapshot restore, so that their clients poll again."""
         for future in [*self._idle, *(each for some in self._readers.values() for each in some)]:
             future.fail(TimeoutError("the state is another one now"))
 
-    # ---- for people ----
+    # ---- inspection ----
 
     def run(self, number: int) -> list[Any] | None:
-        """Return a run, None if it is not known."""
+        """Return the fields of a run's record, or None if the run is unknown."""
         run = self._register.runs.get(number)
         return None if run is None else copy_of(run)
 
     def runs(self, function: str, state: str, most: int) -> list[list[Any]]:
-        """Return the runs that changed their state last, without their data."""
+        """Return up to `most` runs, latest state change first, without arguments or results.
+
+        An empty `function` or `state` matches all runs.
+        """
         most, known = min(most, _MOST_LISTED), self._register.runs
         found = [
             known[number]
@@ -174,9 +190,10 @@ class Lookouts:
         return [_in_short(run) for run in heapq.nlargest(most, found, lambda run: run.version)]
 
     def functions(self) -> dict[str, dict[str, Any]]:
-        """Return for each function its runs by state, workers, and since when a run is ready.
+        """Return statistics for each durable function. Can be called from any thread.
 
-        Any thread may ask.
+        The statistics are the number of runs in each state, the number of workers, event counts,
+        and the time since which the oldest ready run has been waiting.
         """
         workers = Counter[str]()
         for worker in list(self._register.workers.values()):
@@ -201,7 +218,8 @@ def _in_short(run: RunRecord) -> list[Any]:
     )
 
 
-# Released clients send these names and positional arguments, so neither may change.
+# Released clients send these wire names with positional arguments, so neither the names nor the
+# order of the arguments may change.
 KEY_QUERIES: dict[str, Callable[..., Any]] = {
     "get": Questions.get,
     "list": Questions.page,

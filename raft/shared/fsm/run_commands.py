@@ -1,7 +1,7 @@
-"""Applies the commands of durable functions (version 3), whose records are in `commands.py`.
+"""Applies the log commands of durable functions, whose records are defined in `commands.py`.
 
-Times are whole nanoseconds of the log's clock. All numbers in this file decide what a command does,
-so they belong to the version, and never change.
+Times are integer nanoseconds on the log clock. Every constant in this module affects the outcome of
+commands. The constants are therefore part of version 3 of the command set, and must never change.
 """
 
 from __future__ import annotations
@@ -24,35 +24,45 @@ from raft.shared.fsm.run_store import (
 )
 
 SILENCE = 2 * 10**9
-"""After a `ClaimRun` or `RecordStep`, the run stays with a live worker for at least this long."""
-MOST_STEPS = 1000  # of a run; and so many answers
-MOST_BYTES = 8 << 20  # of a run
-IDS = "runs/"  # the parts in which ids are keys; a key's version is the number of its run
-OF_RUN = "run "  # begins the name of the answer that has the result of another run
-ABSENT = IDS  # the part that `ReleaseLeases` names for workers that may have ended
+"""Nanoseconds for which a live worker is sure to keep a run after `ClaimRun` or `RecordStep`."""
+MOST_STEPS = 1000  # limit on the steps of one run, and separately on its signals
+MOST_BYTES = 8 << 20  # size limit of one run, including its steps and signals
+# Prefix of the namespaces that store run ids as keys. A key's version is its run's number.
+IDS = "runs/"
+OF_RUN = "run "  # prefix of the signal name that delivers another run's result
+# Passed as the namespace of `ReleaseLeases` to mean that the owner's workers may have died.
+ABSENT = IDS
 
-_MOST_ENDED = 10_000  # of each function: so many that are done, and so many that have failed
-_SCHEDULES = "schedules/"  # keys have the latest due time, and the run that is to serve it
-_WRONG = 300 * 10**9  # a due time that lies further ahead was noted by a wrong clock
+_MOST_ENDED = 10_000  # finished runs retained per function, counted separately for done and failed
+# Prefix of the namespaces that store each schedule's last scheduled time and the run for it.
+_SCHEDULES = "schedules/"
+# A stored schedule time more than this many nanoseconds in the future came from a leader with a
+# wrong clock, and is ignored.
+_WRONG = 300 * 10**9
 
 
 def check_arguments(types: tuple[Any, ...], arguments: Sequence[Any]) -> None:
-    """Raise for what no client of this library sends, before anything has changed."""
+    """Raise `ValueError` unless the arguments match `types` and all integers fit in 62 bits.
+
+    Commands call this before they change any state, so that a malformed command has no effect.
+    """
     is_fit = len(types) == len(arguments) and all(map(isinstance, arguments, types))
     if not is_fit or any(isinstance(each, int) and abs(each) >> 62 for each in arguments):
         raise ValueError("the arguments are not those of this command")
 
 
 class Runs:
-    """Applies the commands. Each is done whole, or not at all. FSM thread only."""
+    """Applies the commands of durable functions, each atomically. Used only on the FSM thread."""
 
     def __init__(self, items: Items) -> None:
-        self._items = items  # has the clock, the version, the caller, and the ids
+        self._items = items  # provides the log clock, version and caller, and stores run ids
         self.register = Register()
-        self.openings = 0  # how often an idle worker may have got something to do
-        self.ended: list[RunRecord] = []  # these two are taken by whoever tells those who wait
+        # `Lookouts.tell` consumes the next two attributes after each command, to complete long
+        # polls. This one counts the events that may have made a run available to an idle worker.
+        self.openings = 0
+        self.ended: list[RunRecord] = []  # runs that the current command has finished
 
-    # ---- from outside ----
+    # ---- commands from clients ----
 
     def start_run(
         self,
@@ -65,7 +75,11 @@ class Runs:
         remember: int,
         parent: int,
     ) -> int:
-        """Return the number of a new run, or of the one with this id; 0 if that is another call."""
+        """Create a run and return its number.
+
+        `key` is an idempotency key. If it is already in use, return the existing run's number when
+        `digest` matches, and 0 when the arguments differ.
+        """
         items = self._items
         if (known := items.find(IDS + function, key)) is not NOTHING:
             return known.version if known.value == digest else 0
@@ -80,10 +94,11 @@ class Runs:
     def start_scheduled_run(
         self, function: str, schedule: str, key: str, data: bytes, moment: int
     ) -> int:
-        """Start the run of a due time, once; return for how long that time is yet to come.
+        """Start the run for the scheduled time `moment`, unless it has already been started.
 
-        The leader's clock decides. A schedule that is new begins with its next due time, and a run
-        that has not begun yet serves the later ones, too.
+        Return the nanoseconds remaining if the leader's clock has not reached `moment`, else 0. A
+        new schedule only records the time, so its first run is at the next scheduled time. No run
+        is started while the schedule's previous run is still waiting for its first worker.
         """
         items, part = self._items, _SCHEDULES + function
         if moment > items.clock.stamp:
@@ -99,7 +114,11 @@ class Runs:
         return 0
 
     def signal_run(self, number: int, name: str, value: bytes) -> bool:
-        """Give a run an answer; False if it has ended, has one of this name, or has no room."""
+        """Deliver a named signal to a run, and wake the run if it is waiting for that signal.
+
+        Return False if the run is unknown or has ended, already has a signal with this name, or has
+        reached its limits. A signal that the run is waiting for is exempt from the limits.
+        """
         run = self.register.runs.get(number)
         if run is None or run.state in ENDED or name in run.answers:
             return False
@@ -113,7 +132,7 @@ class Runs:
         return True
 
     def cancel_run(self, number: int, result: bytes, error: str, keep: int) -> bool:
-        """End a run. Its worker hears of that when its step has ended."""
+        """Mark a run as failed. Its worker finds out when it tries to record the current step."""
         run = self.register.runs.get(number)
         if run is None or run.state in ENDED:
             return False
@@ -121,7 +140,10 @@ class Runs:
         return True
 
     def retry_run(self, number: int, after: int | None) -> bool:
-        """Have a run go on now, after so many steps, unless it executes, sleeps or is done."""
+        """Make a run ready immediately, keeping its first `after` steps (all if None).
+
+        Return False if the run is unknown, running, done, sleeping or waiting for a signal.
+        """
         run = self.register.runs.get(number)
         if run is None or run.state in (RUNNING, DONE) or run.awaits or run.alarm:
             return False
@@ -133,11 +155,11 @@ class Runs:
         return True
 
     def _is_outdated(self, name: str, value: bytes) -> bool:
-        """Tell whether an answer is the result of a run that was repeated since."""
+        """Return True if a signal holds the result of another run that has since been retried."""
         other = self.register.runs.get(_run_in(name))
         return other is not None and (other.state not in ENDED or other.result != value)
 
-    # ---- from workers ----
+    # ---- commands from workers ----
 
     def renew_worker(
         self,
@@ -148,11 +170,15 @@ class Runs:
         home: int,
         has: list[int],
     ) -> None:
-        """Say what a worker can do, that it lives, and which runs it has.
+        """Register a worker or renew its lease.
 
-        Others that it was given go back: the answer was lost, or a backup has been restored. In the
-        process of a node a worker has a `home`, which is another one after each start. Nobody sees
-        such a process end, so the next one says that the workers before it are absent.
+        `has` lists the runs that the worker is executing. Any other run assigned to the worker
+        becomes ready again after `SILENCE`: the response to its claim was lost, or a backup was
+        restored.
+
+        `home` identifies the node's process if the worker is embedded in it, and changes with each
+        restart. Nothing observes the exit of an embedded worker, so its successor shortens the
+        leases of the workers from the node's earlier processes.
         """
         for pair in functions.items():
             check_arguments((str, int), list(pair))
@@ -169,7 +195,10 @@ class Runs:
                 self._move(run, READY)
 
     def claim_run(self, number: int) -> list[Any] | bool:
-        """Give a worker its next run. Return True if none is ready, False if it is unknown."""
+        """Assign the next ready run to a worker, and return the fields of the run's record.
+
+        Return True if no run is ready, and False if the worker is not registered.
+        """
         worker = self.register.workers.get(number)
         if worker is None:
             return False
@@ -191,9 +220,10 @@ class Runs:
         return copy_of(self.register.runs[run.number])
 
     def record_step(self, number: int, token: int, position: int, name: str, value: bytes) -> bool:
-        """Record a step behind so many others; tell whether the run is still this worker's.
+        """Record the result of step `position`, and renew the worker's lease.
 
-        Without a name it only tells that.
+        A step that is already recorded is left unchanged. An empty `name` only renews the lease.
+        Return False if `token` is stale, which means that the worker has lost the run.
         """
         run = self._held(number, token)
         if run is None:
@@ -217,7 +247,7 @@ class Runs:
         result: bytes,
         error: str,
     ) -> bool:
-        """Take what has become of a run; False if it is not this worker's any more."""
+        """Record the outcome of an attempt. Return False if the worker no longer owns the run."""
         has_end = delay is not None or state == READY or (state == WAITING and bool(awaits))
         if state not in (READY, WAITING, DONE, FAILED) or not has_end:
             raise ValueError("this is no report of a run")
@@ -235,7 +265,7 @@ class Runs:
         return True
 
     def _wait(self, run: RunRecord, delay: int | None, awaits: str, alarm: str) -> None:
-        if awaits and awaits in run.answers:  # it has come meanwhile
+        if awaits and awaits in run.answers:  # the signal arrived while the run was executing
             self._move(run, READY)
             return
         self._move(run, WAITING, delay, awaits=awaits, alarm=alarm)
@@ -247,15 +277,20 @@ class Runs:
             self.signal_run(run.number, awaits, other.result if other else b"")
 
     def remove_worker(self, number: int) -> None:
-        """Give the runs of a worker to others."""
+        """Unregister a worker, and make its runs ready for other workers."""
         if self.register.workers.pop(number, None) is not None:
             self.register.timers.drop(number)
-            self.openings += 1  # it may have been told of a run, and not have taken it
+            # Wake another worker, in case this one was woken for a run that it never claimed.
+            self.openings += 1
             for each in sorted(self.register.taken.get(number, ())):
                 self._move(self.register.runs[each], READY)
 
     def release_workers(self, owner: object, part: object) -> None:
-        """Follow `Items.release_leases`: a client has ended, or a client or a host may have."""
+        """Apply a `ReleaseLeases` command to the workers of a client session or a server.
+
+        Without `part`, the client has exited and its workers are removed. If `part` is `ABSENT`,
+        the workers may still be alive, so their leases are only shortened.
+        """
         for worker in self.workers_of(owner) if isinstance(owner, bytes) else ():
             if not part:
                 self.remove_worker(worker.number)
@@ -266,14 +301,14 @@ class Runs:
         self.register.put_worker(worker._replace(due=worker.heard + SILENCE))
 
     def workers_of(self, owner: bytes) -> list[WorkerRecord]:
-        """Return the workers of a session, or of all sessions of a server; any thread."""
+        """Return the workers of one client session, or of all sessions on a server. Thread-safe."""
         workers = list(self.register.workers.values())
         return [each for each in workers if (each.session + b"/").startswith(owner + b"/")]
 
-    # ---- time ----
+    # ---- timers ----
 
     def fire_timers(self) -> None:
-        """Wake runs, forget ended ones, and give up workers."""
+        """Process expired timers: wake waiting runs, delete finished runs, remove dead workers."""
         register = self.register
         while (first := register.timers.first()) and first[0] <= self._items.clock.now:
             run = register.runs.get(first[1])
@@ -285,7 +320,7 @@ class Runs:
                 slept = [(run.alarm, self._items.version, b"")] if run.alarm else []
                 self._move(run, READY, steps=(*run.steps, *slept))
 
-    # ---- for all of them ----
+    # ---- helpers ----
 
     def _held(self, number: int, token: int) -> RunRecord | None:
         run = self.register.runs.get(number)
@@ -299,7 +334,7 @@ class Runs:
         self.register.lines[run.function].events[event] += 1
 
     def _move(self, run: RunRecord, state: str, delay: int | None = None, **fields: Any) -> None:
-        """Give a run another state. Whoever had it can record nothing any more."""
+        """Move a run to a new state. This invalidates the token of the worker that owned it."""
         items = self._items
         due = 0 if delay is None else max(1, items.clock.now + delay)
         anew: Mapping[str, Any] = {"worker": 0, "awaits": "", "alarm": "", **fields}
@@ -326,11 +361,15 @@ class Runs:
 
 
 def copy_of(run: RunRecord) -> list[Any]:
-    """Return a run as an answer: a caller in this process must not get what the state has."""
+    """Return a run's fields as a list that shares no mutable state with the stored record.
+
+    A caller in the same process receives the list itself, and could otherwise modify replicated
+    state.
+    """
     return [*run[:-1], dict(run.answers)]
 
 
 def _run_in(answer: str) -> int:
-    """Return the run whose result an answer of this name has, 0 if it is another answer."""
+    """Return the number of the run whose result a signal name refers to, or 0 for other signals."""
     digits = answer.removeprefix(OF_RUN)
     return int(digits) if digits != answer and digits.isdecimal() and len(digits) < 20 else 0

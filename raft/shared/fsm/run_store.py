@@ -1,4 +1,4 @@
-"""What the state machine holds of durable functions: runs, workers, and how to find them."""
+"""The replicated state of durable functions: run and worker records, and their indexes."""
 
 from __future__ import annotations
 
@@ -13,40 +13,43 @@ from raft.encoding.values import dump_value, load_value
 READY, RUNNING, WAITING, DONE, FAILED = STATES = "ready", "running", "waiting", "done", "failed"
 ENDED = DONE, FAILED
 
-_OVERHEAD = 1000  # bytes that a run takes beside its data, about
-_OF_STEP = 200  # the same for a step, or an answer
-_FEW = 100  # entries of the past that are not worth looking through
+_OVERHEAD = 1000  # estimated bytes of memory per run, in addition to its data
+_OF_STEP = 200  # estimated bytes of memory per step or signal, in addition to its data
+_FEW = 100  # stale entries tolerated in a heap before it is rebuilt
 
 
 class RunRecord(NamedTuple):
-    """One call of a function. Versions are microseconds since 1970, by the leader's clock."""
+    """The stored state of a run, which is one call of a durable function.
 
-    number: int  # the version of its start
+    Versions double as timestamps: they are microseconds since the epoch on the leader's clock.
+    """
+
+    number: int  # version of the command that started the run
     function: str
     id: str
-    data: bytes  # its arguments
+    data: bytes  # the encoded arguments
     priority: int
-    remember: int  # nanoseconds for which its id is known after its end
+    remember: int  # nanoseconds for which the id is retained after the run has ended
     state: str = READY
-    version: int = 0  # of the entry that gave it this state: the token of its worker
-    due: int = 0  # when it goes on, or is forgotten, by the log's clock; 0 for never
+    version: int = 0  # version of the last state change, which is the worker's fencing token
+    due: int = 0  # log clock time at which the run wakes or is deleted; 0 means never
     worker: int = 0
-    by: str = ""  # its latest worker, for people
-    began: int = 0  # the version at which its first worker took it
-    taken: int = 0  # and its latest
-    heard: int = 0  # when that worker last asked about it, by the log's clock
-    tries: int = 0  # of the step that it is at
-    offers: int = 0  # the same, with the workers that gave it back untried
-    awaits: str = ""  # the answer that wakes it
-    alarm: str = ""  # the step that is recorded if its time wakes it
-    result: bytes = b""  # what it has returned or raised
-    error: str = ""  # the latest, for people
-    listeners: tuple[int, ...] = ()  # runs that get its result as an answer
-    steps: tuple[tuple[str, int, bytes], ...] = ()  # name, version and result of each
-    answers: Mapping[str, bytes] = {}  # never changed in place
+    by: str = ""  # description of the most recent worker, for display
+    began: int = 0  # version at which a worker first claimed the run
+    taken: int = 0  # version at which a worker last claimed the run
+    heard: int = 0  # log clock time at which the worker last confirmed that it owns the run
+    tries: int = 0  # attempts at the current step
+    offers: int = 0  # like `tries`, but includes claims that a worker returned without trying
+    awaits: str = ""  # name of the signal that wakes the run
+    alarm: str = ""  # name of the step to record if the timer wakes the run
+    result: bytes = b""  # the encoded return value or exception
+    error: str = ""  # text of the most recent error, for display
+    listeners: tuple[int, ...] = ()  # runs to signal with this run's result
+    steps: tuple[tuple[str, int, bytes], ...] = ()  # name, version and result of each step
+    answers: Mapping[str, bytes] = {}  # received signals by name; never modified in place
 
     def weight(self) -> int:
-        """Return the bytes that it takes, about."""
+        """Return the run's estimated memory use in bytes."""
         kept = [len(name) + len(value) for name, _, value in self.steps]
         kept += [len(name) + len(value) for name, value in self.answers.items()]
         own = len(self.id) + len(self.data) + len(self.result) + len(self.error)
@@ -54,50 +57,52 @@ class RunRecord(NamedTuple):
 
 
 class WorkerRecord(NamedTuple):
-    """A process that runs functions, for as long as it says so."""
+    """A registered worker process. It is removed if it does not renew its lease in time."""
 
-    number: int  # below 0, so that it is not that of a run
+    number: int  # negative, so that it cannot collide with a run number
     session: bytes
     about: str
-    functions: Mapping[str, int]  # how many runs of each may execute at a time; 0 for any number
+    functions: Mapping[str, int]  # concurrency limit by function name; 0 means unlimited
     ttl: int
-    home: int  # see `Runs.renew_worker`
-    heard: int = 0  # when, by the log's clock
+    home: int  # id of the node's process if the worker runs inside it, else 0
+    heard: int = 0  # log clock time of the last lease renewal
     due: int = 0
 
 
 class Agenda:
-    """Finds the number with the lowest rank, and of equal ranks the lowest number.
+    """A priority queue of run or worker numbers that supports updates and removal.
 
-    The order does not depend on what was there before, so a restored server has the same one.
+    Numbers are ordered by rank, with ties broken by the number itself. The order does not depend on
+    the history of operations, so a server restored from a snapshot has the same order.
     """
 
     def __init__(self) -> None:
-        self.ranks: dict[int, int] = {}  # by number; in the order in which they came
-        self._heap: list[tuple[int, int]] = []  # all but the first may have another rank by now
+        self.ranks: dict[int, int] = {}  # maps each number to its rank, in insertion order
+        # (rank, number); any entry but the first may be stale.
+        self._heap: list[tuple[int, int]] = []
 
     def __len__(self) -> int:
         return len(self.ranks)
 
     def first(self) -> tuple[int, int] | None:
-        """Return the first rank and its number. Any thread may look."""
+        """Return the lowest `(rank, number)` pair, or None if the queue is empty. Thread-safe."""
         return next(iter(self._heap[:1]), None)
 
     def oldest(self) -> int:
-        """Return the number that has been there longest, 0 for none. Any thread may look."""
-        with suppress(RuntimeError):  # it has changed just now
+        """Return the number that was inserted first, or 0 if the queue is empty. Thread-safe."""
+        with suppress(RuntimeError):  # the FSM thread resized the dict during the read
             return next(iter(self.ranks), 0)
         return 0
 
     def put(self, number: int, rank: int) -> None:
-        """Have a number, with this rank in place of the one before."""
+        """Insert a number, or update its rank if it is already present."""
         if self.ranks.get(number) != rank:
             self.ranks[number] = rank
             heapq.heappush(self._heap, (rank, number))
             self._tidy()
 
     def drop(self, number: int) -> None:
-        """Have a number no more, if it is there."""
+        """Remove a number if it is present."""
         if self.ranks.pop(number, None) is not None:
             self._tidy()
 
@@ -109,27 +114,31 @@ class Agenda:
 
 
 class Line:
-    """The runs of one function. Ready ones are ranked by priority, the others by version."""
+    """The runs of one function, indexed by state.
+
+    Ready runs are ranked by priority, and all other runs by the version of their last state change.
+    """
 
     def __init__(self) -> None:
         self.by_state = {state: Agenda() for state in STATES}
-        self.events: Counter[str] = Counter()  # that this server has seen
+        self.events: Counter[str] = Counter()  # for metrics; local to this server
 
 
 class Register:
-    """All runs and workers. Only the FSM thread changes them."""
+    """Stores all runs and workers. Only the FSM thread may modify the store."""
 
     def __init__(self) -> None:
         self.runs: dict[int, RunRecord] = {}
         self.workers: dict[int, WorkerRecord] = {}
-        # What follows is made of these, so that no command has to look through them.
+        # The remaining attributes are derived from the records, so that no command has to scan
+        # them.
         self.bytes = 0
         self.lines: dict[str, Line] = {}
-        self.timers = Agenda()  # of runs and workers
-        self.taken: defaultdict[int, set[int]] = defaultdict(set)  # runs by worker
+        self.timers = Agenda()  # deadlines of both runs and workers
+        self.taken: defaultdict[int, set[int]] = defaultdict(set)  # run numbers by worker number
 
     def put(self, run: RunRecord) -> None:
-        """Have a run, in place of what it was."""
+        """Insert or replace a run, and update the indexes."""
         old = self.runs.get(run.number)
         self.runs[run.number] = run
         self.bytes += run.weight() - (old.weight() if old else 0)
@@ -147,7 +156,7 @@ class Register:
             self.taken[run.worker].add(run.number)
 
     def forget(self, number: int) -> None:
-        """Have a run no more."""
+        """Delete a run and its index entries."""
         run = self.runs.pop(number)
         self.bytes -= run.weight()
         self._unlist(run)
@@ -163,12 +172,15 @@ class Register:
                 del self.taken[run.worker]
 
     def put_worker(self, worker: WorkerRecord) -> None:
-        """Have a worker, in place of what it was."""
+        """Insert or replace a worker, and schedule the expiry of its lease."""
         self.workers[worker.number] = worker
         self.timers.put(worker.number, worker.due)
 
     def first(self, functions: Mapping[str, int]) -> int:
-        """Return the run that a worker with these functions gets next, 0 for none."""
+        """Return the number of the next ready run among `functions`, or 0 if there is none.
+
+        A function that has reached its concurrency limit is skipped.
+        """
         heads = [
             head
             for function, most in functions.items()
@@ -178,15 +190,16 @@ class Register:
         return min(heads)[1] if heads else 0
 
     def rows(self) -> Callable[[], Iterator[list[Any]]]:
-        """Return what yields the rows of a snapshot as of now, on any thread.
+        """Capture the current records, and return a function that yields them as snapshot rows.
 
-        Each has a number first, where those of keys have a text.
+        The returned function can be called from any thread. Each row starts with an integer, which
+        distinguishes it from a keyspace row, which starts with a string.
         """
         records: list[WorkerRecord | RunRecord] = [*self.workers.values(), *self.runs.values()]
         return lambda: ([record.number, dump_value(record)] for record in records)
 
     def restore(self, number: int, data: bytes) -> None:
-        """Take one of these rows."""
+        """Restore one run or worker from a snapshot row."""
         if number < 0:
             self.put_worker(WorkerRecord(*load_value(data)))
             return

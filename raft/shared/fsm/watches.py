@@ -1,4 +1,7 @@
-"""The latest changes of a `Table`, and those who wait for the next: local to each server."""
+"""Watches on keys: a bounded history of recent changes, and long polls for the next change.
+
+This state is local to each server, and is not part of snapshots.
+"""
 
 from __future__ import annotations
 
@@ -12,40 +15,50 @@ from raft.runtime import start_thread
 from raft.util.lockfree import take_out
 
 _MOST_CHANGES = 10_000
-_MOST_BYTES = 16 << 20  # of parts' names, keys and values
-_PAUSE = 0.002  # seconds: who makes a change has his answer before all others hear of it
+_MOST_BYTES = 16 << 20  # size limit of the history, counting namespaces, keys and values
+# Seconds to delay notifications, so that the writer gets its response before the watchers do.
+_PAUSE = 0.002
 
 HELD = ("lock/", "semaphore/", "queue/")
-"""Parts whose keys have owners. Who waits for a change there wants to be one."""
+"""Prefixes of the namespaces whose keys are leased. Watchers there are waiting for a lease."""
 
 
 class DictChange(NamedTuple):
-    """A key has another value, or is gone."""
+    """A change to one key of a shared dict: the key was set, deleted or has expired."""
 
     key: str
     """The key that has changed."""
-    value: Any  # in the table as `raft.encoding.values` encodes it
-    """The new value, None if the key is gone."""
+    value: Any  # stays encoded by `raft.encoding.values` inside the state machine
+    """The new value, or None if the key was deleted or has expired."""
     version: int
     """The version of the change. Pass it to `watch` as `since` to continue after it."""
     why: str
-    """`set`, `deleted`, `expired`; or `merged`, after changes that came too fast to tell each."""
+    """The kind of change: `set`, `deleted`, `expired` or `merged`.
+
+    `merged` means that the watcher fell behind, and this change stands for one or more missed
+    changes.
+    """
 
 
 class History:
-    """Keeps changes for those who come late, and answers those who are early. FSM thread only."""
+    """Retains recent key changes for watchers that lag, and notifies watchers that are waiting.
+
+    Owned by the FSM thread. A short-lived helper thread completes the watchers' futures.
+    """
 
     def __init__(self, version: int = 0) -> None:
-        """Begin with a state that has a version, and whose past is not known."""
-        self._since = version  # all changes after this one are here
-        self._told = version  # those who wait have heard of all changes up to this one
-        self._first = 0  # version of the first command that was applied to that state
-        self._changes: deque[tuple[str, DictChange]] = deque()  # each with its part
+        """Start an empty history for a state at `version`. Earlier changes are unknown."""
+        self._since = version  # the history holds every change after this version
+        self._told = version  # watchers have been notified up to this version
+        self._first = 0  # version of the first command applied since this history was created
+        self._changes: deque[tuple[str, DictChange]] = deque()  # (namespace, change), oldest first
         self._bytes = 0
-        # By part, and by prefix. Those who have an answer, or have left, are to be taken out.
+        # Waiting watchers by namespace and key prefix. Futures that have completed or were
+        # cancelled are queued in `_gone`, and removed by the next call of `wait`.
         self._waiting: dict[str, dict[str, dict[Future[Any], None]]] = {}
         self._gone: deque[tuple[str, str, Future[Any]]] = deque()
-        self._answers: list[tuple[Future[Any], Any]] = []  # that a thread is about to give
+        # Responses for the helper thread to deliver.
+        self._answers: list[tuple[Future[Any], Any]] = []
         self._is_telling = False
 
     def note(self, part: str, change: DictChange) -> None:
@@ -53,15 +66,21 @@ class History:
         self._bytes += _weigh(part, change)
 
     def after(self, version: int, part: str, prefix: str) -> list[DictChange] | None:
-        """Return the changes after a version, None if not all are known."""
-        is_of_ended_past = self._since < version < self._first  # before a backup was restored
+        """Return the changes after `version`, or None if the history does not have them all."""
+        # A version in this range was issued before a backup was restored, so it is not part of the
+        # current state's history.
+        is_of_ended_past = self._since < version < self._first
         if version < self._since or is_of_ended_past:
             return None
         new = takewhile(lambda each: each[1].version > version, reversed(self._changes))
         return [each for where, each in new if where == part and each.key.startswith(prefix)][::-1]
 
     def wait(self, part: str, prefix: str) -> Future[Any]:
-        """Return what will have the next changes; for parts in `HELD` the next chance."""
+        """Return a future for the next changes to keys that start with `prefix`.
+
+        For locks, semaphores and queues, the future carries no changes. It only signals that the
+        watcher should try again to acquire a lease.
+        """
         future: Future[Any] = Future()
         for left in take_out(self._gone):
             self._let_go(*left)
@@ -79,23 +98,24 @@ class History:
             self._waiting.pop(part, None)
 
     def answer(self, future: Future[Any], answer: Any) -> None:
-        """Have somebody answered who has waited for something else, by the next `tell`."""
+        """Queue the response to another kind of long poll. The next `tell` delivers it."""
         self._answers.append((future, answer))
 
     def tell(self, version: int) -> None:
-        """Answer those who wait for what a command has changed; forget what is too old."""
+        """Notify watchers of the changes up to `version`, and trim the history to its limits."""
         new: dict[tuple[str, str], list[DictChange]] = {}
         before, self._told = self._told, version
         for part, change in takewhile(lambda at: at[1].version > before, reversed(self._changes)):
             if part.startswith("queue/") and change.value is None:
-                continue  # an item is done: nothing for those who wait
-            # An early client may have sent a key that is no string.
+                continue  # deleting a finished queue item frees nothing for waiting consumers
+            # Clients before 0.1.0 could send keys that are not strings.
             for prefix in _beginnings(str(change.key), self._waiting.get(part, {})):
                 new.setdefault((part, prefix), []).append(change)
         for (part, prefix), changes in new.items():
             waiting = self._waiting[part][prefix]
             told, some = changes[::-1], [each for each in waiting if not each.done()]
-            if part.startswith(HELD):  # of all who look, one gets it; see `Parts.take`
+            # Only one waiter can acquire each freed key, so wake one per change. See `Parts.take`.
+            if part.startswith(HELD):
                 told, some = [], some[: len(changes)]
             for future in some:
                 del waiting[future]
@@ -111,12 +131,13 @@ class History:
 
     def _give_answers(self) -> None:
         time.sleep(_PAUSE)
-        self._is_telling = False  # first: for what comes from now on there is another thread
+        # Clear the flag before draining, so that a response queued later starts a new thread.
+        self._is_telling = False
         for future, answer in take_out(self._answers):
             future.respond(answer)
 
     def end(self) -> None:
-        """Have all who wait ask again: the state is another one now."""
+        """Fail all watches after a snapshot restore, so that their clients poll again."""
         for prefixes in self._waiting.values():
             for future in [each for waiting in prefixes.values() for each in waiting]:
                 future.fail(TimeoutError("the state is another one now"))
@@ -127,7 +148,7 @@ def _weigh(part: str, change: DictChange) -> int:
 
 
 def _beginnings(key: str, prefixes: dict[str, Any]) -> list[str]:
-    """Return those prefixes with which a key begins."""
+    """Return the members of `prefixes` that `key` starts with."""
     if len(prefixes) <= len(key):
         return [each for each in prefixes if key.startswith(each)]
     return [key[:end] for end in range(len(key) + 1) if key[:end] in prefixes]
