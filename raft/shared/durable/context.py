@@ -1,4 +1,7 @@
-"""The execution context of a durable function: a direct call, a step, or a worker's `Attempt`."""
+"""Tracks whether the current code runs in a direct call, in a step, or in a worker's attempt.
+
+`step`, `sleep` and `wait_for` look up the current execution context to decide what to do.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +17,41 @@ from raft.shared.durable.results import StepError, open_result, pack_result
 
 
 class Place:
-    """Where code runs, and nothing is recorded: in a direct call, or inside a step."""
+    """An execution context that records nothing: a direct call, or the inside of a step.
+
+    Workers use the subclass `Attempt`, which records steps in the log.
+    """
 
     def __init__(self, prefix: str = "", *, is_step: bool = False) -> None:
-        self.prefix = prefix or f"local-{os.urandom(8).hex()}"  # of the keys of its steps
+        # The prefix of the idempotency keys of steps called here. In a step, it is the step's own
+        # key.
+        self.prefix = prefix or f"local-{os.urandom(8).hex()}"
         self.is_step = is_step
         self._times: Counter[str] = Counter()
 
     def next_key(self, name: str) -> str:
-        """Return the key of a step. It stays the same if new code puts other steps before."""
+        """Return the idempotency key for the next call of the step `name`.
+
+        Calls are counted per name, so the key stays the same if new code inserts other steps
+        earlier.
+        """
         self._times[name] += 1
         return f"{self.prefix}-{name}-{self._times[name]}"
 
     def call_unrecorded(self, name: str, work: Callable[[], Any]) -> Any:
-        """Run a step without recording it. A direct call gets the result as a worker would."""
+        """Run a step without recording it.
+
+        In a direct call, the result is encoded and decoded, so it looks the same as on a worker.
+        """
         with entered(Place(self.next_key(name), is_step=True)):
             value = work()
         return value if self.is_step else open_result(pack_step(name, value))
 
     def wait(self, alarm: str, seconds: float | None, awaits: str = "") -> bytes | None:
-        """Return an answer; None if the time is over before, which is a step named `alarm`."""
+        """Wait for the signal `awaits`, or until `seconds` have passed.
+
+        Only a worker can suspend a run, so this base implementation always raises `StepError`.
+        """
         called = alarm.partition(" ")[0]
         if self.is_step:
             raise StepError(
@@ -51,7 +69,7 @@ here: ContextVar[Place | None] = ContextVar("raft.shared place", default=None)
 
 @contextmanager
 def entered(place: Place) -> Iterator[None]:
-    """Have code run at a place."""
+    """Set the execution context for the duration of the block."""
     before = here.set(place)
     try:
         yield
@@ -60,8 +78,9 @@ def entered(place: Place) -> Iterator[None]:
 
 
 def pack_step(name: str, value: Value) -> bytes:
-    """Return the result of a step or a function as it is recorded."""
+    """Encode the result of a step or function for the log. Raise `StepError` if that fails."""
     try:
         return pack_result(f"the result of {name}", value)
     except ValueError as error:
-        raise StepError(str(error)) from None  # a retry would act again, and fail again
+        # Fail permanently: a retry would repeat the side effect and then fail in the same way.
+        raise StepError(str(error)) from None

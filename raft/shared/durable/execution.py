@@ -1,4 +1,4 @@
-"""A worker's turn at a run: it replays the recorded steps, and records the next ones."""
+"""Executes a run on a worker thread: replays its recorded steps, then runs and records new ones."""
 
 from __future__ import annotations
 
@@ -22,34 +22,43 @@ from raft.shared.fsm.run_store import DONE, FAILED, READY, WAITING, RunRecord
 
 _log = get_logger(__name__)
 
-FAILED_STAYS = 30 * 86400.0  # seconds
-_SURE = 0.98 * SILENCE / 1e9  # seconds; clocks may differ in speed by 2 %
-_LONGEST_PAUSE = 3600.0  # seconds between two tries
-_LONGEST_LOOK = 60.0  # seconds between two looks whether the code of a worker fits a run
+FAILED_STAYS = 30 * 86400.0  # seconds for which a failed run is retained
+# Seconds for which a worker can rely on owning a run after sending an accepted command. The margin
+# allows clock rates to differ by 2%.
+_SURE = 0.98 * SILENCE / 1e9
+_LONGEST_PAUSE = 3600.0  # maximum seconds between two tries of a step
+_LONGEST_LOOK = 60.0  # maximum seconds until a run is offered again after a replay mismatch
 
 
 class Code(Protocol):
-    """What an attempt needs of a durable function."""
+    """The part of a durable function's interface that `Attempt` uses."""
 
     tries: int
     pause: float
     keep: float
 
     def prepare(self, data: bytes) -> Callable[[], Any]:
-        """Return the call with the arguments of a run; `TypeError` if they do not fit."""
+        """Bind a run's encoded arguments to the function. Raise `TypeError` on a mismatch."""
 
     def _check_wait(self, until: CodeType) -> None:
-        """Raise `StepError` if a wait here would run a `finally` block, in frames up to `until`."""
+        """Raise `StepError` if waiting here would trigger a `finally` block.
+
+        The call stack is checked up to the frame that executes `until`.
+        """
 
 
 class _Left(BaseException):
-    """Ends a function for now. No `except Exception` catches it."""
+    """Unwinds the durable function when an attempt ends.
+
+    It derives from `BaseException` so that `except Exception` in user code does not catch it.
+    """
 
 
 def _prefix_of_keys(run: RunRecord) -> str:
-    """Return what names a run in the keys of its steps.
+    """Return the prefix of the idempotency keys of a run's steps.
 
-    An id names it, if it has one: started again after a restore, it has another number.
+    The prefix is derived from the run's id if it has one. A run that is started again after a
+    restore gets a new number, but must keep its step keys.
     """
     if not run.id:
         return str(run.number)
@@ -57,7 +66,10 @@ def _prefix_of_keys(run: RunRecord) -> str:
 
 
 class Attempt(Place):
-    """One thread's work on a run, until the function ends, waits, or has lost the run."""
+    """One execution of a run on a worker thread.
+
+    The attempt lasts until the function returns, raises or waits, or the worker loses the run.
+    """
 
     def __init__(
         self,
@@ -68,9 +80,10 @@ class Attempt(Place):
         on_error: Callable[[Exception], None],
         is_stopping: Callable[[], bool],
     ) -> None:
-        """Take a run that was asked for at a moment of `THREADS.elapsed`.
+        """Prepare to execute a claimed run.
 
-        `on_error` is called when a command has failed, before the command is sent again.
+        `asked_at` is the `THREADS.elapsed` time at which the claim was sent. `on_error` is called
+        each time a command fails, before the command is retried.
         """
         super().__init__(_prefix_of_keys(run))
         self.run = run
@@ -80,14 +93,16 @@ class Attempt(Place):
         self._parts = parts
         self._on_error = on_error
         self._is_stopping = is_stopping
-        self._at = 0  # how many steps the function has come to
+        self._at = 0  # index of the next step
         self._bytes = run.weight()
-        self._caught: tuple[str, Exception] | None = None  # a step's error, unless it ends the try
+        # The name and error of a step that has just failed. If the function catches the error and
+        # continues, the error is recorded as the step's result.
+        self._caught: tuple[str, Exception] | None = None
         self._has_left = False
         self._report: ReportRun | None = None
 
     def make(self) -> ReportRun | None:
-        """Run the function; return the report to send, None if the run is another's."""
+        """Execute the function and return the report to send, or None if the run was lost."""
         try:
             with entered(self):
                 value = self._prepare()()
@@ -111,7 +126,7 @@ class Attempt(Place):
         return call
 
     def is_final(self, error: BaseException) -> bool:
-        """Tell whether the run fails for good if the function ends by an error."""
+        """Return True if `error` fails the run permanently, without a retry."""
         return self.tries >= self._code.tries or isinstance(error, StepError)
 
     def _fail(self, error: BaseException) -> None:
@@ -128,10 +143,10 @@ class Attempt(Place):
         )
         self._set_report(state, seconds, result=pack_error(error), error=describe_failure(error))
 
-    # ---- what the function calls ----
+    # ---- operations called by the durable function ----
 
     def step(self, name: str, work: Callable[[], Any]) -> Any:
-        """Return what a step has recorded, or do it and record that."""
+        """Return a step's recorded result, or execute the step and record its result."""
         key = self.next_key(name)
         if (packed := self._come_to(name)) is None:
             self._check_room()
@@ -146,7 +161,11 @@ class Attempt(Place):
         return open_result(packed)
 
     def wait(self, alarm: str, seconds: float | None, awaits: str = "") -> bytes | None:
-        """Return an answer, or None where the time was over; else leave until one of them comes."""
+        """Return the value of the signal `awaits`, or None if the wait has timed out.
+
+        A timeout is recorded as a step named `alarm`. If neither has happened yet, suspend the run
+        by raising `_Left`.
+        """
         self._go_on()
         is_over = [name for name, *_ in self.run.steps[self._at :][:1]] == [alarm]
         if awaits and awaits in self.run.answers and not is_over:
@@ -159,15 +178,18 @@ class Attempt(Place):
         return None
 
     def _go_on(self) -> None:
-        """Settle what the function has caught since its last step."""
+        """Record a step error that the function has caught, or raise if the attempt has ended."""
         if self._has_left:
             raise _Left
-        if self._caught is not None:  # so the error is the result of that step
+        if self._caught is not None:  # the function continued, so the error is the step's result
             (name, error), self._caught = self._caught, None
             self._record(name, pack_error(error))
 
     def _come_to(self, name: str) -> bytes | None:
-        """Return the result of the next step, None if it has none; leave if the run has another."""
+        """Return the next step's recorded result, or None if the step has not been recorded.
+
+        If the recorded step has a different name, end the attempt with a replay mismatch.
+        """
         self._go_on()
         if self._at >= len(self.run.steps):
             return None
@@ -184,10 +206,13 @@ class Attempt(Place):
                 " have it start another run for the rest"
             )
 
-    # ---- the log ----
+    # ---- ownership, recording and reporting ----
 
     def _make_sure(self) -> None:
-        """Return when nobody else can have the run, so that something may begin."""
+        """Block until this worker is certain to own the run, so that a step may safely begin.
+
+        If the worker is stopping, return the run to the cluster without using up a try.
+        """
         while not self._is_stopping():
             if THREADS.elapsed() - self._asked_at < _SURE:
                 return
@@ -212,9 +237,10 @@ class Attempt(Place):
         self._asked_at = asked_at
 
     def _send(self, command: RecordStep) -> float | None:
-        """Send a command until it is applied, because a step that has acted must not run again.
+        """Retry a command until it is applied, because a finished step must not run again.
 
-        Return when the successful request was sent, or None if this worker has lost the run.
+        Return the time at which the successful request was sent, or None if this worker has lost
+        the run.
         """
         while True:
             asked_at = THREADS.elapsed()
@@ -226,7 +252,10 @@ class Attempt(Place):
                 self._on_error(error)
 
     def misfit(self, why: str) -> NoReturn:
-        """Leave the run to a worker with other code. That is no try."""
+        """End the attempt because this worker's code does not match the recorded run.
+
+        The run is offered again after a backoff, and the attempt does not count as a try.
+        """
         run = self.run
         _log.warning(
             "a run waits for other code function=%s run=%d: %s", run.function, run.number, why

@@ -1,7 +1,8 @@
-"""Finds a `finally` that would act each time that a durable function begins to wait.
+"""Detects `finally` blocks that would run each time a durable function waits.
 
-A wait leaves the function by an exception. So such a block would release a reservation while the
-order still waits, and again at the end.
+`sleep` and `wait_for` suspend a function by raising an exception. A `finally` block around them
+would, for example, release a reservation while the order is still waiting, and release it again at
+the end.
 """
 
 from __future__ import annotations
@@ -19,20 +20,24 @@ from typing import Any, NamedTuple
 from raft.shared.durable.results import StepError
 from raft.shared.durable.steps import sleep, step, wait_for
 
-# Their `finally` blocks end spans and the like, and nobody can change them.
+# Code in these directories is not checked. Its `finally` blocks do things like closing tracing
+# spans, and the user cannot change them.
 _LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 
 
 class _Block(NamedTuple):
-    """A `try` with a `finally`."""
+    """The calls in a `try` statement that has a `finally` block."""
 
-    lines: range  # of the code that it guards
+    lines: range  # line numbers from `try` up to the body of `finally`
     guarded: list[ast.Call]
     cleanups: list[ast.Call]
 
 
 def check_definition(function: Callable[..., Any]) -> None:
-    """Raise if the function's own text has a wait in such a block."""
+    """Raise `StepError` if the function's source has a wait guarded by an unsafe `finally`.
+
+    A `finally` block is unsafe if it calls anything other than `step`.
+    """
     inner = inspect.unwrap(function)
     inner = getattr(inner, "__func__", inner)  # of a method
     if inspect.isfunction(inner):
@@ -43,7 +48,10 @@ def check_definition(function: Callable[..., Any]) -> None:
 
 
 def check_callers(until: CodeType) -> None:
-    """Raise if the wait that calls this is in such a block, in any function up to `until`."""
+    """Raise `StepError` if a caller is inside a `try` whose `finally` calls anything but `step`.
+
+    The call stack is checked up to the frame that executes `until`.
+    """
     frame: FrameType | None = sys._getframe()
     while frame is not None and (code := frame.f_code) is not until:
         is_ours = frame.f_globals.get("__name__", "").startswith("raft.")
@@ -71,8 +79,9 @@ def _blocks(code: CodeType) -> list[_Block]:
         lines, first = inspect.getsourcelines(code)
         tree = ast.increment_lineno(ast.parse(textwrap.dedent("".join(lines))), first - 1)
     except (OSError, TypeError, SyntaxError):
-        return []  # it has no source
-    # A deployment may have replaced the file: only calls count that the running code has, too.
+        return []  # the source code is not available
+    # A deployment may have replaced the source file, so ignore calls to names that the running code
+    # does not use.
     known = {*code.co_names, *code.co_varnames, *code.co_freevars, *code.co_cellvars}
     return [
         _Block(
@@ -90,7 +99,7 @@ def _blocks(code: CodeType) -> list[_Block]:
 
 
 def _calls(nodes: Any) -> Iterator[ast.Call]:
-    """Yield the calls in some code, without those in the arguments of others."""
+    """Yield the outermost calls in AST nodes, skipping calls nested in another call."""
     for node in nodes:
         if isinstance(node, ast.Call):
             yield node
@@ -99,7 +108,7 @@ def _calls(nodes: Any) -> Iterator[ast.Call]:
 
 
 def _named(node: ast.expr, names: dict[str, Any]) -> object:
-    """Return what a name stands for, also one within a module."""
+    """Resolve a global name or `module.attribute` expression. Return None if it is unknown."""
     if isinstance(node, ast.Attribute) and inspect.ismodule(module := _named(node.value, names)):
         return vars(module).get(node.attr)
     return names.get(node.id) if isinstance(node, ast.Name) else None

@@ -1,4 +1,8 @@
-"""Functions that finish: if their process dies, another one goes on after their last step."""
+"""Defines durable functions and starts their runs.
+
+If the process that executes a durable function dies, another process resumes the function after its
+last recorded step. `Shared.durable` wraps a Python function in the `Function` class of this module.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +35,12 @@ T = TypeVar("T")
 
 _DAY = 86400.0
 
-_defined: weakref.WeakKeyDictionary[Parts, None] = weakref.WeakKeyDictionary()  # with functions
+# A weak set of the connections on which this process has defined durable functions.
+_defined: weakref.WeakKeyDictionary[Parts, None] = weakref.WeakKeyDictionary()
 
 
 class Options(TypedDict, total=False):
-    """What `Shared.durable` takes."""
+    """The keyword arguments of `Shared.durable`."""
 
     name: str
     tries: int
@@ -49,12 +54,15 @@ class Options(TypedDict, total=False):
 
 
 def defining_parts() -> list[Parts]:
-    """Return all with which this process has made a durable function."""
+    """Return the connections on which this process has defined durable functions."""
     return list(_defined)
 
 
 def functions_at(parts: Parts) -> dict[str, Function[..., Any]]:
-    """Return the functions of this process for a node: each module may have its own `Shared`."""
+    """Return this process's durable functions for the node that `parts` connects to.
+
+    Each module may have its own `Shared`, so this covers all open connections to that node.
+    """
     found: dict[str, Function[..., Any]] = {}
     for each in defining_parts():
         if each.place() == parts.place() and not each.is_closed:
@@ -65,7 +73,7 @@ def functions_at(parts: Parts) -> dict[str, Function[..., Any]]:
 
 
 def _check_same(old: Function[..., Any] | None, new: Function[..., Any]) -> None:
-    """Raise if two functions have one name. A module may define its own again."""
+    """Raise if two different functions share a name. Re-importing a module is allowed."""
     if old is not None and old.origin != new.origin:
         raise InvalidConfigError(
             f"{old.origin} and {new.origin} are both called {new.name!r} in the cluster: give one"
@@ -74,7 +82,10 @@ def _check_same(old: Function[..., Any] | None, new: Function[..., Any]) -> None
 
 
 class Function(Generic[P, T]):
-    """A durable function: see `Shared.durable`. Calling it directly records nothing."""
+    """A durable function, created by `Shared.durable`.
+
+    Use `start` to run it on a worker. Calling it directly records nothing.
+    """
 
     def __init__(
         self,
@@ -118,12 +129,15 @@ class Function(Generic[P, T]):
         return f"<durable function {self.name}>"
 
     def __call__(self, *args: P.args, **named: P.kwargs) -> T:
-        """Run it here and now. Inside another durable function its steps are steps of that."""
+        """Run the function in the calling thread.
+
+        When called from another durable function, its steps are recorded as steps of the caller.
+        """
         with entered(here.get() or Place()):
             return self._function(*args, **named)
 
     def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
-        """Start a run for a worker on any host. Returns when a majority has stored the run."""
+        """Start a run that any worker can execute. Blocks until a majority has stored the run."""
         return self.using().start(*args, **named)
 
     def using(self, *, id: str | int = "", delay: float = 0.0, priority: int = 0) -> Starter[P, T]:
@@ -135,14 +149,14 @@ class Function(Generic[P, T]):
         return Starter(self, key, check_delay("delay", delay), check_count("priority", priority))
 
     def run(self, id: str | int) -> Run[T]:
-        """Return the run that was started with an id; `RunNotFoundError` if there is none."""
+        """Return the run that was started with `id`, or raise `RunNotFoundError`."""
         key = _check_id(id)
         found = self._parts.ask("get", IDS + self.name, [key])
         if not found:
             raise RunNotFoundError(f"{self.name} has no run with the id {key!r}")
         return Run(self._parts, found[key][1])
 
-    # ---- for starters and workers ----
+    # ---- used by `Starter` and by workers ----
 
     def _takes(self, *args: Any) -> bool:
         try:
@@ -152,7 +166,7 @@ class Function(Generic[P, T]):
         return True
 
     def _pack(self, args: Any, named: Any) -> tuple[bytes, bytes]:
-        """Return the arguments of a run, and what is equal for equal calls."""
+        """Return the encoded arguments, and a digest that is equal for equivalent calls."""
         try:
             bound = self._signature.bind(*args, **named)
         except TypeError as error:
@@ -161,7 +175,7 @@ class Function(Generic[P, T]):
         return data, dump_value(digest_value([bound.args, bound.kwargs]))
 
     def prepare(self, data: bytes) -> Callable[[], Any]:
-        """Return the call with the arguments of a run; `TypeError` if they do not fit."""
+        """Bind a run's encoded arguments to the function. Raise `TypeError` on a mismatch."""
         args, named, *due = load_value(data)
         if due and self._takes(None):
             zone = self.schedule.zone if self.schedule else find_zone("UTC")
@@ -170,13 +184,16 @@ class Function(Generic[P, T]):
         return partial(self._function, *args, **named)
 
     def _check_wait(self, until: CodeType) -> None:
-        """Raise `StepError` if a wait here would run a `finally` block, in frames up to `until`."""
+        """Raise `StepError` if waiting here would trigger a `finally` block.
+
+        The call stack is checked up to the frame that executes `until`.
+        """
         check_callers(until)
 
 
 @dataclass(frozen=True, slots=True)
 class Starter(Generic[P, T]):
-    """How a function is to be started: see `Function.using`."""
+    """A durable function together with options for starting it. Returned by `Function.using`."""
 
     _function: Function[P, T]
     _id: str
@@ -184,10 +201,10 @@ class Starter(Generic[P, T]):
     _priority: int
 
     def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
-        """Have a worker run the function, unless it has a run with this id.
+        """Start a run, or return the existing run if the id has already been used.
 
-        In a durable function this is a step. Raises `OperationIDError` if the run with this id has
-        other arguments.
+        Inside a durable function, the start is recorded as a step. Raises `OperationIDError` if the
+        existing run has different arguments.
         """
         function = self._function
         data, digest = function._pack(args, named)
@@ -233,7 +250,7 @@ def _check_kind(function: object) -> None:
 
 
 def _origin(function: Callable[..., Any]) -> str:
-    """Return where a function was written: the same if its module is imported a second time."""
+    """Return a function's qualified name and file, which identify it across repeated imports."""
     inner = inspect.unwrap(function)
     if (code := getattr(inner, "__code__", None)) is None:
         return repr(inner)

@@ -1,4 +1,4 @@
-"""A run of a durable function, as any process follows it."""
+"""Handles through which any process can inspect, await, signal, cancel or retry a run."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ from raft.types import check_name
 
 T = TypeVar("T")
 
-_LONGEST_QUESTION = 60.0  # seconds
+_LONGEST_QUESTION = 60.0  # maximum seconds that one long poll for a result may last
 _CANCELLED = "the run was cancelled"
 
 
 class StepInfo(NamedTuple):
-    """A step that has finished."""
+    """A finished step of a run, as listed in `RunInfo.steps`."""
 
     name: str
-    """With its position, as in `2 send`."""
+    """The step's position and name, such as `2 send`."""
     at: datetime
     result: Value
-    """What it has returned, or the exception that the function has caught."""
+    """The step's return value, or its exception if the durable function caught it."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunInfo:
-    """What the cluster has of a run. Times are those of the leader's clock."""
+    """The status of a run, as returned by `Run.look`. Times come from the leader's clock."""
 
     number: int
     function: str
@@ -49,29 +49,29 @@ class RunInfo:
     state: str
     """`ready`, `running`, `waiting`, `done` or `failed`."""
     why: str
-    """What it waits for, or has failed by, in a line."""
+    """One line that says what the run is doing or waiting for, or why it failed."""
     since: datetime
     started: datetime
     began: datetime | None
-    """When its first worker took it."""
+    """When a worker first claimed the run, or None if no worker has."""
     taken: datetime | None
-    """When its latest worker did."""
+    """When a worker last claimed the run, or None if no worker has."""
     worker: str
     tries: int
-    """Of the step that it is at."""
+    """The number of attempts at the current step."""
     priority: int
     args: list[Value]
     named: dict[str, Value]
     steps: list[StepInfo]
     answers: dict[str, Value]
     result: Value
-    """What it has returned, or its last exception."""
+    """The function's return value, or its most recent exception."""
     error: str
     """The last error, with its traceback."""
 
 
 def describe_run(run: RunRecord) -> RunInfo:
-    """Return a run for people."""
+    """Convert a stored run record to the public `RunInfo`."""
     args, named, *_ = load_value(run.data) if run.data else ([], {})
     answers = {name: value for name, value in run.answers.items() if name.startswith(ANSWER)}
     return RunInfo(
@@ -126,12 +126,12 @@ def _show(packed: bytes) -> Value:
 
 
 def list_runs(parts: Parts, function: str, state: str, most: int) -> list[RunInfo]:
-    """Return the runs that changed their state last, without arguments and results."""
+    """Return up to `most` runs, latest state change first, without arguments or results."""
     return [describe_run(each) for each in list_records(parts, function, state, most)]
 
 
 def list_records(parts: Parts, function: str, state: str, most: int) -> list[RunRecord]:
-    """Return the same as the state machine has them."""
+    """Return the same runs as `list_runs`, but as raw `RunRecord` tuples."""
     if state not in ("", *STATES):
         raise InvalidConfigError(f"state is one of {', '.join(STATES)}, not {state!r:.100}")
     rows = parts.ask_runs("runs", function, state, check_count("most", most, 1))
@@ -139,7 +139,7 @@ def list_records(parts: Parts, function: str, state: str, most: int) -> list[Run
 
 
 class Run(Generic[T]):
-    """A run, by its number. `start` and `run` of a function return one."""
+    """A handle to a run of a durable function. See `Function.start` and `Function.run`."""
 
     def __init__(self, parts: Parts, number: int) -> None:
         self._parts = parts
@@ -149,7 +149,10 @@ class Run(Generic[T]):
         return f"<Run {self.number}>"
 
     def look(self) -> RunInfo:
-        """Return its state, steps and last error; `RunNotFoundError` if it is forgotten."""
+        """Return the run's state, steps and last error.
+
+        Raises `RunNotFoundError` if the run is no longer retained.
+        """
         row = self._parts.ask_runs("run", self.number)
         if row is None:
             raise self._not_found()
@@ -161,15 +164,16 @@ class Run(Generic[T]):
         )
 
     def result(self, timeout: float | None = None) -> T:
-        """Wait for the end, and return what the function has returned.
+        """Wait for the run to finish, and return the function's return value.
 
-        In a durable function no thread waits meanwhile.
+        Inside a durable function, this suspends the calling run instead of blocking a thread.
 
         Raises:
-            RunFailedError: it has failed for good, or was cancelled. Its error is the cause.
-            RunNotFoundError: it ended so long ago that its result is forgotten.
-            ResultTimeoutError: it has not ended within `timeout` seconds, and continues. This is a
-                `TimeoutError`.
+            RunFailedError: the run failed permanently or was cancelled. Its last error is the
+                cause.
+            RunNotFoundError: the run ended so long ago that its result is no longer retained.
+            ResultTimeoutError: the run did not end within `timeout` seconds, and keeps running.
+                This is a `TimeoutError`.
         """
         seconds = None if timeout is None else check_delay("timeout", timeout)
         if isinstance(attempt := here.get(), Attempt):
@@ -206,25 +210,31 @@ class Run(Generic[T]):
                 return cast(bytes, packed)
 
     def answer(self, name: str, value: Value = True) -> bool:
-        """Give the run what its `wait_for(name)` returns, now or later.
+        """Send the value that the run's `wait_for(name)` returns. The run need not be waiting yet.
 
-        False if the run has ended, or has an answer of this name already.
+        Returns False if the run has ended, already has an answer with this name, or has reached its
+        size limit.
         """
         check_name("the name of an answer", name)
         packed = pack_result("the answer", value)
         return self._parts.do_runs(SignalRun(self.number, ANSWER + name, packed))
 
     def cancel(self) -> bool:
-        """Have the run fail. A step under way ends, and no other begins. False if it has ended."""
+        """Cancel the run, which then counts as failed. Returns False if it has already ended.
+
+        A step that is in progress finishes, but no further step starts.
+        """
         how = pack_error(RaftError(_CANCELLED)), _CANCELLED, nanoseconds(FAILED_STAYS)
         return self._parts.do_runs(CancelRun(self.number, *how))
 
     def repeat(self, after: int | str | None = None) -> bool:
-        """Have a run go on now that has failed, or waits for a retry or for other code.
+        """Immediately resume a run that has failed, or is waiting for a retry or matching code.
 
-        It goes on after its last step, or after an earlier one: `2` or `"2 send"`, as `look` shows
-        it, and 0 for none. Later steps run again, with their old keys. False if the run executes,
-        sleeps, waits for an answer, or is done.
+        By default the run resumes after its last recorded step. To rewind it, pass an earlier step
+        as `after`: `2` or `"2 send"`, as shown by `look`, or 0 to start over. Later steps run again
+        with their original step keys.
+
+        Returns False if the run is executing, sleeping, waiting for an answer, or done.
         """
         return self._parts.do_runs(RetryRun(self.number, steps_to_keep=self._position(after)))
 

@@ -1,4 +1,4 @@
-"""What runs and steps return or raise, as the log keeps it."""
+"""Encodes the arguments, results and exceptions of runs and steps for storage in the log."""
 
 from __future__ import annotations
 
@@ -10,25 +10,28 @@ from raft.encoding.results import Raised, pack_answer, rebuild_error, unpack_ans
 from raft.errors import RaftError
 from raft.shared.client.validation import Value, pack
 
-MOST_BYTES = 64 * 1024  # of arguments, a result or an answer
-_MOST_OF_ERROR = 2000  # bytes of each argument and attribute of an error
-_LONGEST_TRACEBACK = 4000  # characters
+MOST_BYTES = 64 * 1024  # size limit of a run's arguments, of one result, or of one signal
+_MOST_OF_ERROR = 2000  # size limit in bytes of each argument and attribute of a stored exception
+_LONGEST_TRACEBACK = 4000  # characters kept from the end of a traceback
 
 
 class StepError(RaftError):
-    """A durable function is written in a way that cannot work. Its run fails without a retry."""
+    """A durable function broke a rule for steps or waits. Its run fails without a retry."""
 
 
 class RunFailedError(RaftError):
-    """A run has failed for good, or was cancelled. Its last error is the cause."""
+    """A run failed permanently or was cancelled. `__cause__` is the run's last error."""
 
 
 class RunNotFoundError(RaftError, LookupError):
-    """There is no such run. It was never started, or it ended too long ago."""
+    """The run does not exist: it was never started, or it is no longer retained."""
 
 
 def pack_data(what: str, value: Value) -> bytes:
-    """Return a value as it is sent; `ValueError` if it is not plain data, or too large."""
+    """Encode a value, or raise `ValueError` if it is too large or is not plain data.
+
+    `what` describes the value in the error message.
+    """
     try:
         data = pack(value)
     except ValueError as error:
@@ -45,22 +48,23 @@ def pack_data(what: str, value: Value) -> bytes:
 
 
 def pack_result(what: str, value: Value) -> bytes:
-    """Return what was returned, for `open_result`; raises as `pack_data` does."""
+    """Encode a return value for `open_result`. Raises `ValueError` like `pack_data`."""
     pack_data(what, value)
     return pack_answer(value)
 
 
 def pack_error(error: BaseException) -> bytes:
-    """Return what was raised, for `open_result`.
+    """Encode an exception so that `open_result` can raise it again.
 
-    An `except` that has caught it must catch it at each replay. So it keeps its class, and what is
-    not plain data in it becomes text. If the class cannot be found by its name, a base class does.
+    An `except` clause that caught the exception must also catch it on every replay, so the class is
+    preserved. If the class cannot be found by name, the nearest base class that can is used.
+    Arguments and attributes that are not plain data are converted to text.
     """
     arguments = [_plain_or_text(each) for each in error.args[:10]]
     fields = {name: _plain_or_text(each) for name, each in list(vars(error).items())[:20]}
     for kind in type(error).__mro__:
         twin = rebuild_error(kind.__module__, kind.__qualname__, "", arguments, fields)
-        with suppress(Exception):  # its `__str__` needs what has become text
+        with suppress(Exception):  # `__str__` may fail on attributes that were converted to text
             if type(twin) is kind:
                 return pack_answer(Raised(twin))
     return pack_answer(Raised(RaftError(_text(error))))
@@ -76,13 +80,13 @@ def _plain_or_text(value: object) -> Any:
 def _text(value: object) -> str:
     try:
         text = value if isinstance(value, str) else repr(value)
-    except Exception:  # noqa: BLE001 - user code
+    except Exception:  # noqa: BLE001 - a user-defined `__repr__` may raise anything
         text = type(value).__name__
     return text.encode(errors="backslashreplace")[:_MOST_OF_ERROR].decode(errors="ignore")
 
 
 def describe_failure(error: BaseException) -> str:
-    """Return class and message of an error in one line, and then the end of its traceback."""
+    """Return a one-line summary of an exception, followed by the end of its traceback."""
     lines = traceback.format_exception(error)
     summary = traceback.format_exception_only(error)[0].strip().partition("\n")[0]
     text = f"{summary[:_MOST_OF_ERROR]}\n{''.join(lines)[-_LONGEST_TRACEBACK:]}"
@@ -90,7 +94,7 @@ def describe_failure(error: BaseException) -> str:
 
 
 def open_result(packed: bytes) -> Any:
-    """Return what was returned, or raise what was raised."""
+    """Decode a recorded outcome: return its value, or raise its exception."""
     found = unpack_answer(packed)
     if isinstance(found, Raised):
         raise found.error

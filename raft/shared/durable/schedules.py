@@ -1,4 +1,4 @@
-"""When a durable function is due: every so many seconds, or as a cron text says."""
+"""Computes when a scheduled durable function should run, from an interval or a cron expression."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from raft.errors import InvalidConfigError
 from raft.shared.client.validation import check_seconds
 
-_SHORTEST = 0.1  # seconds between two due times
+_SHORTEST = 0.1  # minimum value of `every`, in seconds
 
 
 class Schedule:
-    """Due times, in seconds since 1970."""
+    """A fixed-interval or cron schedule. Times are seconds since the Unix epoch."""
 
     def __init__(self, every: float | None, cron: str, zone: str) -> None:
         if every is not None and cron:
@@ -22,10 +22,10 @@ class Schedule:
         if 0.0 < self._every < _SHORTEST:
             raise InvalidConfigError(f"every is at least {_SHORTEST} seconds, not {every}")
         self._cron = cron
-        self._known = 0.0, 0.0  # what `around` has found last
+        self._known = 0.0, 0.0  # cached result of `around`
         self.zone = find_zone(zone)
         self.text = f"{cron} {zone}" if cron else f"every {self._every}"
-        """Tells it from the other schedules that its function has had."""
+        """Identifies this schedule in the log, so that a changed schedule counts as a new one."""
         if cron:
             self._check_cron()
 
@@ -45,12 +45,13 @@ class Schedule:
             ) from None
 
     def around(self, now: float) -> tuple[float, float]:
-        """Return the latest due time that has come, and the next one."""
+        """Return the last scheduled time at or before `now`, and the first one after `now`."""
         if self._every:
             count = now // self._every
             return count * self._every, (count + 1) * self._every
         if not self._known[0] <= now < self._known[1]:
-            # In the hour that comes twice, a search from now may pass over a time in either way.
+            # When daylight saving time ends, an hour repeats, and a search from `now` can skip a
+            # scheduled time in either direction. So search backward, and then forward from there.
             latest = next(each for each in self._times(now, reverse=True) if each <= now)
             for following in self._times(latest, reverse=False):
                 if following > now:
@@ -67,7 +68,7 @@ class Schedule:
 
 
 def find_zone(zone: str) -> ZoneInfo:
-    """Return a time zone by its name."""
+    """Return the time zone with this IANA name, or raise `InvalidConfigError`."""
     try:
         return ZoneInfo(zone)
     except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):

@@ -1,4 +1,4 @@
-"""What a durable function calls: `step`, `sleep`, `wait_for` and `step_key`."""
+"""The API used inside a durable function: `step`, `sleep`, `wait_for` and `step_key`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raft.types import check_name
 P = ParamSpec("P")
 T = TypeVar("T")
 
-ANSWER = "answer "  # begins the names of answers from outside
+ANSWER = "answer "  # prefix of the names of signals sent with `Run.answer`
 
 
 def _place(called: str) -> Place:
@@ -59,7 +59,7 @@ def _call(function: Callable[..., Any], args: Any, named: Any) -> Any:
 
 
 def name_of(function: Callable[..., Any]) -> str:
-    """Return the name by which the log knows a function."""
+    """Return the name under which a function is recorded. Raise `StepError` if it has none."""
     while isinstance(function, partial):
         function = function.func
     name = getattr(function, "__name__", "")
@@ -83,12 +83,15 @@ def step_key() -> str:
 
 
 def sleep(seconds: float) -> None:
-    """Resume the function after this many seconds. No thread waits meanwhile."""
+    """Suspend the durable function for `seconds`, without occupying a thread."""
     _place("sleep").wait("sleep", check_delay("the time to sleep", seconds))
 
 
 def wait_for(name: str, timeout: float | None = None) -> Value:
-    """Wait for `Run.answer` with this name, and return its value; None after `timeout` seconds."""
+    """Suspend the durable function until `Run.answer` is called with `name`.
+
+    Returns the answer's value, or None if `timeout` seconds pass first.
+    """
     check_name("the name of an answer", name)
     seconds = None if timeout is None else check_delay("timeout", timeout)
     packed = _place("wait_for").wait(f"wait_for {name}", seconds, ANSWER + name)
