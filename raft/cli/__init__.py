@@ -1,1 +1,1 @@
-"""Programs for operators."""
+"""The `raft` command-line tool for operators. The entry point is `raft.cli.main`."""

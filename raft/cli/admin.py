@@ -1,4 +1,7 @@
-"""What `raft` does with a running node: one function for each command."""
+"""Subcommands that administer a running node, and the result type of all subcommands.
+
+The first line of each subcommand's docstring is its `--help` summary.
+"""
 
 from __future__ import annotations
 
@@ -38,13 +41,14 @@ from raft.shared.client.connection import describe_sizes
 from raft.types import Peer, Server, ServerSuffrage, WriteTimes
 
 DONE, FAILED, NO_LEADER, TROUBLE = 0, 1, 3, 4
-"""Exit statuses. Scripts rely on them, so they never change. 2 stands for wrong arguments."""
+"""Exit statuses. Scripts rely on them, so they must not change. argparse uses 2 for usage errors.
+"""
 
-_START_SECONDS = 2.0  # that a node has to appear: its service may just restart
-_CHANGE_SECONDS = 60.0  # that a change waits for the one before it
-_ANSWER_SECONDS = 10.0  # that a server has to answer at its new address
-_PAUSE = 0.2  # seconds between two looks
-_PROGRESS_SECONDS = 1.0  # between two words about a server that catches up
+_START_SECONDS = 2.0  # how long to wait for a node to respond; it may be restarting
+_CHANGE_SECONDS = 60.0  # how long a membership change waits for the previous change
+_ANSWER_SECONDS = 10.0  # how long a moved server has to respond at its new address
+_PAUSE = 0.2  # seconds between retries and status polls
+_PROGRESS_SECONDS = 1.0  # interval between progress lines while a new server catches up
 _NUMBERS = ("term", "last_log_index", "commit_index", "applied_index", "last_snapshot_index")
 NO_SOCKET = (
     "give --socket unix:///run/app/raft.sock, or set RAFT_SOCKET. For development, run `raft serve`"
@@ -53,20 +57,24 @@ NO_SOCKET = (
 
 
 class Answer(NamedTuple):
-    """What a command prints: for people, or for programs that want JSON. And its exit status."""
+    """The result of a subcommand: its text output, its `--json` output and its exit status."""
 
     text: str
-    data: dict[str, Any] | None = None  # None if the command has printed it all
+    data: dict[str, Any] | None = None  # None if there is no JSON output left to print
     status: int = DONE
-    has_doubt: bool = False  # is it to be printed with --quiet, also if it is done?
+    has_doubt: bool = False  # print the result even if the command succeeded with --quiet
 
 
 class UsageError(Exception):
-    """Arguments do not go together, or one would have no effect: exit status 2."""
+    """Raised when arguments conflict or one would have no effect. The CLI exits with status 2."""
 
 
 def for_json(value: Any) -> Any:
-    """Return plain data as JSON can have it: bytes as {"hex": ...}, and dates and keys as text."""
+    """Convert `value` to JSON-serializable types.
+
+    Bytes become {"hex": ...}, or a hex string when used as a key. Dates become ISO 8601 strings,
+    and other unsupported types are converted with `str`.
+    """
     if value is None or isinstance(value, str | int | float):
         return value
     if isinstance(value, bytes):
@@ -82,13 +90,16 @@ def for_json(value: Any) -> Any:
 
 
 def check_served(client: RaftClient) -> None:
-    """Raise `EnqueueTimeoutError` if no node runs, much sooner than the client gives up."""
-    with suppress(ResultTimeoutError):  # it runs, and is busy
+    """Raise `EnqueueTimeoutError` if no node is reachable at the client's address.
+
+    This fails much sooner than a request with the client's default timeout would.
+    """
+    with suppress(ResultTimeoutError):  # the node is running, but too busy to respond in time
         client.is_ready(_START_SECONDS)
 
 
 def status(client: RaftClient, _: argparse.Namespace) -> Answer:
-    """Show the node and what it knows of the others."""
+    """Show the node's state, the current leader and the replication status of its peers."""
     stats, troubles, peers = client.stats(), client.explain(), client.peers()
     address, leader = client.leader_with_id()
     lines = [
@@ -105,11 +116,12 @@ def status(client: RaftClient, _: argparse.Namespace) -> Answer:
         "troubles": troubles,
         "peers": [_plain(peer) for peer in peers],
     }
-    if versions := stats.get("fsm_versions"):  # nodes of early releases lack it
+    if versions := stats.get("fsm_versions"):  # older nodes do not report fsm_versions
         data |= {"versions": versions}
         lines.append(versions)
     if "shared" in stats:
-        with suppress(RaftError, TimeoutError):  # its state machine hangs: `troubles` says so
+        # The query fails if the state machine is stuck, which `troubles` already reports.
+        with suppress(RaftError, TimeoutError):
             sizes = Shared(client, timeout=_START_SECONDS).sizes()
             data |= {"shared": dict(sizes)}
             lines.append(describe_sizes(sizes))
@@ -118,20 +130,20 @@ def status(client: RaftClient, _: argparse.Namespace) -> Answer:
 
 
 def history(client: RaftClient, _: argparse.Namespace) -> Answer:
-    """Show who has led since this node started, and why that has changed."""
+    """Show the leader changes since this node started, and their causes."""
     events = client.history()
     lines = [f"{moment(event.at)}  term {event.term}  {event.text}" for event in events]
     return Answer("\n".join(lines), {"events": [event._asdict() for event in events]})
 
 
 def ping(client: RaftClient, _: argparse.Namespace) -> Answer:
-    """Say how long a write takes, and where."""
+    """Measure write latency, stage by stage."""
     times = client.time_write()
     return Answer(describe_write(times), times._asdict())
 
 
 def describe_write(times: WriteTimes) -> str:
-    """Return in a sentence how long a write took, and where."""
+    """Format the total latency of a write and the time of each stage as one sentence."""
     stored = [f"on the disk of {i} after {_ms(at)}" for i, at in times.stored.items()]
     return (
         f"A write takes {_ms(times.applied)}: it was in the log after {_ms(times.logged)},"
@@ -149,11 +161,11 @@ def _plain(peer: Peer) -> dict[str, Any]:
     return asdict(peer) | readable
 
 
-# ---- members ----
+# ---- membership changes ----
 
 
 def add(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Give a new server a vote, once it has the log."""
+    """Add a server to the cluster, and make it a voter once it has caught up."""
     check_free(client, options.id, options.address)
     data = {"id": options.id, "address": options.address}
     if not options.nonvoter:
@@ -167,7 +179,11 @@ def add(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def _give_vote(client: RaftClient, server_id: str, options: argparse.Namespace) -> None:
-    """Have a server catch up and get a vote, also if an interrupted command has begun with that."""
+    """Add a server as a voter, blocking until it has caught up with the log.
+
+    If a catch-up is already in progress, for example from an interrupted command, retry until it
+    ends. Raises `CatchUpError` if the leader gives up on the server.
+    """
     is_over = threading.Event()
     if sys.stderr.isatty() and not options.quiet:
         show = partial(_show_progress, client, server_id, is_over)
@@ -175,7 +191,8 @@ def _give_vote(client: RaftClient, server_id: str, options: argparse.Namespace) 
     try:
         while not is_over.is_set():
             try:
-                # Without a limit: the leader gives up a server that is silent, or too slow.
+                # No timeout is needed: the leader gives up on a server that is unresponsive or too
+                # slow.
                 client.add_voter(server_id, options.address, catch_up=True)
                 is_over.set()
             except CatchUpInProgressError:
@@ -187,8 +204,8 @@ def _give_vote(client: RaftClient, server_id: str, options: argparse.Namespace) 
 
 
 def _show_progress(client: RaftClient, server_id: str, is_over: threading.Event) -> None:
-    """Tell people each second how far a server has caught up."""
-    with suppress(RaftError, TimeoutError):  # who asked for it hears of that
+    """Print a new server's replication lag to stderr every second until the event is set."""
+    with suppress(RaftError, TimeoutError):  # the thread that adds the voter reports any failure
         while not is_over.wait(_PROGRESS_SECONDS):
             for peer in leader_peers(client):
                 if peer.id == server_id:
@@ -196,7 +213,7 @@ def _show_progress(client: RaftClient, server_id: str, is_over: threading.Event)
 
 
 def replace(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Put a new server in the place of an old one."""
+    """Replace a server: add the new one as a voter, then remove the old one."""
     old, new = options.old, options.new
     members = client.get_configuration()
     if old == new:
@@ -224,7 +241,7 @@ def _say(options: argparse.Namespace, text: str) -> None:
 
 
 def move(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Tell all that a server has another address."""
+    """Change the address of a server in the cluster configuration."""
     server_id, address = options.id, options.address
     server = find_member(client.get_configuration(), server_id)
     if not options.yes and not wait_for(
@@ -238,7 +255,8 @@ def move(client: RaftClient, options: argparse.Namespace) -> Answer:
     has_vote = server.suffrage is ServerSuffrage.VOTER
     change = client.add_voter if has_vote else client.add_nonvoter
     change(server_id, address, timeout=_CHANGE_SECONDS)
-    # An answer that is on its way comes from the old address.
+    # Ignore contact during a short grace period: a response that is still in flight comes from the
+    # old address.
     began, error = THREADS.monotonic() + _PAUSE, ""
 
     def is_there() -> bool:
@@ -246,7 +264,7 @@ def move(client: RaftClient, options: argparse.Namespace) -> Answer:
         seconds = THREADS.monotonic() - began
         peer = next((peer for peer in leader_peers(client) if peer.id == server_id), None)
         if peer is None:
-            return True  # the node at the socket is not a peer of its own
+            return True  # a node does not list itself among its peers
         error = peer.last_error
         return not peer.failures and (peer.last_contact or 0.0) < seconds
 
@@ -259,7 +277,7 @@ def move(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def demote(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Take a server's vote."""
+    """Demote a voter to a non-voter."""
     check_majority(client, options.id)
     client.demote_voter(options.id, timeout=_CHANGE_SECONDS)
     return Answer(f"{options.id} has no vote", {"id": options.id, "suffrage": "nonvoter"})
@@ -274,7 +292,7 @@ def remove(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def transfer(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Hand leadership to another server."""
+    """Transfer leadership to another server."""
     before = client.leader_with_id()[1]
     leader = client.leadership_transfer(options.id)
     text, data = f"the leader is {leader}", {"leader": leader}
@@ -284,7 +302,7 @@ def transfer(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def compare(client: RaftClient, _: argparse.Namespace) -> Answer:
-    """Compare the state machines of all servers."""
+    """Check that the state machines of all servers are consistent (detect divergence)."""
     found = client.compare_replicas()
     lines = [f"{i} has another state than the others" for i in found.different]
     lines += [f"{i} has not answered" for i in found.silent]
@@ -298,7 +316,7 @@ def compare(client: RaftClient, _: argparse.Namespace) -> Answer:
 
 
 def read_setting(text: str) -> tuple[str, float]:
-    """Return name and value of `name=value`; raises what `argparse` shows."""
+    """Parse a `name=value` setting. Raises `argparse.ArgumentTypeError` if it is invalid."""
     kinds = {each.name: int if each.type == "int" else float for each in fields(ReloadableConfig)}
     name, _, value = text.partition("=")
     if name not in kinds or not value:
@@ -311,10 +329,10 @@ def read_setting(text: str) -> tuple[str, float]:
 
 
 def config(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Show or change settings of this node, until it restarts."""
+    """Show or change runtime settings; changes last until the node restarts."""
     changes, refusals = dict(options.settings), {}
     for name, value in options.settings:
-        if str(value) != str(changes[name]):  # nan is not equal to itself
+        if str(value) != str(changes[name]):  # compare as strings, because NaN != NaN
             raise UsageError(f"{name} is given as {value} and as {changes[name]}: keep one")
     if options.action == "get" and changes:
         raise RaftError("`raft config get` changes nothing: say `raft config set`")
@@ -328,11 +346,11 @@ def config(client: RaftClient, options: argparse.Namespace) -> Answer:
     return Answer("\n".join(lines), found | {"refused": refusals}, FAILED if refusals else DONE)
 
 
-# ---- the state ----
+# ---- snapshots ----
 
 
 def snapshot(client: RaftClient, _: argparse.Namespace) -> Answer:
-    """Take a snapshot, so that old entries can be deleted."""
+    """Take a snapshot, so that the log can be compacted."""
     try:
         made = client.snapshot()
     except NothingNewToSnapshotError:

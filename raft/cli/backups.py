@@ -1,4 +1,4 @@
-"""`raft backup` and `raft restore`, and what `raft inspect` says of a backup."""
+"""The `raft backup` and `raft restore` subcommands, and `raft inspect` for backup files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _DOUBT = "No leader is known here, so the cluster may have more: see `raft docto
 
 
 def backup(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Write the state to a file; any server can do it."""
+    """Back up the cluster state to a file; works on any server."""
     is_output = pipes.is_output(options.file)
     if is_output and options.json:
         raise UsageError("the backup goes to standard output, so --json cannot: leave it out")
@@ -36,12 +36,12 @@ def backup(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def restore(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Replace the state of all servers by a backup."""
+    """Restore a backup, replacing the state on all servers."""
     with pipes.to_read(options.file) as place:
         is_named = isinstance(place, str)
         name = options.file if is_named else "the backup"
         with open_backup(place) as (new, _):
-            pass  # it is whole
+            pass  # opening the backup verifies its integrity
         old = client.describe_state()
         text = f"{name} has {describe_state(new)}"
         kept = None
@@ -60,7 +60,7 @@ def restore(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def inspect_backup(name: str) -> Answer:
-    """Check all of a backup, and say what it has."""
+    """Verify the integrity of a backup and return a summary of its metadata."""
     with pipes.to_read(name) as place, open_backup(place) as (meta, _):
         return Answer(f"a whole backup: {describe_state(meta)}", _plain(meta))
 
@@ -70,7 +70,11 @@ def _plain(meta: SnapshotMeta) -> dict[str, Any]:
 
 
 def _keep_state(client: RaftClient, path: str, *, is_needed: bool) -> tuple[str | None, str]:
-    """Write what a restore replaces to a file; return its name if that worked, and a sentence."""
+    """Back up the current state to `path` before a restore overwrites it.
+
+    Return the path and a message for the operator. If the backup fails, raise `RaftError` when
+    `is_needed` is set, and otherwise return None as the path.
+    """
     try:
         client.save_backup(path)
     except SnapshotError as error:
@@ -83,8 +87,8 @@ def _keep_state(client: RaftClient, path: str, *, is_needed: bool) -> tuple[str 
 
 
 def describe_state(state: SnapshotMeta) -> str:
-    """Return where a state comes from, when it was taken, and how large it is."""
+    """Format a snapshot's size, cluster id, last index and creation time for display."""
     cluster = f" of cluster {plain(state.cluster_id)}" if state.cluster_id else ""
-    stamp = state.id.rpartition("-")[2]  # milliseconds
+    stamp = state.id.rpartition("-")[2]  # a snapshot id ends with its Unix time in milliseconds
     at = f", of {moment(int(stamp) / 1000)}" if stamp.isdecimal() and len(stamp) < 15 else ""
     return f"{state.size:,} bytes{cluster}, up to entry {state.index}{at}"

@@ -1,4 +1,8 @@
-"""The arguments of `raft certificates`. Unlike the command, they need no extra package."""
+"""Argument parsers for `raft certificates`.
+
+They are separate from `raft.cli.certificates` so that building the CLI's parser does not require
+the optional cryptography package.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from pathlib import Path
 
 
 def add_actions(parser: argparse.ArgumentParser) -> list[argparse.ArgumentParser]:
-    """Add `create`, `issue`, `revoke` and `list`; return their parsers."""
+    """Add the `create`, `issue`, `revoke` and `list` subcommands, and return their parsers."""
     commands = parser.add_subparsers(dest="command", required=True)
 
     def command(name: str, text: str, days: int, days_text: str) -> argparse.ArgumentParser:

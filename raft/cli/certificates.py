@@ -1,13 +1,15 @@
-"""A private authority for one cluster: `raft certificates`, or `python -m raft.cli.certificates`.
+"""A private certificate authority (CA) for mutual TLS within one cluster.
+
+Run it as `raft certificates` or `python -m raft.cli.certificates`:
 
     raft certificates create ~/authority
     raft certificates issue ~/authority n1 n2 n3
 
-Each server gets a folder of its own, `~/authority/servers/n1`, with the three files that
-`MutualTLS.from_files` wants. `issue` again renews a certificate, with the same key. `revoke` puts
-all certificates of a server into the list that `from_files(revoked=...)` takes.
+Each server gets a directory, such as `~/authority/servers/n1`, with the three files that
+`MutualTLS.from_files` needs. Running `issue` again renews a certificate with the same key. `revoke`
+adds all of a server's certificates to the revocation list for `from_files(revoked=...)`.
 
-Keep the authority's folder away from the servers: who has `authority.key` can be any of them.
+Do not store the CA directory on the servers: anyone with `authority.key` can impersonate them.
 """
 
 from __future__ import annotations
@@ -37,12 +39,12 @@ except ImportError:
     sys.exit("this program needs the package cryptography: pip install 'raft-threads[tls]'")
 
 _PEM = serialization.Encoding.PEM
-_EARLIER = timedelta(hours=1)  # by which the clock of a server may be late
+_EARLIER = timedelta(hours=1)  # backdate the start of validity by this much to allow for clock skew
 _AUTHORITY, _REVOKED, _SERVERS, _ISSUED = "authority", "revoked.crl", "servers", "issued"
 
 
 class Authority:
-    """The authority in a folder. Each file is replaced whole, or not at all."""
+    """A certificate authority stored in a directory. Each file is replaced atomically."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -52,12 +54,13 @@ class Authority:
 
     @classmethod
     def create(cls, folder: Path, name: str, days: int) -> Authority:
-        """Make an authority in a folder that has none."""
+        """Create a CA in `folder`. Raises `InvalidConfigError` if one already exists there."""
         if (folder / f"{_AUTHORITY}.key").exists():
             raise InvalidConfigError(f"{folder} has an authority already: use another folder")
         make_directories(folder)
         key = ec.generate_private_key(ec.SECP256R1())
-        # OpenSSL finds an authority by its name, and two count while one takes the other's place.
+        # Make the subject unique: OpenSSL looks up a CA by name, and both the old and the new CA
+        # are trusted during a rotation.
         number = x509.NameAttribute(NameOID.SERIAL_NUMBER, secrets.token_hex(4))
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name), number])
         usage = _usage(key_cert_sign=True, crl_sign=True)
@@ -72,7 +75,7 @@ class Authority:
         return cls(folder)
 
     def issue(self, server_id: ServerID, days: int) -> Path:
-        """Make or renew the files of a server; return their folder."""
+        """Issue or renew a server's certificate, and return the directory with its files."""
         check_name("server id", server_id)
         folder = self._server_folder(server_id)
         make_directories(folder)
@@ -81,7 +84,8 @@ class Authority:
             _write(key_file, _key_bytes(ec.generate_private_key(ec.SECP256R1())))
         names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(server_uri(server_id))])
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        subject = x509.Name([])  # of no meaning here, and too short for some ids
+        # Leave the subject empty: it is not used, and some server ids exceed its length limit.
+        subject = x509.Name([])
         key, signer = _read_key(key_file).public_key(), self._key.public_key()
         certificate = (
             _builder(subject, self._certificate.subject, key, signer, days)
@@ -98,11 +102,11 @@ class Authority:
         return folder
 
     def _server_folder(self, server_id: ServerID) -> Path:
-        # No id may lead out of here: `..` is one, too.
+        # Escape the id, including a dot, so that an id such as `..` cannot cause path traversal.
         return self._folder / _SERVERS / quote(server_id, safe="").replace(".", "%2E", 1)
 
     def issued(self) -> Iterator[tuple[str, x509.Certificate]]:
-        """Yield every certificate that was issued, with the id that it names."""
+        """Yield (server id, certificate) for every certificate that this CA has issued."""
         for path in sorted((self._folder / _ISSUED).glob("*.crt")):
             certificate = _read_certificate(path)
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
@@ -111,16 +115,17 @@ class Authority:
             yield ", ".join(sorted(ids)), certificate
 
     def revoked(self) -> set[int]:
-        """Return the serial numbers in the list."""
+        """Return the serial numbers in the certificate revocation list."""
         path = self._folder / _REVOKED
         if not path.exists():
             return set()
         return {each.serial_number for each in x509.load_pem_x509_crl(path.read_bytes())}
 
     def revoke(self, ids: Sequence[ServerID], days: int) -> Path:
-        """Write the list anew, with all certificates of these servers in it; return its file.
+        """Add all certificates of the given servers to the revocation list, and return its path.
 
-        Their keys are removed, so that `issue` gives them new ones.
+        The list is renewed for `days` days. The servers' private keys are deleted, so that `issue`
+        generates new ones.
         """
         issued = list(self.issued())
         unknown = set(ids) - {server_id for server_id, _ in issued}
@@ -176,7 +181,7 @@ def _builder(
 
 
 def _name_of(signer: ec.EllipticCurvePublicKey) -> x509.AuthorityKeyIdentifier:
-    """Return what says whose signature it is (RFC 5280, 4.2.1.1); strict contexts want it."""
+    """Return the authority key identifier (RFC 5280, 4.2.1.1), which strict TLS checks require."""
     return x509.AuthorityKeyIdentifier.from_issuer_public_key(signer)
 
 
@@ -184,7 +189,7 @@ def _name_of(signer: ec.EllipticCurvePublicKey) -> x509.AuthorityKeyIdentifier:
 
 
 def _write(path: Path, data: bytes) -> None:
-    """Put a file in the place of an older one, its owner's alone and durable."""
+    """Write a file atomically and durably, with access for its owner only."""
     new = path.with_name(path.name + ".new")
     with open(open_file(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), "wb") as file:
         file.write(data)
@@ -199,7 +204,7 @@ def _key_bytes(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def _read(path: Path) -> bytes:
-    """Return the content of a file of ours: another user's would sign what that user wants."""
+    """Read a CA file, rejecting one that another user owns and could therefore have forged."""
     with open(open_file(path, is_ours=True), "rb") as file:
         return file.read()
 
@@ -223,11 +228,11 @@ def _read_certificate(path: Path) -> x509.Certificate:
         raise InvalidConfigError(f"{path} does not hold a certificate: {exc}") from exc
 
 
-# ---- the program ----
+# ---- command line ----
 
 
 def run(options: argparse.Namespace) -> Answer:
-    """Do what the arguments of `add_actions` say."""
+    """Run the certificates subcommand selected by `options` (see `add_actions`)."""
     folder = options.folder
     if options.command == "create":
         Authority.create(folder, options.name, options.days)
@@ -261,7 +266,7 @@ def _list(authority: Authority) -> Answer:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run it as `python -m raft.cli.certificates`; return the exit status."""
+    """Run `python -m raft.cli.certificates` and return the exit status."""
     parser = argparse.ArgumentParser(
         prog="python -m raft.cli.certificates",
         description="Make a private authority for one cluster, and certificates for its servers.",

@@ -1,4 +1,8 @@
-"""What the Tab key offers: servers, settings, topics and shared parts, and files only for files."""
+"""Shell tab completion for `raft`, using argcomplete.
+
+Completes server ids, settings, help topics and the names of shared primitives. File names are
+offered only for arguments that take a path.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,13 @@ from raft.shared.client.connection import Parts
 from raft.shared.client.discovery import connect, find_address
 from raft.types import Server, ServerSuffrage
 
-_PATIENCE = 1.0  # seconds that a key may wait for the node
+_PATIENCE = 1.0  # seconds that a completion request waits for the node
 
 _Offer = Callable[[argparse.Namespace], Iterable[str]]
 
 
 def complete(parser: argparse.ArgumentParser) -> None:
-    """Tell a shell how its line may go on, and end the process."""
+    """Send completions for the current command line to the shell, then exit the process."""
     import argcomplete  # an optional dependency
 
     files = argcomplete.completers.FilesCompleter()
@@ -65,7 +69,11 @@ def _nothing(**_: object) -> list[str]:
 
 
 def _printable(offer: _Offer) -> Callable[..., list[str]]:
-    """Return a completer. Without a node it offers nothing, and never an escape sequence."""
+    """Wrap `offer` as an argcomplete completer that returns only printable words.
+
+    This keeps escape sequences out of the terminal. If the node is unreachable, the completer
+    returns an empty list.
+    """
 
     def completer(*, parsed_args: argparse.Namespace, **_: object) -> list[str]:
         try:
@@ -77,7 +85,7 @@ def _printable(offer: _Offer) -> Callable[..., list[str]]:
 
 
 def _connect(options: argparse.Namespace) -> RaftClient:
-    """Return a client of a node that has just answered."""
+    """Connect to the node, and raise if it does not respond within the completion timeout."""
     client = connect((options.sockets or [find_address()])[-1])
     client.is_ready(_PATIENCE)
     return client

@@ -1,7 +1,7 @@
-"""`raft doctor`: say why nobody leads, why commands wait, and what to do about it.
+"""`raft doctor`: diagnose failed elections and stalled commands, and suggest fixes.
 
-Each node says what is wrong as far as it knows (`Raft.explain`). Here is what shows only in two
-looks at a node, or in what several nodes say.
+Each node reports the problems that it can detect itself (`Raft.explain`). This module adds the
+checks that need two samples from one node, or a comparison of several nodes.
 """
 
 from __future__ import annotations
@@ -21,39 +21,42 @@ from raft.service.operations import advise_on_socket, wait_for
 from raft.shared.client.discovery import connect
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
 
-_LOOK = 1.0  # seconds between two looks at a node
-_PATIENCE = 3.0  # seconds that a write is waited for
-_SLOW_WRITE = 0.5  # seconds; a round trip may take 0.35
-_SAFE = 3  # voters, of which one may fail
-_SKEW = 5.0  # seconds by which clocks may differ
+_LOOK = 1.0  # seconds between the two samples of a node's stats
+_PATIENCE = 3.0  # seconds to wait for the test write
+# Report a write that takes more seconds than this. A round trip alone may take 0.35 s.
+_SLOW_WRITE = 0.5
+_SAFE = 3  # the fewest voters that can tolerate one failure
+_SKEW = 5.0  # seconds of clock skew tolerated between servers
 
 
 class View(NamedTuple):
-    """What one node says; without `stats` it does not answer."""
+    """Diagnostics collected from one node. Empty `stats` means that the node did not respond."""
 
     id: str
     troubles: list[str]
-    stats: dict[str, str] = {}  # noqa: RUF012 - nobody changes it
+    stats: dict[str, str] = {}  # noqa: RUF012 - never mutated
     leader: ServerID = ""
     peers: Sequence[Peer] = ()
-    clock: float = 0.0  # seconds ahead of ours
+    clock: float = 0.0  # seconds by which the node's wall clock is ahead of the local clock
     timeouts: tuple[float, float] = (0.0, 0.0)  # heartbeat_timeout and election_timeout
-    of_leader: Sequence[str] | None = None  # what the leader says that this node has asked
+    # Problems reported by this node's leader, if it was queried.
+    of_leader: Sequence[str] | None = None
 
     def leads(self) -> bool:
-        """Tell whether this node believes to lead."""
+        """Return True if this node considers itself the leader."""
         return bool(self.stats) and self.leader == self.id
 
 
 def examine(_: RaftClient, options: argparse.Namespace) -> Answer:
-    """Say what is wrong with the cluster, and what to do about it."""
+    """Check the cluster's health, diagnose problems and suggest fixes."""
     with ThreadPoolExecutor(len(options.sockets)) as threads:
         views = list(threads.map(_ask, options.sockets))
     leader = next((view for view in views if view.leader), None)
     found = [(view.id, trouble) for view in views for trouble in view.troubles]
     asked = next((view for view in views if view.of_leader is not None), None)
     if asked is not None and not any(view.leads() for view in views):
-        said = tuple(f"{view.id} says: " for view in views if view.stats)  # that is there already
+        # Skip problems that the leader only relays from nodes that were queried directly.
+        said = tuple(f"{view.id} says: " for view in views if view.stats)
         more = [trouble for trouble in asked.of_leader or () if not trouble.startswith(said)]
         found += [(asked.leader, trouble) for trouble in more]
     found += [("", trouble) for trouble in compare([view for view in views if view.stats])]
@@ -88,7 +91,8 @@ def _ask(address: str) -> View:
         with connect(address) as client:
             check_served(client)
             before = client.stats()
-            # Two later terms tell enough. Else what has not changed by then is stuck.
+            # Stop sampling early if the term advances twice, which shows repeated elections.
+            # Otherwise wait the full interval, so that a lack of progress indicates a stall.
             wait_for(lambda: int(client.stats()["term"]) > int(before["term"]) + 1, _LOOK)
             stats, clock = client.stats(), time.time()
             peers, leader = client.peers(), client.leader_with_id()[1]
@@ -98,7 +102,8 @@ def _ask(address: str) -> View:
             if leader == stats["server_id"]:
                 troubles += _slow_write(client)
             elif leader:
-                with suppress(RaftError, TimeoutError):  # it cannot be asked from here
+                # The leader may be unreachable from this node.
+                with suppress(RaftError, TimeoutError):
                     of_leader = client.explain(of_leader=True)
     except (RaftError, TimeoutError) as error:
         return View(address, [f"{advise_on_socket(error)}."])
@@ -108,16 +113,16 @@ def _ask(address: str) -> View:
 
 
 def _slow_write(client: RaftClient) -> Iterator[str]:
-    """Yield where a write spends its time, if that is long."""
-    with suppress(RaftError, TimeoutError):  # nothing is written now: others say why
+    """Time a test write, and yield its latency breakdown if it is slow."""
+    with suppress(RaftError, TimeoutError):  # other checks explain why writes fail
         times = client.time_write(_PATIENCE)
         if times.applied > _SLOW_WRITE:
             yield describe_write(times)
 
 
 def _changes(before: dict[str, str], after: dict[str, str], peers: Sequence[Peer]) -> Iterator[str]:
-    """Yield what is wrong by two looks at a node."""
-    if int(after["term"]) > int(before["term"]) + 1:  # one election may just have been needed
+    """Yield problems found by comparing two samples: repeated elections or a stalled commit."""
+    if int(after["term"]) > int(before["term"]) + 1:  # a single election is normal
         yield (
             f"The term has grown from {before['term']} to {after['term']} within a second: servers"
             " hold one election after the other. Look for a slow disk, or a bad network."
@@ -135,7 +140,7 @@ def _changes(before: dict[str, str], after: dict[str, str], peers: Sequence[Peer
 
 
 def compare(views: Sequence[View]) -> Iterator[str]:
-    """Yield what is wrong by what several nodes say."""
+    """Yield problems found by comparing nodes, such as two leaders or clock skew."""
     leaders = sorted((view for view in views if view.leads()), key=lambda v: int(v.stats["term"]))
     for old, new in pairwise(leaders):
         if old.stats["cluster_id"] == new.stats["cluster_id"]:

@@ -1,4 +1,4 @@
-"""`raft help`: the pages of docs/, which are installed with the package."""
+"""`raft help`: search and display the manual (docs/), which is installed with the package."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CONTENTS = {
     " security transports metrics performance",
     "Contributing": "architecture stores verification references",
 }
-"""The parts of the manual and their pages, in the order of `raft help`, the site and the README."""
+"""The manual's pages by section, in the order used by `raft help`, the site and the README."""
 
 SECTIONS = {
     "serve": ("install", "Run the node as a service"),
@@ -44,11 +44,11 @@ SECTIONS = {
     "recover": ("backup", "When a majority is lost"),
     "certificates": ("transports", "The life of a certificate"),
 }
-"""Page and heading of what explains a command."""
+"""The manual section that documents each subcommand, as (page, heading)."""
 
 
 def find_pages() -> dict[str, Path]:
-    """Return the file of each topic: of the sources that run here, or of the installed package."""
+    """Map each help topic to its Markdown file, in a source checkout or the installed package."""
     root = Path(__file__).parents[2]
     found = sorted(root.glob("docs/*.md")) if _has_our_sources(root) else []
     if not found:
@@ -63,15 +63,19 @@ def find_pages() -> dict[str, Path]:
 
 
 def _has_our_sources(root: Path) -> bool:
-    """Tell a clone from site-packages, where other packages may have put a `docs`."""
+    """Return True if `root` is a source checkout of this project.
+
+    A `docs` directory is not enough evidence: another package may have put one in site-packages.
+    """
     setup = root / "setup.cfg"
     return setup.is_file() and f"name = {_PACKAGE}".encode() in setup.read_bytes()
 
 
 def show(words: list[str], commands: Mapping[str, str]) -> str:
-    """Return a command's help, a page, the sections whose headings have these words, or a list.
+    """Return the help text for a command, a manual page, or the headings that match `words`.
 
-    `commands` has what `--help` prints for each.
+    Without words, list all pages and commands. `commands` maps each command to its `--help` output.
+    Raises `RaftError` if nothing matches.
     """
     pages = {topic: path.read_text(encoding="utf-8") for topic, path in find_pages().items()}
     wanted = " ".join(words).strip()
@@ -101,7 +105,7 @@ def show(words: list[str], commands: Mapping[str, str]) -> str:
 
 
 def _list_pages(pages: Mapping[str, str]) -> Iterator[str]:
-    """Yield a line for each page, and a caption before the first page of each part."""
+    """Yield the table of contents: a caption for each group of pages and a line for each page."""
     captions = {topics.split()[0]: caption for caption, topics in CONTENTS.items()}
     for topic, text in pages.items():
         if topic in captions:
@@ -111,7 +115,7 @@ def _list_pages(pages: Mapping[str, str]) -> Iterator[str]:
 
 
 def _show_command(name: str, usage: str, pages: Mapping[str, str]) -> str:
-    """Return the arguments of a command, its examples, and what the manual says about its use."""
+    """Return a command's usage, followed by its examples and its section of the manual."""
     rows = re.findall(rf"^\| `(raft {name}\b[^`]*)` \| (.*) \|$", pages.get("operating", ""), re.M)
     examples = [f"  {line}\n      " + _LINK.sub(r"\1", text) for line, text in rows]
     parts = [usage.rstrip(), *(["\n".join(["examples:", *examples])] if examples else [])]
@@ -124,7 +128,7 @@ def _show_command(name: str, usage: str, pages: Mapping[str, str]) -> str:
 
 
 def _find(pattern: str, pages: Mapping[str, str]) -> list[str]:
-    """Return the sections whose headings match."""
+    """Return the manual sections whose headings match the regular expression `pattern`."""
     return [
         f"[{topic}] {section}"
         for topic, text in pages.items()
@@ -134,6 +138,6 @@ def _find(pattern: str, pages: Mapping[str, str]) -> list[str]:
 
 
 def _sections(text: str) -> list[str]:
-    """Return what stands under each heading, up to the next. A comment in a program is none."""
+    """Split a Markdown page at its headings, ignoring `#` lines inside code blocks."""
     starts = [match.start() for match in _HEADING.finditer(text) if match["heading"]]
     return [text[start:end].strip() for start, end in pairwise([*starts, None])]

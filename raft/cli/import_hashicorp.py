@@ -1,7 +1,7 @@
-"""`raft import`: take over what a stopped server of hashicorp/raft has on disk.
+"""`raft import`: convert the data directory of a stopped hashicorp/raft (Go) server.
 
-Its log is read from raft-boltdb or raft-wal. Its snapshots have the same form here. The files must
-not be in use: a Go server holds a lock on them, which nobody here looks at.
+The log is read from raft-boltdb or raft-wal files. Snapshots have the same format in both libraries
+and are copied. The Go server must be stopped: its file locks are not checked.
 """
 
 from __future__ import annotations
@@ -26,32 +26,34 @@ from raft.types import Log, LogType
 from raft.util.files import check_holes, make_directories, open_file, sync_directory
 from raftsqlite import SQLiteStore
 
-_BATCH = 1000  # entries written at a time
+_BATCH = 1000  # log entries per write to the new store
 
 
 class GoServer(NamedTuple):
-    """What was found: the entries in order, the term, and the term of the last vote."""
+    """The state read from a Go server: its log, its current term and the term of its last vote."""
 
     logs: list[Log]
     term: int
     vote_term: int
 
 
-# ---- bbolt: the file of raft-boltdb, and of the metadata of raft-wal ----
+# ---- bbolt: the file format of raft-boltdb and of raft-wal's metadata ----
 
 _MAGIC = 0xED0CDAED
-_PAGE = struct.Struct("<QHHI")  # number, kind, count of elements, further pages
-_META = struct.Struct("<IIIIQQQQQQ")  # ..., page size at 2, root at 4, transaction at 8, checksum
-_BRANCH = struct.Struct("<IIQ")  # place of the key, its size, page
-_LEAF = struct.Struct("<IIII")  # kind, place of the key, its size, that of the value
-_BUCKET = struct.Struct("<QQ")  # root page, or 0 if the page follows at once; a sequence
+_PAGE = struct.Struct("<QHHI")  # page id, flags, element count, overflow page count
+# Meta page fields by index: 0 magic, 2 page size, 4 root page, 8 transaction id, 9 checksum.
+_META = struct.Struct("<IIIIQQQQQQ")
+_BRANCH = struct.Struct("<IIQ")  # key offset, key size, child page id
+_LEAF = struct.Struct("<IIII")  # flags, key offset, key size, value size
+_BUCKET = struct.Struct("<QQ")  # root page id (0 for an inline bucket), sequence number
 _IS_BRANCH, _IS_BUCKET = 1, 1
 
 
 def read_bolt(data: bytes) -> dict[bytes, dict[bytes, bytes]]:
-    """Return the buckets of a bbolt file, each with its keys in order."""
+    """Parse a bbolt file into {bucket name: {key: value}}, preserving key order."""
     metas = []
-    for place in (0, 4096, 8192, 16384, 65536):  # the second one is a page after the first
+    # The second meta page starts one page into the file, so try each common page size.
+    for place in (0, 4096, 8192, 16384, 65536):
         if len(data) >= place + _PAGE.size + _META.size:
             fields = _META.unpack_from(data, place + _PAGE.size)
             if fields[0] == _MAGIC and fields[-1] == _fnv(data[place + 16 : place + 72]):
@@ -68,7 +70,7 @@ def read_bolt(data: bytes) -> dict[bytes, dict[bytes, bytes]]:
 
 
 def _fnv(data: bytes) -> int:
-    """Return the FNV-1a of 64 bits."""
+    """Return the 64-bit FNV-1a hash of `data`."""
     total = 0xCBF29CE484222325
     for byte in data:
         total = (total ^ byte) * 0x100000001B3 & 0xFFFFFFFFFFFFFFFF
@@ -76,21 +78,25 @@ def _fnv(data: bytes) -> int:
 
 
 class _Tree:
-    """The pages of a bbolt file. Reading them takes time and memory in proportion to its size."""
+    """A reader for the B+tree of a bbolt file.
+
+    Time and memory are linear in the file size, even if corrupt pages form a cycle.
+    """
 
     def __init__(self, data: bytes, page_size: int) -> None:
         self._data = data
         self._page_size = page_size
-        # Bytes that may still be read. Each counts once, or twice in a bucket that is a value.
+        # The remaining read budget in bytes. A valid file has each byte read once, or twice if the
+        # byte is part of an inline bucket.
         self._left = 2 * len(data)
 
     def bucket(self, value: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-        """Yield the leaves of the bucket that a value describes."""
+        """Yield (flags, key, value) for each item in the bucket whose header is `value`."""
         root, _ = _BUCKET.unpack_from(value)
         return self.below(root) if root else self._walk(value, _BUCKET.size)
 
     def below(self, page: int) -> Iterator[tuple[int, bytes, bytes]]:
-        """Yield kind, key and value of each leaf below a page."""
+        """Yield (flags, key, value) for each leaf element in the subtree rooted at `page`."""
         return self._walk(self._data, page * self._page_size)
 
     def _walk(self, data: bytes, root: int) -> Iterator[tuple[int, bytes, bytes]]:
@@ -125,8 +131,8 @@ def _terms(keys: Mapping[bytes, bytes], order: Any) -> tuple[int, int]:
 
 # ---- raft-wal ----
 
-_HEADER = 32  # bytes of a segment before its first frame
-_FRAME = struct.Struct("<B3xI")  # kind, length
+_HEADER = 32  # size in bytes of the segment header, which precedes the first frame
+_FRAME = struct.Struct("<B3xI")  # frame type, payload length
 _ENTRY, _INDEX, _COMMIT = 1, 2, 3
 
 
@@ -144,24 +150,25 @@ def _logs_of_wal(folder: Path, described: bytes) -> list[Log]:
 
 
 def _segment(path: Path) -> list[Log]:
-    """Return the entries of a segment that were written completely.
+    """Return the entries of all completely written batches in a raft-wal segment.
 
-    A power failure may leave a last batch that is not whole: raft-wal drops it, too.
+    A power failure can leave the last batch torn. That batch is dropped, as raft-wal does.
     """
     data = _read(path)
     entries: list[bytes] = []
-    batches = [(0, 0, 0, 0)]  # entries up to its end; where it begins and ends, and its CRC
+    # One tuple per batch: (cumulative entry count, start offset, end offset, CRC).
+    batches = [(0, 0, 0, 0)]
     place = _HEADER
     while place + _FRAME.size <= len(data):
         kind, length = _FRAME.unpack_from(data, place)
-        if kind == _COMMIT:  # it has a CRC in place of a length
+        if kind == _COMMIT:  # a commit frame stores a CRC in its length field
             begin = batches[-1][2] + _FRAME.size if len(batches) > 1 else 0
             batches.append((len(entries), begin, place, length))
             place += _FRAME.size
             continue
         place += _FRAME.size
         if kind not in (_ENTRY, _INDEX):
-            break  # room for what was to come
+            break  # the rest of the segment is unused, preallocated space
         if kind == _ENTRY:
             entries.append(data[place : place + length])
         place += -(-length // 8) * 8
@@ -172,7 +179,7 @@ def _segment(path: Path) -> list[Log]:
 
 
 def _crc32c(data: bytes) -> int:
-    """Return the CRC-32 by Castagnoli."""
+    """Return the CRC-32C (Castagnoli) checksum of `data`."""
     crc = 0xFFFFFFFF
     for byte in data:
         crc = crc >> 8 ^ _CRC_TABLE[(crc ^ byte) & 0xFF]
@@ -214,14 +221,15 @@ def _wal_entry(data: bytes) -> Log:
     return Log(index, term, LogType(kind), content, extensions, time).sealed()
 
 
-# ---- taking it over ----
+# ---- import ----
 
 
 def read_go_server(source: Path) -> GoServer:
-    """Read the folder of a Go server, or raise `StoreError`.
+    """Read the log and the terms from a Go server's data directory, or raise `StoreError`.
 
-    Programs name their files as they like, and may have one for the log and another for term and
-    vote. A log that was moved to raft-wal leaves an older one behind.
+    Applications choose their own file names and may store the log apart from the term and vote, so
+    every bbolt file is read. A migration to raft-wal leaves the old log behind, so the most
+    up-to-date log is used.
     """
     found = []
     for path in sorted(p for folder in (source, source / "wal") for p in folder.glob("*")):
@@ -272,22 +280,23 @@ def _read(path: Path) -> bytes:
 
 
 def take_over(source: Path, folder: Path) -> None:
-    """Give a new folder the log, the term and the snapshots of a stopped Go server.
+    """Import the log, term and snapshots of a stopped Go server into a new data directory.
 
-    Raises `StoreError` if the folder has a store already, or the log cannot be used.
+    Raises `StoreError` if `folder` is not empty or the log is unusable.
     """
     is_new = not folder.exists()
     if not is_new and any(each.name != "lost+found" for each in folder.iterdir()):
         raise StoreError(f"{folder} is not empty: give a new folder")
     found = read_go_server(source)
     for log in found.logs:
-        configuration_of(log)  # refuses those of old protocol versions
+        configuration_of(log)  # raises for configuration entries of old protocol versions
     make_directories(folder)
     unfinished = Path(tempfile.mkdtemp(prefix="unfinished.", dir=folder))
     try:
         _fill(unfinished, source, found)
         os.sync()
-        # The store comes last: without it, the folder is none of a server.
+        # Move raft.db last, so that an interrupted import does not look like a valid data
+        # directory.
         for part in sorted(unfinished.iterdir(), key=lambda part: part.name == "raft.db"):
             part.rename(folder / part.name)
         unfinished.rmdir()
@@ -317,7 +326,11 @@ def _fill(folder: Path, source: Path, found: GoServer) -> None:
 
 
 def _without_gaps(logs: list[Log], covered: int) -> list[Log]:
-    """Return the entries after the last gap; what was before must be in a snapshot."""
+    """Return the entries after the last gap in the log.
+
+    Raises `StoreError` unless the snapshots, which end at index `covered`, cover all earlier
+    entries.
+    """
     first = 0
     for place in range(1, len(logs)):
         if logs[place].index != logs[place - 1].index + 1:

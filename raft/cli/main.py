@@ -1,4 +1,4 @@
-"""The command `raft`: run a node as a service, look at it, and change the members.
+"""The entry point of the `raft` command: argument parsing, dispatch and output.
 
     raft serve shop.node:make_node --socket unix:///run/shop/raft.sock
     raft status --socket unix:///run/shop/raft.sock
@@ -6,8 +6,8 @@
     raft inspect /var/lib/shop
     raft help servers
 
-`python -m raft` is the same. Without `--socket`, commands use RAFT_SOCKET, or else data/raft.sock.
-`inspect` and `recover` are for the folder of a stopped server.
+`python -m raft` is equivalent. Without `--socket`, commands use RAFT_SOCKET and fall back to
+data/raft.sock. `inspect` and `recover` work on the data directory of a stopped server.
 """
 
 from __future__ import annotations
@@ -54,15 +54,15 @@ _WHERE = "where the node is served, as in unix:///run/shop/raft.sock"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command; return its exit status, one of `raft.cli.admin`.
+    """Run the CLI and return an exit status (see the constants in `raft.cli.admin`).
 
-    Wrong arguments end the program with 2, as `argparse` has it.
+    On a usage error, argparse raises `SystemExit` with status 2.
     """
     parser = _parser()
-    if "_ARGCOMPLETE" in os.environ:  # a shell asks how a line may go on
+    if "_ARGCOMPLETE" in os.environ:  # the shell is requesting tab completions
         complete(parser)
     options = parser.parse_args(arguments)
-    if logging.lastResort is not None:  # it prints warnings while no handler is set up
+    if logging.lastResort is not None:  # this handler prints warnings until logging is configured
         logging.lastResort.setFormatter(PrintableFormatter())
     try:
         answer = _run(parser, options)
@@ -72,7 +72,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(printable(str(error)))
     except KeyboardInterrupt:
         return _fail("interrupted: the node goes on with what it was asked for. See `raft status`")
-    except BrokenPipeError:  # as in `raft status | head -1`
+    except BrokenPipeError:  # the reader closed the pipe, as in `raft status | head -1`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return DONE
     except NotLeaderError as error:
@@ -86,7 +86,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
     run: Callable[..., Answer] = options.run
     if run in (_inspect, _import_go, _recover, _certificates, _help):
         return run(options)
-    if run is not runs.work:  # the application may name its node itself
+    if run is not runs.work:  # a worker's application may specify the node's address itself
         default = find_address() or (local_address() if run is serve else "")
         options.sockets = options.sockets or [default]
     for address in options.sockets:
@@ -98,7 +98,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
     if run is serve:
         return serve(options)
     with connect(options.sockets[-1]) as client:
-        if run not in (examine, watch, web):  # these say themselves who is missing
+        if run not in (examine, watch, web):  # these commands report an unreachable node themselves
             try:
                 check_served(client)
             except EnqueueTimeoutError as error:
@@ -142,9 +142,9 @@ def _add(
     *,
     where: str = _WHERE,
 ) -> argparse.ArgumentParser:
-    """Add a command. Its help is what the docstring of `run` begins with.
+    """Register a subcommand, using the first line of `run`'s docstring as its help text.
 
-    `where` is the help of `--socket`, "" if the command needs no node.
+    `where` is the help text for `--socket`. Pass "" if the command does not connect to a node.
     """
     text = (run.__doc__ or "").partition("\n")[0].rstrip(".")
     text = text[:1].lower() + text[1:]
@@ -165,7 +165,7 @@ def _add_output(parser: argparse.ArgumentParser, *, has_quiet: bool, default: An
 
 
 def _add_socket(parser: argparse.ArgumentParser, text: str) -> None:
-    """Add `--socket`. Those after the command count, or else those before it."""
+    """Add the `--socket` option. Values after the subcommand override those before it."""
     parser.add_argument(
         "--socket",
         action="append",
@@ -191,7 +191,8 @@ def _parser() -> argparse.ArgumentParser:
     for add_some in (_add_service, _add_members, _add_state, _add_shared, _add_runs, _add_stopped):
         add_some(add)
     for action in add_actions(add("certificates", _certificates, where="")):
-        _add_output(action, has_quiet=True, default=argparse.SUPPRESS)  # else as given before it
+        # SUPPRESS preserves a --json or --quiet that was given before the action.
+        _add_output(action, has_quiet=True, default=argparse.SUPPRESS)
     add("help", _help, where="").add_argument(
         "topic", nargs="*", help="a command, a page, or words"
     )
@@ -301,11 +302,11 @@ def _add_stopped(add: _Add) -> None:
     again.add_argument("--yes", action="store_true", help=text)
 
 
-# ---- for a stopped one ----
+# ---- commands that do not need a running node ----
 
 
 def _inspect(options: argparse.Namespace) -> Answer:
-    """Check and show what a stopped server has in its folder, or what a backup has."""
+    """Verify and summarize a stopped server's data directory, or a backup file."""
     folder = Path(options.folder)
     if pipes.is_input(options.folder) or folder.is_file():
         if options.log:
@@ -321,7 +322,7 @@ def _inspect(options: argparse.Namespace) -> Answer:
 
 
 def _help(options: argparse.Namespace) -> Answer:
-    """Show a command, a page of the manual, or what its headings name."""
+    """Show help for a command, or read and search the manual."""
     text = show(options.topic, dict(_usages(_parser())))
     if not options.json:
         pydoc.pager(f"{text.rstrip()}\n")
@@ -329,7 +330,7 @@ def _help(options: argparse.Namespace) -> Answer:
 
 
 def _usages(parser: argparse.ArgumentParser, before: str = "") -> Iterator[tuple[str, str]]:
-    """Yield each command as it is typed, `config set` too, and what its `--help` prints."""
+    """Yield (command, `--help` output) for each subcommand, including ones like `config set`."""
     for argument in parser._actions:
         for word in argument.choices or ():
             one = argument.choices[word] if isinstance(argument.choices, dict) else parser
@@ -339,7 +340,7 @@ def _usages(parser: argparse.ArgumentParser, before: str = "") -> Iterator[tuple
 
 
 def _certificates(options: argparse.Namespace) -> Answer:
-    """Make a private certificate authority, and certificates for the servers."""
+    """Create a private certificate authority (CA), and issue or revoke TLS certificates."""
     from raft.cli.certificates import run  # needs an optional dependency
 
     try:
@@ -349,7 +350,7 @@ def _certificates(options: argparse.Namespace) -> Answer:
 
 
 def _import_go(options: argparse.Namespace) -> Answer:
-    """Take over what a stopped Go server has on disk."""
+    """Import the data directory of a stopped hashicorp/raft (Go) server."""
     try:
         from raft.cli.import_hashicorp import take_over  # needs an optional dependency
     except ImportError as error:
@@ -360,7 +361,7 @@ def _import_go(options: argparse.Namespace) -> Answer:
 
 
 def _recover(options: argparse.Namespace) -> Answer:
-    """When a majority is lost for good: say what can be done."""
+    """Recover from a permanent loss of quorum; a dry run unless --yes is given."""
     name = options.node or "raft.shared:make_node"
     # The import is intercepted, too, because a module may build its node at import time.
     return recover_node(partial(_build_node, name), is_sure=options.yes)
@@ -369,7 +370,7 @@ def _recover(options: argparse.Namespace) -> Answer:
 def _build_node(name: str) -> object:
     try:
         return import_named(name)()
-    except Exception as error:  # whatever the operator's own function raises
+    except Exception as error:  # the user's node factory may raise anything
         if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
             raise RaftError(f"{error.strerror}. Stop this service first") from error
         if isinstance(error, RaftError):

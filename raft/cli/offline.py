@@ -1,7 +1,7 @@
-"""`raft inspect` and `raft recover`: what a stopped server has, and the last resort.
+"""`raft inspect` and `raft recover`: examine a stopped server, and recover from quorum loss.
 
-`inspect` reads a folder that `open_node` has made. `recover` also works with the stores of a node
-that is built from `Raft(...)`.
+`inspect` reads a data directory created by `open_node`. `recover` also supports the stores of a
+node that the application builds with `Raft(...)`.
 """
 
 from __future__ import annotations
@@ -37,15 +37,17 @@ from raft.transport import TCPTransport
 from raft.types import Configuration, Log, Server, SnapshotMeta, one_line
 from raftsqlite import SQLiteStore
 
-_PIECE = 4 << 20  # bytes of entries that are read at a time
-_ROOM = 64  # blocks of the file system; SQLite takes some to read
+_PIECE = 4 << 20  # maximum bytes of log entries per read
+# Treat a disk with fewer free blocks than this as full. SQLite needs some space even to read.
+_ROOM = 64
 _COLUMNS = "index", "term", "type", "appended_at", "data", "extensions"
-# Where a formula would begin. In many languages spreadsheets also split cells at semicolons.
+# Matches where a spreadsheet would see the start of a formula. In many locales, spreadsheets also
+# split cells at semicolons.
 _FORMULA = re.compile(r'(^|;)(?=[ "]*[-+=@])')
 
 
 def look_into(folder: Path) -> dict[str, Any]:
-    """Read everything in a folder, and change nothing; return it as JSON would have it."""
+    """Read and verify a data directory without modifying it; return a JSON-serializable report."""
     snapshots = FileSnapshotStore(folder, read_only=True)
     with _opened(folder) as (store, logs):
         return _look_into_stores(Stores(logs, store, snapshots))
@@ -87,9 +89,9 @@ def _look_into_stores(stores: Stores) -> dict[str, Any]:
 
 @contextmanager
 def _opened(folder: Path) -> Iterator[tuple[SQLiteStore, SQLiteStore | SegmentLog]]:
-    """Open the stable store and the log of a folder, to be read.
+    """Open the stable store and the log store of a data directory read-only.
 
-    Raises `StoreError` if a node runs there, or never did.
+    Raises `StoreError` if the directory has no store, or if a running node has locked it.
     """
     if not (folder / "raft.db").exists():
         raise StoreError(f"{folder} has no raft.db: give the folder that open_node was given")
@@ -111,10 +113,10 @@ def _opened(folder: Path) -> Iterator[tuple[SQLiteStore, SQLiteStore | SegmentLo
 
 
 def write_log(folder: Path, file: TextIO) -> None:
-    """Write the entries of a folder's log as CSV. Bytes that are not text become \\x and digits.
+    """Export the log of a data directory as CSV. Data that is not UTF-8 is written as hex.
 
-    Users of the application may have typed the text. So control characters are escaped, and an
-    apostrophe goes before whatever a spreadsheet would take for a formula.
+    Entries may contain untrusted user input, so control characters are escaped, and anything that a
+    spreadsheet would evaluate as a formula is prefixed with an apostrophe.
     """
 
     def show(data: bytes) -> str:
@@ -129,7 +131,7 @@ def write_log(folder: Path, file: TextIO) -> None:
 
 
 def write_log_as_json(folder: Path, file: TextIO) -> None:
-    """Write the entries of a folder's log, one object a line, with their exact data."""
+    """Export the log of a data directory as JSON Lines, preserving entry data exactly."""
 
     def show(data: bytes) -> Any:
         try:
@@ -149,7 +151,7 @@ def _rows(folder: Path, show: Callable[[bytes], object]) -> Iterator[tuple[objec
 
 
 def _damage(store: StableStore) -> str:
-    """Return why a node would not start over this file, or an empty string."""
+    """Return the store's integrity error, which would prevent startup, or "" if it has none."""
     try:
         if isinstance(store, SQLiteStore):
             store.check()
@@ -176,20 +178,20 @@ def _member(server: Server) -> dict[str, str]:
 def _snapshot(snapshots: SnapshotStore, meta: SnapshotMeta) -> dict[str, Any]:
     found = {"id": meta.id, "term": meta.term, "index": meta.index, "bytes": meta.size}
     try:
-        snapshots.open(meta.id)[1].close()  # this reads and checks all of it
+        snapshots.open(meta.id)[1].close()  # opening a snapshot reads and verifies all of its data
     except SnapshotError as error:
         return found | {"damage": str(error)}
     return found | {"damage": ""}
 
 
 def is_damaged(found: Mapping[str, Any]) -> bool:
-    """Tell whether anything in a folder is not what was written."""
+    """Return True if a report from `look_into` shows any corruption."""
     snapshots = any(each["damage"] for each in found["snapshots"])
     return bool(found["damaged_entries"] or found["damage"] or found["must_reach"] or snapshots)
 
 
 def describe(found: Mapping[str, Any]) -> str:
-    """Return what `look_into` has found, for people."""
+    """Format a report from `look_into` as human-readable text."""
     vote = f", vote for {found['voted_for']}" if found["voted_for"] else ""
     lines = [
         f"ends with entry {found['last_index']} of term {found['last_term']}",
@@ -221,7 +223,10 @@ def describe(found: Mapping[str, Any]) -> str:
 
 
 def _ask(stopped: NodeParts, found: Mapping[str, Any]) -> Heard:
-    """Return what the others say: either the log or MEMBERS may be out of date."""
+    """Probe the other servers for their view of the cluster.
+
+    Use the addresses from both the stored configuration and MEMBERS, since either may be stale.
+    """
     own = RPCHeader(stopped.config.local_id, stopped.address)
     named = [(each["id"], each["address"]) for each in found["members"]]
     transport = stopped.transport or TCPTransport("127.0.0.1:0")
@@ -235,7 +240,11 @@ def _ask(stopped: NodeParts, found: Mapping[str, Any]) -> Heard:
 
 
 def _check_lost(stopped: NodeParts, found: Mapping[str, Any]) -> None:
-    """Refuse to make a second cluster beside one that works, or will once this server runs."""
+    """Raise `RaftError` if recovery could create a second cluster (split brain).
+
+    That is the case if this server's configuration is stale, the cluster has a leader or would
+    regain its quorum with this server, or a member already belongs to another cluster.
+    """
     heard, own = _ask(stopped, found), stopped.config.local_id
     last_resort = "If nobody can be elected even so, stop the others, too, and run this again"
     if later := heard.later_than(found["members_since"]):
@@ -254,7 +263,8 @@ def _check_lost(stopped: NodeParts, found: Mapping[str, Any]) -> None:
             f"no majority is lost: {heard.led[0]} knows a leader, and {own} is here. {start}"
         )
     for name, address in heard.foreign:
-        if stopped.members.get(name) == address:  # else others may use an old address by now
+        # Only trust addresses in MEMBERS: an unrelated server may have reused an old address.
+        if stopped.members.get(name) == address:
             raise RaftError(
                 f"{name} at {address} belongs to another cluster. If it was recovered, give"
                 f" {_place(stopped)} another name, start this service, and say `raft add {own}"
@@ -263,11 +273,11 @@ def _check_lost(stopped: NodeParts, found: Mapping[str, Any]) -> None:
 
 
 def recover_node(make_node: Callable[[], object], *, is_sure: bool) -> Answer:
-    """Run the function that builds the user's node, and call `recover` instead of starting it."""
+    """Call the user's node factory, intercept the node's construction, and `recover` instead."""
     outcomes: list[Answer | Exception] = []
 
     def handle(parts: NodeParts | None) -> None:
-        if outcomes:  # the function has caught the interruption, and tries again
+        if outcomes:  # the factory caught the interception and is building a node again
             return
         try:
             if parts is None:
@@ -283,7 +293,7 @@ def recover_node(make_node: Callable[[], object], *, is_sure: bool) -> Answer:
         with intercepted(handle):
             make_node()
     except Exception:
-        if not outcomes:  # otherwise the function has failed while it cleaned up
+        if not outcomes:  # an error after the interception comes from the factory's cleanup
             raise
     if not outcomes:
         raise RaftError("the function has built no node: it must call raft.Raft or open_node")
@@ -312,7 +322,10 @@ def _writable(storage: Path | Stores) -> Iterator[Stores]:
 
 
 def recover(stopped: NodeParts, *, is_sure: bool) -> Answer:
-    """Make a new cluster of one server and what it has, if `is_sure`; return what to do next."""
+    """Recover a stopped server as a new single-node cluster, and return the next steps.
+
+    Unless `is_sure` is set, change nothing and only describe the procedure.
+    """
     found = _look_at(stopped.storage)
     own = Server(stopped.config.local_id, stopped.address)
     others = [each for each in found["members"] if each["id"] != own.id]
@@ -337,8 +350,8 @@ def recover(stopped: NodeParts, *, is_sure: bool) -> Answer:
     check_fsm(stopped.fsm)
     check_offline(Configuration([own]), own.id)
     with _writable(stopped.storage) as stores:
-        # A program that builds its own node often completes its state machine after `Raft(...)`,
-        # and that part of it has not run.
+        # An application that builds its own node often finishes initializing its state machine
+        # after `Raft(...)` returns. The interception has skipped that code.
         strict = isinstance(stopped.storage, Stores)
         recover_stores(stopped.config, stopped.fsm, stores, Configuration([own]), strict=strict)
     found = _look_at(stopped.storage)

@@ -1,4 +1,4 @@
-"""Names of files as a shell user means them: `-`, `/dev/stdout`, `>(gzip)`, and named pipes."""
+"""Stream backups through `-`, `/dev/stdout`, process substitution and named pipes."""
 
 from __future__ import annotations
 
@@ -16,35 +16,36 @@ from raft.errors import RaftError
 from raft.util.files import check_owner, sync
 
 _INPUT, _OUTPUT = 0, 1
-_ARCHIVE = b"PK"  # with which a backup begins
+_ARCHIVE = b"PK"  # magic bytes at the start of a backup, which is a ZIP archive
 
 
 def is_output(name: str) -> bool:
-    """Tell whether a name stands for standard output, where nothing else may be printed then."""
+    """Return True if `name` refers to stdout, in which case nothing else may be printed there."""
     descriptor = _descriptor(name, _OUTPUT)
     return descriptor is not None and os.path.sameopenfile(descriptor, _OUTPUT)
 
 
 def is_input(name: str) -> bool:
-    """Tell whether a name stands for bytes that come in, and not for a place on a disk."""
+    """Return True if `name` refers to an inherited file descriptor or a named pipe."""
     return _descriptor(name, _INPUT) is not None or Path(name).is_fifo()
 
 
 @contextmanager
 def to_write(name: str) -> Iterator[str | BinaryIO]:
-    """Open what takes a backup as it comes. The name of an ordinary file stays a name."""
+    """Open a backup destination: yield a file object for a stream, or `name` for a normal path."""
     descriptor, path = _descriptor(name, _OUTPUT), Path(name)
     if descriptor is not None:
         descriptor = os.dup(descriptor)
     elif path.is_fifo() or path.is_char_device():
         path = follow_own_links(path)
         if path.is_fifo():
-            check_owner(path)  # else another user could read the state
+            check_owner(path)  # the pipe's owner could read the backup
         descriptor = os.open(path, os.O_WRONLY | os.O_NOCTTY | os.O_NOFOLLOW)
     else:
         yield name
         return
-    file = open(descriptor, "wb")  # noqa: SIM115 - after a failure, closing fails once more
+    # Closed manually, because close() can fail after a write error.
+    file = open(descriptor, "wb")  # noqa: SIM115
     try:
         if file.isatty():
             raise RaftError("a backup is not for a terminal: give a file, or add `| gzip > FILE`")
@@ -60,7 +61,7 @@ def to_write(name: str) -> Iterator[str | BinaryIO]:
 
 @contextmanager
 def to_read(name: str) -> Iterator[str | BinaryIO]:
-    """Open a backup that comes in, to be read several times. That of a file stays a name."""
+    """Open a backup source: yield a seekable file for a stream, or `name` for a normal path."""
     if not is_input(name):
         yield name
         return
@@ -83,7 +84,7 @@ def to_read(name: str) -> Iterator[str | BinaryIO]:
 
 
 def _keep(start: bytes, rest: BinaryIO, opened: ExitStack) -> BinaryIO:
-    """Put all that comes in into a file without a name: it is checked before it counts."""
+    """Spool a stream to an anonymous temporary file, so that it can be verified before use."""
     try:
         with tempfile.TemporaryFile() as kept:
             kept.write(start)
@@ -98,7 +99,10 @@ def _keep(start: bytes, rest: BinaryIO, opened: ExitStack) -> BinaryIO:
 
 
 def _descriptor(name: str, standard: int) -> int | None:
-    """Return the descriptor that `-` or a name like /dev/stdout stands for, else None."""
+    """Return the file descriptor that `-` or a path like /dev/stdout refers to, or None.
+
+    `-` means the descriptor `standard`. Raises `RaftError` if the descriptor was not inherited.
+    """
     folder = os.path.realpath("/dev/fd")
     numbers = (
         int(each.name)
@@ -109,6 +113,7 @@ def _descriptor(name: str, standard: int) -> int | None:
     if descriptor is None:
         return None
     with suppress(OSError, OverflowError):
-        if os.get_inheritable(descriptor):  # else it is one of ours, as the socket to the node
+        # A non-inheritable descriptor was opened by this process, like the socket to the node.
+        if os.get_inheritable(descriptor):
             return descriptor
     raise RaftError(f"{name} is not open: redirect it in the shell, or give a file")

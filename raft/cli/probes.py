@@ -1,4 +1,4 @@
-"""`/livez` and `/readyz` of `raft serve`, for Kubernetes and load balancers."""
+"""HTTP health checks (`/livez`, `/readyz`) of `raft serve`, for Kubernetes and load balancers."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ from raft.errors import InvalidConfigError
 from raft.runtime import THREADS, Deadline
 from raft.transport.listening import split_address
 
-_WAIT = 30.0  # seconds for the process before this one to give up the address
-_PAUSE = 0.1  # seconds between two tries
+_WAIT = 30.0  # seconds to wait for a previous process to release the port, or for shutdown
+_PAUSE = 0.1  # seconds before retrying a failed bind or accept
 _MOST_CONNECTIONS = 64
-_MOST_BYTES = 8192  # of a request
+_MOST_BYTES = 8192  # maximum size of an HTTP request
 
 
 @contextmanager
 def answering_probes(address: str, is_ready: Callable[[], bool]) -> Iterator[None]:
-    """Answer probes at HOST:PORT meanwhile. `is_ready` must not wait."""
+    """Serve health checks at HOST:PORT for the duration of the block.
+
+    `is_ready` is called on the probe server's only thread and must not block.
+    """
     with _listen(address) as listening:
         waker, woken = socket.socketpair()
         probes = _Probes(listening, woken, is_ready)
@@ -51,10 +54,10 @@ def _listen(address: str) -> socket.socket:
 
 
 class _Probes:
-    """Serves all connections on one thread. The oldest gives way to a new one.
+    """A single-threaded HTTP server for health checks that evicts its oldest connection when full.
 
-    Anybody can reach this port. With `http.server`, each silent connection would cost the node a
-    thread and a file.
+    The port is unauthenticated. With `http.server`, every idle connection would cost the node a
+    thread and a file descriptor.
     """
 
     def __init__(
@@ -82,7 +85,7 @@ class _Probes:
             self._close(next(iter(self._requests)))
         try:
             connection, _ = self._listening.accept()
-        except OSError:  # the client has gone, or the process has no files left
+        except OSError:  # the client disconnected, or the process is out of file descriptors
             threading.Event().wait(_PAUSE)
             return
         connection.setblocking(False)

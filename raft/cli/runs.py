@@ -1,4 +1,4 @@
-"""Durable functions from a shell: run a worker, look at runs, and cancel or repeat one."""
+"""Subcommands for durable functions: `raft work`, `raft runs` and `raft run`."""
 
 from __future__ import annotations
 
@@ -31,17 +31,18 @@ from raft.types import one_line, plain
 
 _log = logging.getLogger("raft.work")
 
-_LOOK = 0.5  # seconds between two looks whether the worker has ended by itself
+_LOOK = 0.5  # seconds between checks for a failed worker
 _SHORT = ("number", "function", "id", "state", "why", "since", "started", "tries")
 
 
 def work(options: argparse.Namespace) -> Answer:
-    """Run the durable functions of an application.
+    """Run a worker that executes an application's durable functions.
 
-    A signal ends it once the steps under way have ended, and a second signal at once.
+    SIGTERM or SIGINT stops the worker after its running steps finish. Sending the same signal again
+    ends the process immediately.
     """
     if options.sockets:
-        os.environ["RAFT_SOCKET"] = options.sockets[-1]  # for a `Shared()` without an address
+        os.environ["RAFT_SOCKET"] = options.sockets[-1]  # used by a `Shared()` that has no address
     parts = _import(options.modules)
     start_log(as_json=options.json)
     asked: SimpleQueue[int] = SimpleQueue()
@@ -71,7 +72,7 @@ def work(options: argparse.Namespace) -> Answer:
 
 
 def _import(names: Sequence[str]) -> Parts:
-    """Import each MODULE or MODULE:NAME; return the way to the node of their functions."""
+    """Import each MODULE or MODULE:NAME, and return the connection its durable functions use."""
     sys.path.insert(0, str(Path.cwd()))
     named = []
     for module, _, attribute in (name.partition(":") for name in names):
@@ -99,7 +100,7 @@ def _import(names: Sequence[str]) -> Parts:
 
 
 def runs(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Show the durable functions, or their runs."""
+    """List durable functions, or their runs."""
     parts = Parts(client)
     if options.function or options.state:
         found = list_runs(parts, options.function, options.state, options.most)
@@ -111,7 +112,7 @@ def runs(client: RaftClient, options: argparse.Namespace) -> Answer:
         return Answer(text if found else "There is no such run.", {"runs": data})
     functions = parts.ask_runs("functions")
     for each in functions.values():
-        del each["events"]  # only this server has counted them
+        del each["events"]  # event counts are local to this server, not cluster-wide
     counts = [
         (name, *(each[state] for state in STATES), each["workers"], _age(each["ready_since"]))
         for name, each in functions.items()
@@ -121,7 +122,7 @@ def runs(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def run(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Show a run of a durable function with its steps, cancel it, or have it go on."""
+    """Show, cancel or retry one run of a durable function."""
     if options.after is not None and not options.repeat:
         raise UsageError("--after belongs to --repeat: give both")
     found = Shared(client).run(options.number)

@@ -1,4 +1,4 @@
-"""`raft serve` and `raft web`: the commands that go on until they are told to end."""
+"""The long-running subcommands `raft serve` (a node) and `raft web` (the dashboard)."""
 
 from __future__ import annotations
 
@@ -36,37 +36,37 @@ from raft.util.files import make_directories
 
 _log = logging.getLogger("raft.serve")
 
-_LOOK = 0.5  # seconds between two looks whether the node has ended by itself
-_SWITCH = 0.0005  # seconds that a thread which computes keeps the others waiting at each step
-_FOLDER = "data/dev"  # of the node for development
+_LOOK = 0.5  # seconds between checks for a node that has shut itself down
+_SWITCH = 0.0005  # GIL switch interval in seconds: how long a busy thread can delay others
+_FOLDER = "data/dev"  # data directory of the single development node
 _OF_CLUSTERS = ("MEMBERS", "SECRET_FILE", "RAFT_TLS", "RAFT_LISTEN")
-_MOST_HEAPS = -8  # M_ARENA_MAX of mallopt(3)
-_MOST_IDLE = 256  # connections to the page that have no request under way
-_MOST_CONNECTIONS = 512  # to the page; `select` takes no descriptor above 1,023
+_MOST_HEAPS = -8  # the parameter number of M_ARENA_MAX in mallopt(3)
+_MOST_IDLE = 256  # limit on dashboard connections with no request in progress
+_MOST_CONNECTIONS = 512  # dashboard connection limit; `select` only handles descriptors below 1,024
 
 
 class PrintableFormatter(logging.Formatter):
-    """Escapes control characters: a record may quote a foreign file, or a client."""
+    """A log formatter that escapes control characters, since records may quote untrusted input."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the record as it may go to a terminal."""
+        """Format the record so that it is safe to print to a terminal."""
         return printable(super().format(record))
 
 
 class _JSONFormatter(logging.Formatter):
-    """Makes one line of each record, for programs that collect logs."""
+    """A log formatter that writes each record as one line of JSON, for log collectors."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the record as an object; its message ends with the traceback, if it has one."""
+        """Format the record as a JSON object. Any traceback is appended to its message."""
         found = {"at": record.created, "level": record.levelname, "logger": record.name}
         return json.dumps(found | {"message": super().format(record)})
 
 
 class _Sockets(dict[int, Any]):
-    """The sockets of waitress, by descriptor. The oldest idle connection gives way to a new one.
+    """A socket map for waitress that closes the oldest idle connection when too many are idle.
 
-    By itself waitress takes no more connections at its limit. So strangers who connect and say
-    nothing, or a byte now and then, would keep load balancers from `/readyz`.
+    At its connection limit, waitress stops accepting. Without eviction, unauthenticated clients
+    that send nothing, or send very slowly, could lock load balancers out of `/readyz`.
     """
 
     def __setitem__(self, descriptor: int, new: Any) -> None:
@@ -78,8 +78,8 @@ class _Sockets(dict[int, Any]):
 
 
 def web(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Serve a page that shows the cluster, and can change it."""
-    token = os.environ.get("RAFT_WEB_TOKEN", "").strip()  # secret stores add a line end
+    """Serve a web dashboard to monitor and manage the cluster."""
+    token = os.environ.get("RAFT_WEB_TOKEN", "").strip()  # secret stores often append a newline
     try:
         import waitress
 
@@ -111,11 +111,11 @@ def web(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def serve(options: argparse.Namespace) -> Answer:
-    """Run a node, and serve it to other processes.
+    """Run a Raft node as a service that other processes connect to.
 
-    A signal ends it, and it hands leadership over first. SIGHUP has it read its certificates again.
-    In a terminal SIGHUP ends it, too, as it comes when that is closed. RAFT_HEALTH is an address
-    for probes, and RAFT_CLIENTS one for programs of other machines.
+    SIGTERM, SIGINT and SIGQUIT stop the node, which transfers leadership first. SIGHUP reloads its
+    certificates, except in a terminal, where it means a hangup and also stops the node. RAFT_HEALTH
+    sets the address for health checks, and RAFT_CLIENTS the address for remote clients.
     """
     start_log(as_json=options.json)
     _use_one_heap()
@@ -127,7 +127,7 @@ def serve(options: argparse.Namespace) -> Answer:
 
     def ask(number: int, _: FrameType | None) -> None:
         if not (is_started or (number == signal.SIGHUP and reloads)):
-            sys.exit(0)  # it may be waiting for another process to end
+            sys.exit(0)  # exit now: startup may be blocked until another process ends
         asked.put(number)
 
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
@@ -154,12 +154,15 @@ def serve(options: argparse.Namespace) -> Answer:
 def _start(
     options: argparse.Namespace, opened: ExitStack, is_ready: Callable[[], bool]
 ) -> tuple[Raft, Endpoint | None]:
-    """Start the node and all that serves it; return it with its port for clients, if it has one."""
+    """Start the health checks, the node and its endpoints, and register them with `opened`.
+
+    Return the node and its TCP endpoint, which is None unless RAFT_CLIENTS is set.
+    """
     health, clients = (read_address(os.environ, name) for name in ("RAFT_HEALTH", "RAFT_CLIENTS"))
     credentials = read_credentials(os.environ, clients) if clients else None
-    if health:  # first: a node that restores a large state is alive
+    if health:  # start first, so that /livez responds while the node restores a large snapshot
         opened.enter_context(answering_probes(health, is_ready))
-    Address(options.sockets[-1])  # refuses a path that is too long, before a folder is made
+    Address(options.sockets[-1])  # reject an overlong socket path before creating a directory
     if options.sockets[-1] == local_address():
         make_directories(os.path.dirname(LOCAL_SOCKET))
     node = opened.enter_context(_load(options.node) if options.node else _default_node())
@@ -170,7 +173,7 @@ def _start(
 
 
 def start_log(*, as_json: bool) -> None:
-    """Log to standard error, unless the program has said where, as Django's settings may."""
+    """Log to stderr, unless the application (Django, for example) has configured logging."""
     if not logging.getLogger().handlers:
         handler = logging.StreamHandler()
         for_people = PrintableFormatter("%(asctime)s %(levelname)s %(message)s")
@@ -194,7 +197,10 @@ def _reload(node: Raft, port: Endpoint | None) -> None:
 
 
 def _check_listen(address: str) -> str:
-    """Return where to listen, or raise for what waitress would take for something else."""
+    """Return `address` if it is HOST:PORT with a nonzero port, or raise `RaftError`.
+
+    waitress would silently give other forms a different meaning.
+    """
     try:
         _, port = split_address(address)
         if port:
@@ -205,33 +211,34 @@ def _check_listen(address: str) -> str:
 
 
 def _use_one_heap() -> None:
-    """Have all threads take their memory from one heap, unless MALLOC_ARENA_MAX is set.
+    """Limit glibc's malloc to one arena, unless MALLOC_ARENA_MAX is set.
 
-    The C library of Linux gives them up to eight heaps for each core, and each of these stays as
-    large as it once was. One is enough, because only one thread of Python runs at a time.
+    By default glibc creates up to eight arenas per core, and each stays at its peak size. One is
+    enough, because the GIL lets only one Python thread run at a time.
     """
     if sys.platform == "linux" and "MALLOC_ARENA_MAX" not in os.environ:
-        set_option = getattr(ctypes.CDLL(None), "mallopt", None)  # other C libraries lack it
+        set_option = getattr(ctypes.CDLL(None), "mallopt", None)  # not every C library has mallopt
         if set_option is not None:
             set_option(_MOST_HEAPS, 1)
 
 
 def allow_many_files() -> None:
-    """Allow as many open files as the administrator does: each client takes two."""
+    """Raise the soft limit on open files to the hard limit. Each client uses two descriptors."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):  # macOS takes less than it says
+    with suppress(OSError, ValueError):  # macOS may reject the hard limit that it reports
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def _default_node() -> Raft:
-    """Start a node with the shared parts; a lone one, unless variables speak of a cluster.
+    """Start a node that hosts the shared primitives.
 
-    Three lone nodes in place of one cluster would give each lock to three owners.
+    Start a single development node only if no cluster environment variable is set. Three
+    independent nodes started by mistake would grant each lock to three owners.
     """
     if any(os.environ.get(name, "").strip() for name in _OF_CLUSTERS):
         return make_node()
     _log.info("one node for development; `raft help install` sets up a cluster folder=%s", _FOLDER)
-    logging.getLogger("raft").setLevel(logging.WARNING)  # its elections are of no interest
+    logging.getLogger("raft").setLevel(logging.WARNING)  # hide election logs during development
     _log.setLevel(logging.INFO)
     try:
         return open_lone_node(_FOLDER, SharedMachine())
@@ -240,7 +247,7 @@ def _default_node() -> Raft:
 
 
 def _load(name: str) -> Raft:
-    """Call a function by its name for a node."""
+    """Call the node factory named by MODULE:NAME, and return the started node."""
     node = import_named(name)()
     if not isinstance(node, Raft):
         raise RaftError(f"{name} must return a started raft.Raft, not {type(node).__name__}")
@@ -248,7 +255,10 @@ def _load(name: str) -> Raft:
 
 
 def import_named(name: str) -> Callable[[], object]:
-    """Import a function by its name, or a node that its module has made."""
+    """Import the node factory named by MODULE:NAME; NAME defaults to `make_node`.
+
+    If NAME is an existing node rather than a callable, return a function that returns it.
+    """
     module, _, attribute = name.partition(":")
     sys.path.insert(0, str(Path.cwd()))
     try:

@@ -1,4 +1,4 @@
-"""What an operator does with the shared parts: look, free a lock, and run a command under one."""
+"""Subcommands for the shared primitives: `raft shared` and `raft lock`."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from raft.shared.fsm.commands import DeleteKeys
 from raft.shared.inspection import LOCKS, Holder, list_holders, list_jobs
 from raft.types import one_line, plain
 
-_TAKEN = 75  # as other commands have it that could not do their work now: EX_TEMPFAIL
-_NOT_FOUND = 127  # as a shell says it
+_TAKEN = 75  # exit status if the lock is held elsewhere (EX_TEMPFAIL in sysexits.h)
+_NOT_FOUND = 127  # exit status if the command cannot be started, like a shell's "not found"
 _PAGE = 1000
 
 
 def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Show who has which lock, when jobs ran last, or what a dict has."""
+    """Show lock holders, scheduled jobs or a shared dict, or force-release a lock."""
     parts = Shared(client)
     if options.free is not None:
         if options.part:
@@ -50,7 +50,7 @@ def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def _held(parts: Parts) -> list[dict[str, Any]]:
-    """Return who has what."""
+    """Return a JSON-serializable row for every current lease holder, fetching all pages."""
     found: list[Holder] = []
     while len(page := list_holders(parts, found[-1][:2] if found else [], _PAGE)) == _PAGE:
         found += page
@@ -84,9 +84,9 @@ def _free(parts: Shared, part: str) -> Answer:
 
 
 def lock(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Run a command while this host has a lock, and end with its exit status.
+    """Run a command while holding a distributed lock, and exit with the command's status.
 
-    If the lock is lost the command gets SIGTERM. It finds its token in RAFT_LOCK_TOKEN.
+    The command receives SIGTERM if the lock is lost. Its fencing token is in RAFT_LOCK_TOKEN.
     """
     running: list[subprocess.Popen[bytes]] = []
 
@@ -100,7 +100,7 @@ def lock(client: RaftClient, options: argparse.Namespace) -> Answer:
     try:
         with taking as turn:
             environment = os.environ | {"RAFT_LOCK_TOKEN": str(turn.token)}
-            before = signal.signal(signal.SIGTERM, end)  # who ends this ends the command
+            before = signal.signal(signal.SIGTERM, end)  # forward SIGTERM to the child process
             try:
                 running.append(subprocess.Popen(options.command, env=environment))
                 if not turn.is_held():
@@ -114,13 +114,17 @@ def lock(client: RaftClient, options: argparse.Namespace) -> Answer:
             return Answer("", {"status": status, "token": turn.token}, status)
     except LockTakenError:
         text = f"others have {options.name}, for {THREADS.monotonic() - began:.0f} s now"
-        if not options.quiet:  # as a rule cron starts the same on all hosts, and one gets it
+        # Losing is normal when cron starts the same job on every host, so --quiet hides it.
+        if not options.quiet:
             print(f"raft: {text}: `raft shared` says who", file=sys.stderr)
         return Answer("", {"status": _TAKEN}, _TAKEN)
 
 
 def _wait(process: subprocess.Popen[bytes]) -> int:
-    """Return the exit status as a shell has it. Ctrl-C reaches the command as well."""
+    """Wait for the process and return its exit status, or 128 + N if signal N killed it.
+
+    KeyboardInterrupt is ignored, because the terminal also sends Ctrl-C to the child.
+    """
     while True:
         with suppress(KeyboardInterrupt):
             status = process.wait()

@@ -1,4 +1,4 @@
-"""What `raft serve` tells systemd, if that has started it with Type=notify (sd_notify(3))."""
+"""Status notifications for systemd services with Type=notify; see sd_notify(3)."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ from raft.logs import get_logger
 
 _log = get_logger(__name__)
 
-_PERIOD = 10.0  # seconds between two messages of a long start
+_PERIOD = 10.0  # seconds between requests to extend systemd's startup timeout
 _MORE_TIME = f"EXTEND_TIMEOUT_USEC={int(3 * _PERIOD * 1e6)}"
 
 
 def notify(text: str) -> None:
-    """Tell systemd something. Nobody may listen: containers inherit the address, too."""
+    """Send a notification to systemd if NOTIFY_SOCKET is set.
+
+    Send errors are ignored, because a container may inherit the variable without the socket.
+    """
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return
@@ -33,7 +36,10 @@ def notify(text: str) -> None:
 
 @contextmanager
 def starting() -> Iterator[None]:
-    """Ask for more time as long as a start goes on: a large state takes long to restore."""
+    """Keep extending systemd's startup timeout for the duration of the block.
+
+    Restoring a large snapshot can take longer than that timeout.
+    """
     is_over = threading.Event()
 
     def ask() -> None:

@@ -1,4 +1,4 @@
-"""`raft watch`: the cluster as one node knows it, again every second."""
+"""`raft watch`: a live view of the cluster as seen by one node, refreshed every second."""
 
 from __future__ import annotations
 
@@ -22,17 +22,18 @@ from raft.runtime import THREADS
 from raft.service.operations import leader_peers
 from raft.types import Peer, Server, ServerID, printable
 
-_PERIOD = 1.0  # seconds between two pictures
-_END = threading.Event()  # nobody sets it: Ctrl-C ends the wait
-_MOST_WRITES = 60  # of the last minute
-_ENTER, _LEAVE = "\033[?1049h", "\033[?1049l"  # another screen, which leaves what was there alone
+_PERIOD = 1.0  # seconds between refreshes
+_END = threading.Event()  # never set; only Ctrl-C interrupts a wait on this event
+_MOST_WRITES = 60  # write latency samples to keep, about one minute's worth
+# Switch to and from the terminal's alternate screen, which preserves the previous contents.
+_ENTER, _LEAVE = "\033[?1049h", "\033[?1049l"
 _REDRAW = "\033[H\033[J"
 _BOLD, _RED, _PLAIN = "\033[1m", "\033[31m", "\033[m"
 _MISSING = "missing"
 
 
 class Sight(NamedTuple):
-    """What a node says at one moment."""
+    """A sample of the cluster's status, as reported by one node at one moment."""
 
     at: float
     stats: dict[str, str]
@@ -40,12 +41,12 @@ class Sight(NamedTuple):
     servers: Sequence[Server]
     peers: dict[ServerID, Peer]
     troubles: list[str]
-    writes: Sequence[float] = ()  # how long each took of those that were timed lately
-    own: int = 0  # entries that were only written to be timed
+    writes: Sequence[float] = ()  # latencies of the recent test writes, in seconds
+    own: int = 0  # test entries written for this sample, which the commit rate excludes
 
     @classmethod
     def of(cls, client: RaftClient, before: Sight | None = None) -> Sight:
-        """Ask a node, and have a write timed."""
+        """Sample a node's status and, if there is a leader, time a test write."""
         sight = cls(
             THREADS.monotonic(),
             client.stats(),
@@ -56,13 +57,13 @@ class Sight(NamedTuple):
             before.writes if before is not None else (),
         )
         if sight.leader:
-            with suppress(RaftError, TimeoutError):  # the troubles say why
+            with suppress(RaftError, TimeoutError):  # `troubles` explains a failed write
                 latest = client.time_write(_PERIOD).applied
                 sight = sight._replace(writes=[*sight.writes[1 - _MOST_WRITES :], latest], own=1)
         return sight
 
     def rate(self, before: Sight | None) -> float:
-        """Return how many entries a second were committed since then."""
+        """Return the entries committed per second since the sample `before`."""
         if before is None or self.at <= before.at:
             return 0.0
         count = int(self.stats["commit_index"]) - int(before.stats["commit_index"]) - before.own
@@ -70,7 +71,7 @@ class Sight(NamedTuple):
 
 
 def watch(client: RaftClient, options: argparse.Namespace) -> Answer:
-    """Show the cluster again every second, until Ctrl-C."""
+    """Monitor the cluster live, refreshing every second until Ctrl-C."""
     is_screen = sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb"
     is_screen &= not options.json
     show = _as_json if options.json else line
@@ -100,7 +101,7 @@ def watch(client: RaftClient, options: argparse.Namespace) -> Answer:
 
 
 def line(now: Sight, before: Sight | None) -> str:
-    """Return all that changes in one line, for a file or a pipe."""
+    """Format a sample as one key=value line, for output to a file or a pipe."""
     lags = "".join(f" {peer.id}={peer.lag}" for peer in now.peers.values() if peer.lag is not None)
     return (
         f"{time.strftime('%X')} leader={now.leader or '-'} term={now.stats['term']}"
@@ -125,7 +126,7 @@ def _as_json(now: Sight, before: Sight | None) -> str:
 
 
 def table(now: Sight, before: Sight | None) -> Iterator[str]:
-    """Yield the lines of the table, and what is wrong after it."""
+    """Yield the lines of the full-screen view: a summary, the server table and any problems."""
     stats = now.stats
     who = f"{now.leader} leads" if now.leader else "nobody leads"
     yield f"{who} in term {stats['term']}, says {stats['server_id']}  {time.strftime('%X')}"
@@ -157,7 +158,8 @@ def table(now: Sight, before: Sight | None) -> Iterator[str]:
 def _row(now: Sight, server: Server) -> tuple[str, ...]:
     role = "leader" if server.id == now.leader else server.suffrage.name.lower()
     peer = now.peers.get(server.id)
-    if peer is None or peer.lag is None:  # the node itself, or one that only the leader knows
+    # A node has no lag figure for itself, and only the leader has figures for its peers.
+    if peer is None or peer.lag is None:
         return server.id, server.address, role, "", "", "", ""
     return (
         server.id,
@@ -171,7 +173,7 @@ def _row(now: Sight, server: Server) -> tuple[str, ...]:
 
 
 def _fit(text: str, *, has_color: bool) -> str:
-    """Break the lines of a text for the terminal, and paint what matters."""
+    """Wrap and crop text to the terminal; with color, highlight the title and missing peers."""
     width, height = shutil.get_terminal_size()
     lines = [part for each in text.splitlines() for part in textwrap.wrap(each, width) or [""]]
     lines = lines[: height - 1]
