@@ -1,11 +1,11 @@
-"""Ready-made parts that are the same on all hosts: dicts, locks, counters, durable functions.
+"""Replicated primitives for all hosts of a cluster: dicts, locks, counters, durable functions.
 
     shared = Shared("unix:///run/shop/raft.sock")
     with shared.lock("report"):
         shared.dict("prices").set("tea", 3)
 
-`raft serve raft.shared:make_node` runs the node, without a state machine of your own.
-docs/shared.md is the guide.
+To use them without writing a state machine, run `raft serve raft.shared:make_node`. See
+docs/shared.md for the guide.
 """
 
 from __future__ import annotations
@@ -78,13 +78,15 @@ T = TypeVar("T")
 
 
 class SharedMachine(ExactlyOnce):
-    """The state machine of the shared parts, and of one of your own beside them.
+    """The state machine of the shared primitives, optionally combined with an application FSM.
 
-    `open_node(folder, SharedMachine(Shop()), name, members)`. It applies each command once.
+    Use it as in `open_node(folder, SharedMachine(Shop()), name, members)`. Retried commands are
+    deduplicated, so each command is applied once.
     """
 
-    # Of a server: one for each client of its host, and for those that have ended. All servers must
-    # have the same, so `ExactlyOnce` keeps what it had when it was released.
+    # The maximum number of sessions per server: one for each client on its host, including clients
+    # that have exited. All servers must use the same limit, so the default in `ExactlyOnce` stays
+    # at its released value.
     _most_sessions = 1024
 
     def __init__(self, fsm: FSM | None = None, *, lifetime: float = 3600.0) -> None:
@@ -92,22 +94,25 @@ class SharedMachine(ExactlyOnce):
         super().__init__(self._table, lifetime=lifetime)
 
     def restore_sessions(self, reader: BinaryIO) -> None:
-        """Restore all but the state of your own machine, which has kept that by itself."""
+        """Restore the sessions and the shared primitives from a snapshot.
+
+        The application's FSM is not restored, because it has persisted its own state.
+        """
         super().restore_sessions(reader)
         self._table.restore_parts(reader)
 
 
 class Shared:
-    """Gives a process its locks, dicts, queues and durable functions, through a node.
+    """The entry point for a process to use locks, dicts, queues and durable functions on a node.
 
     Without an address, the first call uses `RAFT_SOCKET`, or else the socket of a `raft serve` in
     the working directory. A `tcp://` address needs `SECRET_FILE` or `RAFT_TLS` in the environment.
-    You can also pass a `RaftClient`, or a `Raft` of this process. A malformed address raises
-    `InvalidConfigError` at once.
+    You can also pass a `RaftClient`, or a `Raft` node of this process. A malformed address raises
+    `InvalidConfigError` immediately.
 
-    Threads, tasks and forked processes may use one object, and all objects with the same address
-    share a connection. Each call times out after `timeout` seconds, and raises the errors of
-    `RaftClient.call`.
+    Threads, tasks and forked processes may share one instance, and all instances with the same
+    address share a connection. Each call times out after `timeout` seconds, and raises the same
+    errors as `RaftClient.call`.
     """
 
     def __init__(
@@ -116,32 +121,32 @@ class Shared:
         self._parts = Parts(node, timeout)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Have another process make its own, by the address."""
+        """Pickle only the address and the timeout, so that another process connects on its own."""
         return partial(Shared, timeout=self._parts.timeout), (self._parts.address_for_others(),)
 
     def close(self) -> None:
-        """Close the connection, unless other objects use it. Calls in progress get an error.
+        """Close the connection, unless other instances use it. Calls in progress get an error.
 
         A node or a client that was passed in stays open, and locks, dicts and queues keep working
-        through it. The workers and durable functions of this object end in either case.
+        through it. The workers and durable functions of this instance stop in either case.
         """
         self._parts.close()
 
     @property
     def aio(self) -> AsyncShared:
-        """The same parts for asyncio, as in `await shared.aio.dict("prices").get("tea")`."""
+        """The asyncio interface, as in `await shared.aio.dict("prices").get("tea")`."""
         return AsyncShared(self)
 
     def dict(self, name: str, *, is_consistent: bool = True) -> SharedDict:
-        """Return a dict, whose reads show all earlier writes.
+        """Return the shared dict called `name`. By default, reads reflect all earlier writes.
 
-        With `is_consistent=False`, reads use this host's data. They need no leader, but may be
+        With `is_consistent=False`, reads use this host's replica. They need no leader, but may be
         stale.
         """
         return SharedDict(self._parts, part_of("dict", name), is_consistent=is_consistent)
 
     def counter(self, name: str) -> Counter:
-        """Return a number that all hosts add to."""
+        """Return the cluster-wide atomic counter called `name`."""
         return Counter(self._parts, name)
 
     def lock(
@@ -153,11 +158,11 @@ class Shared:
         wait: float | None = None,
         on_lost: Callable[[], object] = lambda: None,
     ) -> Lock:
-        """Return a lock for `with` or `async with`.
+        """Return a distributed lock for use in `with` or `async with`.
 
-        Entering waits for up to `wait` seconds, or forever with None. A background thread renews
-        the lock, and calls `on_lost` if that fails. Others get the lock at once if this process
-        dies, and after `ttl` seconds if its host is lost.
+        Entering waits for up to `wait` seconds, or forever if `wait` is None. A background thread
+        renews the lease, and calls `on_lost` if the lock is lost. The lock is released immediately
+        if this process dies, and after `ttl` seconds if its host becomes unreachable.
         """
         return Lock(self._parts, name, most, ttl, wait, on_lost)
 
@@ -170,7 +175,7 @@ class Shared:
         wait: float | None = None,
         on_lost: Callable[[], object] = lambda: None,
     ) -> Lock:
-        """Return a lock that up to `most` owners may hold at a time: see `lock`."""
+        """Return a lock that up to `most` owners may hold at a time. See `lock` for the options."""
         return Lock(self._parts, name, most, ttl, wait, on_lost, "semaphore")
 
     def run_on_one(
@@ -182,20 +187,23 @@ class Shared:
         retry: bool = False,
         ttl: float = 15.0,
     ) -> Runner:
-        """Run a job in one of all the processes that call this; return at once.
+        """Run a background job in only one of the processes that call this. Does not block.
 
         The job is called with a `Turn`, and is called again whenever it returns. With `every`, it
-        is called at each multiple of that many seconds: on the hour for 3600. If its process dies,
-        that run is repeated only with `retry`.
+        is called at each multiple of that many seconds, for example on the hour for 3600. If the
+        process dies during a scheduled run, another process repeats the run only if `retry` is set.
         """
         return Runner(self._parts, name, job, every, retry, ttl)
 
     def queue(self, name: str, *, lease: float | None = 60.0) -> Queue:
-        """Return a queue. A worker may keep an item for `lease` seconds, or forever with None."""
+        """Return the work queue called `name`.
+
+        A worker may hold an item for `lease` seconds, or indefinitely if `lease` is None.
+        """
         return Queue(self._parts, name, lease)
 
     def rate_limit(self, name: str, most: int, *, per: float) -> RateLimit:
-        """Return a limit of `most` hits in any `per` seconds."""
+        """Return a rate limiter that allows `most` hits in any window of `per` seconds."""
         return RateLimit(self._parts, name, most, per)
 
     @overload
@@ -207,30 +215,30 @@ class Shared:
         self, /, **options: Unpack[Options]
     ) -> Callable[[Callable[P, T]], Function[P, T]]: ...
     def durable(self, function: Any = None, /, **options: Unpack[Options]) -> Any:
-        """Make a function durable, as in `@shared.durable`: docs/functions.md is the guide.
+        """Decorate a function to make it durable. See docs/functions.md for the guide.
 
-        A worker on any host executes each run, and another one continues it after a crash.
+        A worker on any host executes each run, and another worker resumes the run after a crash.
 
         Args:
-            name: the function's name in the cluster; its own name by default.
-            tries: for each step, 5 by default. A crash during a step counts as a try.
-            pause: seconds before the first retry, 1 by default. It doubles with each retry.
+            name: the name that identifies the function in the cluster; its Python name by default.
+            tries: the maximum attempts per step, 5 by default. A crash during a step counts as one.
+            pause: seconds before the first retry, 1 by default. The delay doubles with each retry.
             most: how many runs may execute at a time in the whole cluster; no limit by default.
             every: start a run at each multiple of this many seconds.
             cron: start a run at these times, as in "30 2 * * mon-fri".
             zone: the time zone of `cron`, "UTC" by default.
-            keep: seconds for which the result of a run is kept, a day by default.
-            remember: seconds for which the id of an ended run stays known, a week by default.
+            keep: seconds to retain the result of a run, a day by default.
+            remember: seconds to retain the id of a finished run, a week by default.
         """
         make = partial(Function, self._parts, **options)
         return make if function is None else make(function)
 
     def work(self, threads: int = 8) -> Worker:
-        """Start threads that execute the durable functions of this process; return at once."""
+        """Start background threads that execute this process's durable functions."""
         return Worker(self._parts, threads)
 
     def run(self, number: int) -> Run[Any]:
-        """Return a run by its number. `run` of a function finds one by its id."""
+        """Return a handle to the run with this number. To look up an id, use `Function.run`."""
         if not str(number).isdecimal() or int(number) >> 62:
             raise RunNotFoundError(
                 f"{number!r:.100} is no number of a run. For an id, use run(id) of its function"
@@ -242,18 +250,23 @@ class Shared:
         return [self.run(each.number) for each in list_runs(self._parts, function, state, most)]
 
     def sizes(self) -> Mapping[str, Any]:
-        """Return how many keys each part has, and the bytes of all together."""
+        """Return the key count of each namespace and the total bytes, from the local replica."""
         return dict(self._parts.ask("sizes", is_consistent=False))
 
 
 def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
-    """Start a node for shared parts, for `raft serve raft.shared:make_node`.
+    """Start a node that serves the shared primitives, for `raft serve raft.shared:make_node`.
 
-    HOST is its name, and MEMBERS has all of them, as in n1=10.0.0.1:7000,n2=10.0.0.2:7000. On more
-    than one machine SECRET_FILE names a file that is the same everywhere; while the secret is
-    replaced it names two, as in old,new. Or RAFT_TLS names a folder with certificates. FOLDER is
-    where the data is, `data/<HOST>` by default. RAFT_LISTEN is the address to listen at, if others
-    dial another one. At RAFT_METRICS Prometheus finds the metrics.
+    The node is configured by these environment variables:
+
+        HOST: the name of this server.
+        MEMBERS: all servers, as in n1=10.0.0.1:7000,n2=10.0.0.2:7000.
+        SECRET_FILE: a file with the cluster's secret, needed on more than one machine. While the
+            secret is rotated, name two files, as in old,new.
+        RAFT_TLS: a directory with certificates, as an alternative to SECRET_FILE.
+        FOLDER: the data directory, `data/<HOST>` by default.
+        RAFT_LISTEN: the address to bind, if it differs from the address that peers dial.
+        RAFT_METRICS: the address at which to serve Prometheus metrics.
     """
     name = environment.get("HOST", "").strip()
     members = read_members(environment.get("MEMBERS", ""), name)
@@ -263,6 +276,7 @@ def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
     node = open_node(folder, SharedMachine(), name, members, config=config, transport=transport)
     with ExitStack() as failed:
         failed.enter_context(node)
-        serve_metrics()  # only now: `open_node` has waited for the process before this one
+        # Bind the metrics port only after `open_node` has waited for the previous process to exit.
+        serve_metrics()
         failed.pop_all()
     return node

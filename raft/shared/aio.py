@@ -1,7 +1,9 @@
-"""The shared parts for asyncio: the same methods, which are awaited.
+"""Asyncio wrappers for the shared primitives, which run the blocking calls in threads.
 
-async with shared.lock("report"):
-    await shared.aio.dict("prices").set("tea", 3)
+For example:
+
+    async with shared.lock("report"):
+        await shared.aio.dict("prices").set("tea", 3)
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ T = TypeVar("T")
 
 
 class _Awaited:
-    """One of the parts, of which the methods are awaited. Cancelling one does not undo it."""
+    """Base class of the async wrappers. Cancelling a call does not undo the operation."""
 
     def __init__(self, of: Any) -> None:
         self._of = of
@@ -39,7 +41,7 @@ def _awaited(
 
 
 class AsyncDict(_Awaited):
-    """See `SharedDict`. A `copy` of that works in tasks as it is: reading it costs nothing."""
+    """Async version of `SharedDict`. The result of `copy` is local, so read it without `await`."""
 
     get = _awaited(SharedDict.get)
     get_many = _awaited(SharedDict.get_many)
@@ -65,26 +67,26 @@ class AsyncDict(_Awaited):
 
 
 class AsyncCounter(_Awaited):
-    """See `Counter`."""
+    """Async version of `Counter`."""
 
     add = _awaited(Counter.add)
     get = _awaited(Counter.get)
 
 
 class AsyncRateLimit(_Awaited):
-    """See `RateLimit`."""
+    """Async version of `RateLimit`."""
 
     hit = _awaited(RateLimit.hit)
 
 
 class AsyncQueue(_Awaited):
-    """See `Queue`."""
+    """Async version of `Queue`."""
 
     put = _awaited(Queue.put)
     size = _awaited(Queue.__len__)
 
     def take(self, wait: float | None = None) -> AbstractAsyncContextManager[Work]:
-        """Have the next item for `async with`, as `Queue.take` does for `with`."""
+        """Lease the next item in an `async with` block, as `Queue.take` does for `with`."""
         return self._take(wait)
 
     @asynccontextmanager
@@ -99,23 +101,23 @@ class AsyncQueue(_Awaited):
 
 
 class AsyncShared:
-    """What `Shared.aio` is: makes parts whose methods are awaited."""
+    """Factory for the async versions of the shared primitives, returned by `Shared.aio`."""
 
     def __init__(self, shared: Any) -> None:
         self._shared = shared
 
     def dict(self, name: str, *, is_consistent: bool = True) -> AsyncDict:
-        """Return a dict: see `Shared.dict`."""
+        """Return the shared dict called `name`. See `Shared.dict`."""
         return AsyncDict(self._shared.dict(name, is_consistent=is_consistent))
 
     def counter(self, name: str) -> AsyncCounter:
-        """Return a number that all hosts add to."""
+        """Return the cluster-wide atomic counter called `name`."""
         return AsyncCounter(self._shared.counter(name))
 
     def queue(self, name: str, *, lease: float | None = 60.0) -> AsyncQueue:
-        """Return a queue: see `Shared.queue`."""
+        """Return the work queue called `name`. See `Shared.queue`."""
         return AsyncQueue(self._shared.queue(name, lease=lease))
 
     def rate_limit(self, name: str, most: int, *, per: float) -> AsyncRateLimit:
-        """Return a limit of `most` hits in any `per` seconds."""
+        """Return a rate limiter that allows `most` hits in any window of `per` seconds."""
         return AsyncRateLimit(self._shared.rate_limit(name, most, per=per))

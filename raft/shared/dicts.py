@@ -1,4 +1,4 @@
-"""A dict that all hosts share, and a counter."""
+"""Client classes for the replicated dict and the atomic counter of `raft.shared`."""
 
 from __future__ import annotations
 
@@ -16,31 +16,34 @@ from raft.shared.fsm.commands import DeleteKeys, Increment, SetKeys, SetTTL
 from raft.shared.fsm.keyspace import SetResult
 from raft.shared.fsm.watches import DictChange
 
-_PAGE = 1000  # keys in an answer
+_PAGE = 1000  # maximum number of keys that `items` fetches per query
 
 
 class Entry(NamedTuple):
     """The value of a key, with its version and its TTL."""
 
     value: Value
-    """What was set."""
+    """The value stored under the key."""
     version: int
-    """Higher after each change of the key. Pass it to `set` as `if_version`."""
+    """Increases with each change of the key. Pass it to `set` as `if_version`."""
     expires_in: float | None
     """Seconds until the key expires, None if it never does."""
 
 
 class VersionError(NotAppliedError):
-    """The key has another version. `entry` is its current entry, None if it is gone."""
+    """A conditional write failed because the key's version did not match `if_version`.
+
+    `entry` is the key's current entry, or None if the key does not exist.
+    """
 
     entry: Entry | None = None
 
 
 class SharedDict:
-    """A dict of string keys and plain data. `Shared.dict` creates one; any thread may call.
+    """A replicated dict of string keys and plain data, created by `Shared.dict`. Thread-safe.
 
-    Each change is applied once, even if a node restarts meanwhile. There is no `prices["tea"] = 3`,
-    because `prices["tea"] += 1` would look right and lose writes.
+    Each write is applied once, even if a node restarts during the call. Item assignment is not
+    supported, because `prices["tea"] += 1` would look atomic but lose concurrent updates.
     """
 
     def __init__(self, parts: Parts, part: str, *, is_consistent: bool = True) -> None:
@@ -53,11 +56,11 @@ class SharedDict:
         return self.get_many([key]).get(key, default)
 
     def get_many(self, keys: list[str]) -> dict[str, Value]:
-        """Return the values of those keys that exist, read atomically."""
+        """Read several keys atomically and return their values. Missing keys are omitted."""
         return {key: entry.value for key, entry in self._ask("get", keys).items()}
 
     def entry(self, key: str) -> Entry | None:
-        """Return a value with its version and its remaining TTL, None if there is none."""
+        """Return a key's value, version and remaining TTL, or None if the key does not exist."""
         return self._ask("get", [key]).get(key)
 
     def items(
@@ -65,8 +68,8 @@ class SharedDict:
     ) -> dict[str, Value]:
         """Return the keys that begin with `prefix`, in order, with their values.
 
-        For paging, `after` skips keys up to that one, and `most` limits their number. Each 1,000
-        keys are read atomically.
+        For pagination, `after` skips all keys up to and including that key, and `most` limits the
+        number of results. Each page of 1,000 keys is read atomically.
         """
         found: dict[str, Value] = {}
         while most is None or len(found) < most:
@@ -99,11 +102,11 @@ class SharedDict:
         raise error
 
     def add(self, key: str, value: Value, *, ttl: float | None = None) -> bool:
-        """Set a value only if there is none; tell whether it was set."""
+        """Set a value only if the key does not exist. Return True if the value was set."""
         return bool(self._set({key: value}, ttl, 0)[0])
 
     def update(self, items: Mapping[str, Value], *, ttl: float | None = None) -> int:
-        """Set several values atomically; return their version."""
+        """Set several keys atomically, and return the new version that they share."""
         return int(self._set(items, ttl, None)[1])
 
     def _set(self, items: Mapping[str, Value], ttl: float | None, version: int | None) -> SetResult:
@@ -113,10 +116,10 @@ class SharedDict:
     def change(
         self, key: str, compute: Callable[[Value], Value], *, ttl: float | None = None
     ) -> Value:
-        """Replace a value by `compute(value)`, and return the new one.
+        """Atomically replace a key's value with `compute(value)`, and return the new value.
 
-        A missing key is passed as None. On a conflict `compute` is called again, so it must have no
-        side effects. The key keeps its TTL, unless `ttl` is given.
+        `compute` receives None if the key is missing. It is called again after a conflicting write,
+        so it must have no side effects. The key keeps its TTL, unless `ttl` is given.
         """
         while True:
             old, version, left = self.entry(key) or Entry(None, 0, None)
@@ -127,17 +130,23 @@ class SharedDict:
                 return value
 
     def count(self, key: str, amount: int = 1, *, ttl: float | None = None) -> int:
-        """Add to a number, which begins at 0; return the sum. An existing key keeps its TTL."""
+        """Atomically add `amount` to a key's value, and return the new value.
+
+        A missing key starts at 0. An existing key keeps its TTL.
+        """
         total = self._parts.do(Increment(self._part, key, check_amount(amount), check_ttl(ttl)))
-        assert total is not None  # only with `must_exist`
+        assert total is not None  # `Increment` returns None only if `must_exist` is set
         return total
 
     def touch(self, key: str, ttl: float | None = None) -> bool:
-        """Give a key a new TTL, or none; return False if the key does not exist."""
+        """Reset a key's TTL, or remove the TTL with None. Return False if the key is missing."""
         return self._parts.do(SetTTL(self._part, key, None, check_ttl(ttl)))
 
     def delete(self, key: str, *, if_version: int | None = None) -> bool:
-        """Remove a key, with `if_version` only at that version; tell whether it was removed."""
+        """Delete a key, and return True if it was deleted.
+
+        With `if_version`, the key is deleted only if it still has that version.
+        """
         return bool(self._parts.do(DeleteKeys(self._part, [key], if_version)))
 
     def clear(self) -> int:
@@ -149,9 +158,9 @@ class SharedDict:
     ) -> Generator[DictChange, None, None]:
         """Yield each change of the keys that begin with `prefix`, until the generator is closed.
 
-        With `since`, begin after that version. The latest value of a key is never missed. A watcher
-        that falls more than 10,000 changes behind gets only the current values, with `merged` as
-        `why`. Watching continues when nodes restart.
+        With `since`, start after that version. The latest value of a key is never missed. A watcher
+        that falls more than 10,000 changes behind gets only the current values, with `why` set to
+        `merged`. The watch survives node restarts.
         """
         known: dict[str, int] = {}
         if since is None:
@@ -159,19 +168,19 @@ class SharedDict:
         return (change for changes in self._follow(prefix, since, known) for change in changes)
 
     def copy(self) -> Mapping[str, Value]:
-        """Return a local copy that a background thread keeps current, so reads cost nothing.
+        """Return a local copy that a background thread keeps current, so reads need no request.
 
-        It stays current in a forked child, and until this client or node is closed. Copying or
-        pickling it gives a plain dict of its current contents.
+        Updates continue until the client or node is closed, also in a forked child. Copying or
+        pickling the result gives a plain dict of its current contents.
         """
         return _Copy(self)
 
     def _now(self, prefix: str) -> Any:
-        """Return what `Table` answers to who knows nothing, within the time of a call."""
+        """Fetch all keys under `prefix` as a watch response, subject to the call timeout."""
         return self._parts.ask("watch", self._part, prefix, -1)
 
     def _follow(self, prefix: str, since: int, known: dict[str, int]) -> Iterator[list[DictChange]]:
-        """Yield what is new after a version, again and again; -1 is before all that there is."""
+        """Yield batches of changes after version `since`, forever. -1 starts with all keys."""
         while True:
             news = self._parts.news(self._part, prefix, since)
             if news is not None:
@@ -181,9 +190,13 @@ class SharedDict:
     def _learn(
         self, news: Any, known: dict[str, int], prefix: str = ""
     ) -> tuple[int, list[DictChange]]:
-        """Return the version of an answer, and what is new to somebody who knew these versions."""
+        """Convert a watch response into its version and a list of changes.
+
+        `known` maps each key that the watcher has seen to its version, and is updated in place. If
+        the response holds the full state, the changes are its differences from `known`.
+        """
         kind, since, rows = news
-        # Early clients could store keys that are no strings.
+        # Clients of earlier releases could store keys that are not strings. Skip those keys.
         rows = [row for row in rows if type(row[0]) is str and row[0].startswith(prefix)]
         if kind == "state":
             there = {key for key, *_ in rows}
@@ -199,7 +212,10 @@ class SharedDict:
 
 
 class _Copy(dict[str, Any]):
-    """What a dict has, and a thread that follows it. A loop sees it as it was when it began."""
+    """A local copy of a `SharedDict` that a background thread keeps up to date.
+
+    Iteration uses a snapshot, so concurrent updates do not affect a running loop.
+    """
 
     def __init__(self, of: SharedDict) -> None:
         super().__init__()
@@ -210,7 +226,7 @@ class _Copy(dict[str, Any]):
         self._follow(since)
 
     def _follow(self, since: int = -1) -> None:
-        """Have a thread follow the dict; in a forked child, where there is none, another one."""
+        """Start the update thread, and register to start it again in a forked child."""
         after_fork_in_child(self._follow)
         start_thread("raft-shared-copy", partial(self._run, weakref.ref(self), self._of, since))
 
@@ -223,7 +239,7 @@ class _Copy(dict[str, Any]):
                 if news is not None and (copy := reference()) is not None:
                     since, changes = of._learn(news, copy._known)
                     copy._take(changes)
-                    del copy  # so that it can be collected during the next wait
+                    del copy  # let the copy be garbage collected during the next long poll
 
     def _take(self, changes: list[DictChange]) -> None:
         for change in changes:
@@ -234,7 +250,7 @@ class _Copy(dict[str, Any]):
 
     def _now(self) -> dict[str, Any]:
         while True:
-            with suppress(RuntimeError):  # it was changed meanwhile
+            with suppress(RuntimeError):  # retry if the update thread changed the dict
                 return dict(super().items())
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -245,28 +261,28 @@ class _Copy(dict[str, Any]):
         return iter(self._now())
 
     def keys(self) -> Any:
-        """Return the keys as of now."""
+        """Return a snapshot of the keys."""
         return self._now().keys()
 
     def values(self) -> Any:
-        """Return the values as of now."""
+        """Return a snapshot of the values."""
         return self._now().values()
 
     def items(self) -> Any:
-        """Return keys and values as of now."""
+        """Return a snapshot of the key-value pairs."""
         return self._now().items()
 
 
 class Counter:
-    """A number that all hosts add to. Made by `Shared.counter`; any thread calls."""
+    """A cluster-wide atomic counter, created by `Shared.counter`. Thread-safe."""
 
     def __init__(self, parts: Parts, name: str) -> None:
         self._numbers = SharedDict(parts, part_of("counter", name))
 
     def add(self, amount: int = 1) -> int:
-        """Add, and return the new number: no two callers get the same."""
+        """Atomically add `amount` to the counter, and return the new value."""
         return self._numbers.count("", amount)
 
     def get(self) -> int:
-        """Return the number."""
+        """Return the current value of the counter, which starts at 0."""
         return int(self._numbers.get("", 0))

@@ -1,4 +1,4 @@
-"""Who has which lock, and when jobs ran last: what commands and the web page show operators."""
+"""Queries that list lock holders and the last runs of jobs, for the CLI and the web page."""
 
 from __future__ import annotations
 
@@ -10,25 +10,28 @@ from raft.shared.dicts import SharedDict
 from raft.types import plain
 
 LOCKS = ("lock/", "semaphore/")
-"""How the parts begin that an operator may free."""
+"""Namespace prefixes of the primitives that an operator may forcibly release."""
 
 JOBS = "dict/raft jobs"
 
 
 class Holder(NamedTuple):
-    """Who has a place of a lock, or an item of a queue."""
+    """The current owner of a lock slot or of a leased queue item."""
 
     part: str
     key: str
     owner: str
     token: int
     seconds: float
-    """Until it must be renewed."""
+    """Seconds until the lease expires, unless it is renewed."""
     tries: int
 
 
 def list_holders(parts: Parts, after: Sequence[str], most: int) -> list[Holder]:
-    """Return the next holders in the order of part and key, after these or their beginning."""
+    """Return up to `most` holders, sorted by namespace and key.
+
+    `after` is the pagination cursor: a namespace and a key, or a prefix of that pair.
+    """
     rows = parts.ask("owners", list(after), most)
     return [
         Holder(part, key, _name(client, owner), token, left or 0.0, tries)
@@ -37,15 +40,15 @@ def list_holders(parts: Parts, after: Sequence[str], most: int) -> list[Holder]:
 
 
 def _name(client: bytes, owner: bytes) -> str:
-    """Return who that is: a process, or the session of a client that does not say so."""
+    """Return an owner's display name: its process, or its session if it named no process."""
     known = owner.partition(b" ")[2] or b"session " + client
     return plain(known.decode(errors="replace"))
 
 
 def list_jobs(parts: Parts, most: int | None = None) -> dict[str, dict[str, Any]]:
-    """Return the state and the due time of each job's last run.
+    """Return the state and the scheduled time of each job's last run.
 
-    The due time is None if 8be7f14 ran the job, because that release did not store the period.
+    The time is None if release 0.0.3 ran the job, because that release did not store the period.
     """
     return {
         plain(name): {"state": state, "due": number * period[0] if period else None}

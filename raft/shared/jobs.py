@@ -1,4 +1,7 @@
-"""Work that one process does, of all that would: a loop, or something at due times."""
+"""Singleton jobs for `Shared.run_on_one`: a lease selects the one process that runs a job.
+
+A job runs either continuously or at a fixed interval.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +20,21 @@ from raft.shared.locks import Lock, LockTakenError
 
 _log = get_logger(__name__)
 
-_PAUSE = 1.0  # seconds before a job that has failed, or whose node does not answer, begins again
-_WRONG = 300.0  # seconds that a due time may be noted too early: more is a clock that was wrong
+# Seconds to wait before restarting a job or retrying after a node error. It is also the longest
+# time between two clock checks for a periodic job.
+_PAUSE = 1.0
+# A run that was recorded more than this many seconds before its scheduled time is attributed to a
+# wrong clock on the host that started it.
+_WRONG = 300.0
 
 
 class Turn(Lock):
-    """The argument of a job: its lease, which lasts until `is_over` returns True."""
+    """The lease that is passed to a running job. It lasts until `is_over` returns True."""
 
     due: float | None = None
-    """The due time that this run is for, in seconds since 1970; None without `every`."""
+    """The scheduled time of this run as a Unix timestamp, or None for a job without `every`."""
     missed: int = 0
-    """The number of due times that were skipped since the last run."""
+    """The number of scheduled runs that were skipped since the last run."""
     stopping: threading.Event
     """Set when `Runner.stop` is called."""
 
@@ -36,15 +43,15 @@ class Turn(Lock):
         self.stopping = threading.Event()
 
     def take(self, is_over: Callable[[], bool] = lambda: False) -> Hold:
-        """Take the right to run, unless the job is stopped before."""
+        """Acquire the job's lease. Stop waiting for it if the runner is stopped."""
         return super().take(lambda: is_over() or self.stopping.is_set())
 
     def is_over(self) -> bool:
-        """Tell whether the job must end, because it was stopped or has lost its lease."""
+        """Return True if the job must exit, because it was stopped or has lost its lease."""
         return self.stopping.is_set() or not self.is_held()
 
     def wait(self, seconds: float) -> bool:
-        """Sleep, and return True. Return False as soon as the job must end."""
+        """Sleep for `seconds` and return True, or return False early if the job must exit."""
         until = THREADS.monotonic() + seconds
         while not self.is_over() and (left := until - THREADS.monotonic()) > 0.0:
             self.stopping.wait(min(left, self.ttl / 10))
@@ -55,44 +62,51 @@ Job = Callable[[Turn], object]
 
 
 class Runner:
-    """This process's candidacy for a job. `Shared.run_on_one` creates one."""
+    """A background thread that competes for a job's lease and runs the job while holding it.
+
+    Created by `Shared.run_on_one`.
+    """
 
     def __init__(
         self, parts: Parts, name: str, job: Job, every: float | None, retry: bool, ttl: float
     ) -> None:
         self._parts = parts
-        # Due times by job: the number of the period, what has become of it, and the period.
+        # Maps each job name to its last scheduled run: [period number, state, period in seconds].
         self._runs = SharedDict(parts, "dict/raft jobs")
         self._name = name
         self._job = job
         self._every = None if every is None else check_seconds("every", every)
         self._retry = retry
-        # A run that may have to be repeated waits for the end of the one before.
+        # With `retry`, wait up to one period for the lease, so that this process can repeat the run
+        # if the current holder dies.
         self._turn = Turn(parts, name, ttl, self._every if every is None or retry else 0.0)
         self._stopping = self._turn.stopping
         self._has_turn = False
         self._thread = THREADS.spawn(f"raft-shared-job-{name}", self._run)
 
     def stop(self, timeout: float | None = None) -> bool:
-        """Stop the job here, so that others take over; tell whether it has ended in time."""
+        """Stop running the job in this process, so that another process can take over.
+
+        Return False if the job is still running after `timeout` seconds.
+        """
         self._stopping.set()
         if not self._has_turn:
-            return True  # the thread waits, and begins nothing any more
+            return True  # the thread holds no lease, and will not start another run
         self._thread.join(timeout)
         return not self._thread.is_alive()
 
     def last(self) -> str:
-        """Return the outcome of the last due time: `done`, `failed`, `running` or `unknown`.
+        """Return the state of the last scheduled run: `done`, `failed`, `running` or `unknown`.
 
-        The outcome is unknown if the process died during the run. There is none before the first
-        run.
+        The state is `unknown` if the process died during the run. Return an empty string before the
+        first run.
         """
         while (entry := self._runs.entry(self._name)) is not None:
             state = str(entry.value[1])
             if state != "running" or self._parts.ask("get", self._turn.part, ["0"]):
                 return state
             if self._runs.entry(self._name) == entry:
-                return "unknown"  # nobody is at it
+                return "unknown"  # recorded as running, but no process holds the lease
         return ""
 
     def _run(self) -> None:
@@ -104,23 +118,30 @@ class Runner:
                     with self._own_turn() as turn:
                         self._do(turn)
                     self._stopping.wait(_PAUSE)
-                elif now == seen:  # not for long: somebody may set the clock
+                # Sleep until the next period in short steps, because the wall clock may be
+                # adjusted.
+                elif now == seen:
                     self._stopping.wait(min(_PAUSE, self._every - calendar_time() % self._every))
                 else:
                     self._begin(now, self._every)
                     seen = now
             except LockTakenError:
-                seen = now  # another process does it
+                seen = now  # another process runs the job for this period
             except (RaftError, TimeoutError) as error:
                 _log.warning("a job has no turn job=%s cause=%s", self._name, error)
                 self._stopping.wait(_PAUSE)
 
     @contextmanager
     def _own_turn(self) -> Iterator[Turn]:
-        """Take the turn. `stop` waits until the run is noted, and the turn is given back."""
+        """Hold the job's lease for the duration of the block.
+
+        Meanwhile `stop` blocks, until the run's outcome is recorded and the lease is released.
+        """
         try:
             with self._turn as turn:
-                self._has_turn = True  # first: `stop` sets the event, and then looks at this
+                # Set the flag before checking the event. `stop` does the reverse, so at least one
+                # of the two threads sees the other's write.
+                self._has_turn = True
                 if self._stopping.is_set():
                     raise LockTakenError("the job was stopped here")
                 yield turn
@@ -128,21 +149,26 @@ class Runner:
             self._has_turn = False
 
     def _now(self) -> int:
-        """Return the number of this period."""
+        """Return the number of whole periods since the Unix epoch, or 0 without `every`."""
         return 0 if self._every is None else int(calendar_time() // self._every)
 
     def _begin(self, due: int, every: float) -> None:
-        """Run the job for a due time that nobody has begun, unless the one before still runs."""
+        """Run the job for period number `due`, unless a process has already started that run.
+
+        With `retry`, an interrupted run is repeated. Raises `LockTakenError` if another process
+        holds the lease, for example because the previous run is still in progress.
+        """
         while True:
             last = self._runs.entry(self._name) or Entry([due - 1, "", every], 0, None)
             periods = _periods_since(last, due, every)
             is_again = periods == 0 and self._retry and last.value[1] == "running"
             if not (periods > 0 or is_again or (periods < 0 and _is_wrong(last, every))):
-                return  # it was begun, and is not to be repeated
-            with self._own_turn() as turn, suppress(VersionError):  # another was faster
+                return  # this period's run has already started and needs no retry
+            # `VersionError` means that another process recorded a run first.
+            with self._own_turn() as turn, suppress(VersionError):
                 begun = [due, "running", every]
                 version = self._runs.set(self._name, begun, if_version=last.version)
-                turn.check()  # the node may have been away meanwhile
+                turn.check()  # the lease may have expired if the node was unreachable
                 turn.due, turn.missed = due * every, max(0, round(periods) - 1)
                 self._runs.set(self._name, [due, self._do(turn), every], if_version=version)
 
@@ -159,22 +185,23 @@ class Runner:
 
 def _periods_since(last: Entry, due: int, every: float) -> float:
     """Return how many periods lie between the last run that began and period number `due`."""
-    number, _, *period = last.value  # 0.0.3 stored no period
+    number, _, *period = last.value  # release 0.0.3 did not store the period
     # Divide the periods first: the ratio of equal ones is exactly 1, so rounding cannot make the
     # period that has just run look like an earlier one.
     return float(round(due - number * ((period or [every])[0] / every), 6))
 
 
 def _moment(last: Entry, every: float) -> float:
-    """Return the due time that was begun last, in seconds since 1970."""
-    number, _, *period = last.value  # 8be7f14 noted no period
+    """Return the scheduled time of the most recently started run, as a Unix timestamp."""
+    number, _, *period = last.value  # release 0.0.3 did not store the period
     return float(number * (period or [every])[0])
 
 
 def _is_wrong(last: Entry, every: float) -> bool:
-    """Tell whether a due time was noted long before it came, by the time of the log.
+    """Return True if the last run was recorded long before its scheduled time, by the log clock.
 
-    That host's clock was wrong. Without this its job would not run until then.
+    In that case the host that started the run had a wrong clock. Without this check, the job would
+    not run again until that future time.
     """
-    noted_at = last.version / 1e6  # versions rise with the leader's clock
+    noted_at = last.version / 1e6  # key versions track the leader's clock, in microseconds
     return _moment(last, every) > noted_at + max(every, _WRONG)
