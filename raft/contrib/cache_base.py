@@ -1,10 +1,10 @@
-"""What the caches for Django and cachelib have in common.
+"""The cache implementation behind the Django and cachelib backends.
 
-All that a cache holds can be made again, only slower. So nobody waits for it longer than that is
-worth, and it makes room for locks and counters before they need it.
+Cached values can always be recomputed. Calls therefore have a short timeout, and the cache evicts
+keys before locks and counters run out of space.
 
-Values come back as they were. Plain data is stored as plain data, and all else is pickled. So who
-can write to the node's socket can run code in the processes that read the cache.
+Values keep their types: plain data is stored as CBOR, and everything else is pickled. As a result,
+anyone who can write to the node's socket can run code in the processes that read the cache.
 """
 
 from __future__ import annotations
@@ -35,70 +35,81 @@ _log = get_logger(__name__)
 
 T = TypeVar("T")
 
-WAIT = 2.0  # seconds for the answer of a node
-_SILENCE = 3.0  # seconds for which a node is not asked after it did not answer
-_LOG_PERIOD = 60.0  # seconds between two records about one node
-_LONGEST = 100 * 365 * 86400.0  # seconds; what is to live longer lives for ever
-_OVERHEAD = 200  # bytes that a key takes beside its value, about
-_PAGE = 1 << 20  # bytes of values in an answer, about
-_MOST_NAMES = 1000  # in a command
+WAIT = 2.0  # default timeout of a call to the node, in seconds
+_SILENCE = 3.0  # seconds after a timeout during which calls fail without contacting the node
+_LOG_PERIOD = 60.0  # minimum seconds between two warnings about the same node
+_LONGEST = 100 * 365 * 86400.0  # seconds; a key with a longer TTL never expires
+_OVERHEAD = 200  # approximate bytes that a key uses in addition to its value
+_PAGE = 1 << 20  # target size in bytes of one page of values when scanning keys
+_MOST_NAMES = 1000  # maximum number of keys to list or delete in one request
 
 _PICKLED = b"\xdaraft"
-"""In front of a pickle: a tag of CBOR, with which no plain data begins, whoever has typed it."""
+"""Prefix of a pickled value. No plain data is encoded with this CBOR tag, so user input cannot be
+mistaken for a pickle.
+"""
 _SERIALIZED = b"\xd9\xd9\xf7"
-"""Marks a serializer's output. All releases read it: decoders skip this CBOR tag, 55799."""
+"""Prefix of a serializer's output. It is CBOR tag 55799, which all releases' decoders skip."""
 _VERBATIM = _SERIALIZED * 2
-"""Marks a string or bytes that no serializer has written, so that none parses it later."""
+"""Prefix of a str or bytes stored without a serializer, so that no serializer parses it later."""
 _PLAIN = (type(None), bool, int, float, str, bytes, Decimal, date)
 
 
 class OwnNames(NamedTuple):
-    """How the names of a cache begin, if it shares a part with others."""
+    """A pattern that matches the keys of one cache in a namespace shared with other caches."""
 
     start: str
     rest: str
-    """What comes next, as a regular expression."""
+    """A regular expression that must match the text after the prefix."""
     is_ambiguous: bool = False
-    """Whether the names of other caches may match, too. Then `clear` only hides the values."""
+    """True if keys of other caches may also match. `clear` then hides values without deleting."""
 
     def have(self, name: str) -> bool:
-        """Tell whether a name is one of these."""
+        """Return True if the key matches this pattern."""
         return name.startswith(self.start) and bool(re.match(self.rest, name[len(self.start) :]))
 
 
 class _Known:
-    """What this process knows of a node. Frameworks make a cache object for each thread or task."""
+    """Backoff, logging and eviction state for one node, shared by the caches of this process.
+
+    The state is kept outside `Cache` because frameworks create a cache object per thread or task.
+    """
 
     def __init__(self) -> None:
         self.silent_until = 0.0
         self.next_record = 0.0
-        self.written = inf  # bytes since it was asked how full it is; not yet
-        self.dropped: dict[tuple[str, str], str] = {}  # the last name that made room, by cache
+        # Bytes written since the last check of the node's usage. Starting at infinity makes the
+        # first write trigger a check.
+        self.written = inf
+        # The last evicted key of each cache, by namespace and key prefix. Eviction resumes there.
+        self.dropped: dict[tuple[str, str], str] = {}
 
     def warn(self, message: str, *arguments: object) -> None:
-        """Write a record now and then."""
+        """Log a warning, at most once per `_LOG_PERIOD`."""
         if THREADS.monotonic() >= self.next_record:
             self.next_record = THREADS.monotonic() + _LOG_PERIOD
             _log.warning(message, *arguments)
 
 
 _known: dict[tuple[str, float], _Known] = {}
-"""By address, and by how long a cache waits: who is patient asks where others have given up."""
+"""Node state by address and timeout, so a short timeout never makes other caches back off."""
 
 
 class Cache:
-    """The values of one cache, by name. Any thread calls.
+    """A framework-independent cache, stored in a namespace of `raft.shared`. Thread-safe.
 
-    It has a part for itself, unless `own_names` says which names there are its own. With `most` it
-    keeps so many keys; when there are more, it drops those that were set first, at least `share`.
+    The cache owns the whole namespace, unless `own_names` returns a pattern for its keys. `most`
+    limits the number of keys. Above that limit, the oldest keys are evicted, at least `share` at a
+    time.
 
-    If `own_names` may miss some of its names, `clear_marker` names a key that `clear` writes.
-    Older values count as missing. They take up memory until they expire or are replaced.
+    If `own_names` may miss some of the cache's keys, `clear_marker` names a key that `clear`
+    writes. Values older than that marker count as missing, but use memory until they expire or are
+    replaced.
 
     With `reads_plain`, a cache that has a serializer also returns values stored without one.
 
-    A node that does not answer in `wait` seconds is not asked for some more. Then calls raise, or
-    with `ignore_errors` do what they would do in an empty cache that stores nothing.
+    If the node does not respond within `wait` seconds, it is not contacted for the next few
+    seconds. Failed calls raise, or with `ignore_errors` behave like an empty cache that stores
+    nothing.
     """
 
     def __init__(
@@ -128,7 +139,7 @@ class Cache:
             self._known = _known.setdefault((node, wait), self._known)
 
     def get(self, names: list[str]) -> dict[str, Any]:
-        """Return the values that are there, and can be read."""
+        """Return the values of the given keys, omitting missing and undecodable values."""
         rows, _ = self._fetch(names)
         return self._read(rows)
 
@@ -153,16 +164,17 @@ class Cache:
         for name, (data, *_) in rows.items():
             try:
                 found[name] = self._form.load(data)
-            except Exception as error:  # noqa: BLE001 - of any serializer, or of a class that has changed
+            # Serializers and unpickling can raise anything.
+            except Exception as error:  # noqa: BLE001
                 _log.debug("a value cannot be read key=%s cause=%s", plain(name), error)
         return found
 
     def set(self, values: Mapping[str, Any], ttl: float | None) -> bool:
-        """Set values; tell whether they were stored."""
+        """Set several values atomically. Return True if they were stored."""
         return _is_stored(self._set(values, ttl, None))
 
     def add(self, name: str, value: Any, ttl: float | None) -> bool:
-        """Set a value if there is none that can be read; tell whether it was stored."""
+        """Set a value if the key is missing or undecodable. Return True if it was stored."""
         self._delete_if_hidden(name)
         result = self._set({name: value}, ttl, 0)
         if result is not None and not result[0] and not self._read({name: result[1:]}):
@@ -179,40 +191,43 @@ class Cache:
     def count(
         self, name: str, amount: int, ttl: float | None = None, *, must_exist: bool = False
     ) -> int | None:
-        """Add to a number, and return it; None if it must exist, and does not."""
+        """Add `amount` to a stored integer, and return the new value.
+
+        Return None if the key is missing and `must_exist` is set, or after an ignored error.
+        """
         self._delete_if_hidden(name)
         return self._grow(_OVERHEAD, Increment(self._part, name, amount, _fit(ttl), must_exist))
 
     def increment(self, name: str, amount: int) -> int | None:
-        """Add to an existing number atomically, even a serialized one; None if it is missing."""
+        """Atomically add to an existing number, even a serialized one. Return None if missing."""
         while isinstance(self._form, _Serialized):
             rows, _ = self._fetch([name])
             found = self._read(rows)
             if name not in found:
                 return None
             data, version, left = rows[name]
-            if type(load_value(data)) is int:  # the state machine can add to it
+            if type(load_value(data)) is int:  # a plain integer can use the `Increment` command
                 break
             number: int = found[name] + amount
             is_done, *conflict = self._set({name: number}, left, version)
             if is_done:
                 return number
-            if not conflict:  # the node is silent, and errors are ignored
+            if not conflict:  # the write failed with an error that `ignore_errors` suppressed
                 return None
         return self.count(name, amount, must_exist=True)
 
     def touch(self, name: str, ttl: float | None) -> bool:
-        """Let a value live for so many seconds from now on; tell whether it was there."""
+        """Reset a key's TTL to `ttl` seconds from now. Return True if the key exists."""
         self._delete_if_hidden(name)
         return self._do(False, SetTTL(self._part, name, None, _fit(ttl)))
 
     def delete(self, names: list[str]) -> bool:
-        """Delete values; tell whether there was any."""
+        """Delete the given keys. Return True if at least one of them existed."""
         has_current = self._clear_marker() is None or bool(self._fetch(names)[0])
         return bool(self._do(0, DeleteKeys(self._part, names, None))) and has_current
 
     def clear(self) -> bool:
-        """Delete all values of this cache, and of no other one; False if the node is silent."""
+        """Clear this cache without affecting other caches. Return False after an ignored error."""
         if self._own_names is None:
             return self._do(None, DeleteKeys(self._part, None, None)) is not None
         names, marker = self._own_names(), self._clear_marker()
@@ -223,13 +238,16 @@ class Cache:
         values = {marker: dump_value(None)}
         return _is_stored(self._grow(_OVERHEAD, SetKeys(self._part, values, None, None)))
 
-    # ---- how it is asked ----
+    # ---- requests and error handling ----
 
     def _do(self, otherwise: T, command: KeyCommand[T]) -> T:
         return self._try(otherwise, lambda: self._parts.do(command))
 
     def _try(self, otherwise: T, call: Callable[[], T]) -> T:
-        """Return the answer, or what an empty cache answers if the node is silent."""
+        """Return the result of `call`, or `otherwise` if it fails and errors are ignored.
+
+        After a timeout, calls fail immediately for `_SILENCE` seconds.
+        """
         known = self._known
         error: Exception = EnqueueTimeoutError("the node did not answer the cache a moment ago")
         if THREADS.monotonic() >= known.silent_until:
@@ -239,7 +257,8 @@ class Cache:
                 known.silent_until = THREADS.monotonic() + _SILENCE
                 error = caught
             except RaftError as caught:
-                if isinstance(caught, ValueError):  # the caller is wrong, not the node
+                # Invalid arguments are the caller's error, so they are never ignored.
+                if isinstance(caught, ValueError):
                     raise
                 error = caught
         if not self._ignores_errors:
@@ -247,7 +266,7 @@ class Cache:
         known.warn("a cache counts as empty part=%s cause=%s", plain(self._part), error)
         return otherwise
 
-    # ---- room ----
+    # ---- eviction ----
 
     def _grow(self, size: int, command: KeyCommand[T]) -> T | None:
         """Apply a command that adds about `size` bytes. Return None after an ignored error."""
@@ -259,7 +278,7 @@ class Cache:
             except (shared_machine.SharedFullError, FSMError) as error:
                 if shared_machine.SharedFullError.__name__ not in repr(
                     error
-                ):  # early nodes only name it
+                ):  # nodes of earlier releases report only the error's name, inside an `FSMError`
                     raise
                 self._make_room(2 * size)
                 return self._parts.do(command)
@@ -267,26 +286,33 @@ class Cache:
         return self._try(None, call)
 
     def _leave_room(self, size: int) -> None:
-        """Leave the last tenth to locks and counters: there, drop twice as much as was written."""
+        """Reserve the last 10% of the shared state's capacity for locks and counters.
+
+        Above 90% usage, evict twice as many bytes as were written since the last check.
+        """
         known = self._known
         known.written += size
-        if known.written > shared_machine._MOST_BYTES >> 10:  # not each time
+        # Check the usage only after about 0.1% of the capacity has been written.
+        if known.written > shared_machine._MOST_BYTES >> 10:
             written, known.written = known.written, 0
             sizes = self._parts.ask("sizes", is_consistent=False)
             if sizes["bytes"] > shared_machine._MOST_BYTES * 0.9:
                 self._make_room(2 * (size if written == inf else written))
 
     def _make_room(self, size: float) -> None:
-        """Drop values of this cache that take so much: each time those that come next by name."""
+        """Evict about `size` bytes from this cache, in key order, resuming after the last key."""
         self._known.warn("the shared parts are nearly full: a cache drops keys part=%s", self._part)
         names = OwnNames("", "") if self._own_names is None else self._own_names()
-        if names is not None:  # else it does not know which are its own
+        if names is not None:  # without a pattern, the cache cannot identify its own keys
             at = self._part, names.start
             last = self._drop(names, self._known.dropped.get(at, ""), size)
             self._known.dropped[at] = last or self._drop(names, "", size)
 
     def _drop(self, names: OwnNames, after: str = "", size: float = inf) -> str:
-        """Drop own values after a name that take so much; return the last, or "" at the end."""
+        """Delete about `size` bytes of keys that match `names`, starting after the key `after`.
+
+        Return the last key scanned, or "" if the scan reached the end.
+        """
         most = 10
         while size > 0:
             rows = self._parts.ask("list", self._part, names.start, after, most)
@@ -311,19 +337,26 @@ def _is_stored(result: SetResult | None) -> bool:
 
 
 def _fit(ttl: float | None) -> float | None:
-    """Return a time to live that the node takes; what has ended already ends at once."""
+    """Clamp a TTL to the range that the node accepts: negative becomes 0, huge becomes None."""
     return None if ttl is None or ttl > _LONGEST else max(0.0, ttl)
 
 
-# ---- values ----
+# ---- value encoding ----
 
 
 class _UnstorableError(pickle.PicklingError, ValueError):
-    """A value could not come back. Other caches raise one of these, early releases the other."""
+    """A value cannot be stored in a form that would read back correctly.
+
+    Other cache backends raise `PicklingError` and earlier releases raised `ValueError`, so this
+    error is both.
+    """
 
 
 class _AnyValue:
-    """Plain data as it is, so that numbers can be counted, and early clients read it."""
+    """The default codec, which stores plain data as CBOR and pickles everything else.
+
+    Plain data is not pickled, so that the node can increment numbers and older clients can read it.
+    """
 
     def dump(self, value: Any) -> bytes:
         with suppress(ValueError, RecursionError):
@@ -346,7 +379,7 @@ class _AnyValue:
 
 
 class _Serialized:
-    """What a serializer makes of values."""
+    """A codec that encodes values with the application's serializer."""
 
     def __init__(self, serializer: Any, reads_plain: bool) -> None:
         self._serializer = serializer
@@ -373,7 +406,7 @@ class _Serialized:
 
 
 def _is_plain(value: Any) -> bool:
-    """Tell whether a value comes back from CBOR as it is, and with its type."""
+    """Return True if a CBOR round trip preserves both the value and its type."""
     kind = type(value)
     if kind is list:
         return all(map(_is_plain, value))
@@ -389,7 +422,7 @@ def _is_key(key: Any) -> bool:
 def _is_pickle(value: Any) -> bool:
     """Return True for bytes that look like a pickle.
 
-    Those are not stored bare: a cache whose serializer is pickle would load them, and 0.1.0 would
-    report a miss.
+    Such bytes must not be stored as plain data: a cache whose serializer is pickle would unpickle
+    them, and release 0.1.0 would report a miss.
     """
     return type(value) is bytes and value[:1] == pickle.PROTO and value[-1:] == pickle.STOP

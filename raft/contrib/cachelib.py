@@ -1,9 +1,9 @@
-"""A cache for cachelib, and so for Flask-Caching and Flask-Session: the same on all hosts.
+"""A cachelib backend on `raft.shared`, which also works with Flask-Caching and Flask-Session.
 
     cache = RaftCache("unix:///run/shop/raft.sock")
 
-The node serves `raft.shared`. Any value will do. What is not plain data is pickled, unless
-`serializer` has `dumps` and `loads`.
+The node must serve `raft.shared`. Values that are not plain data are pickled, unless you pass a
+`serializer` with `dumps` and `loads` methods.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from raft.shared.client.validation import check_amount, fit_key, part_of
 
 
 class RaftCache(BaseCache):
-    """See the module. A timeout of 0 is for ever, and options are as in all caches of cachelib.
+    """A cachelib cache that all hosts share. It accepts cachelib's usual options.
 
-    Caches of other names have nothing in common. A call waits for the node for `wait` seconds. With
-    `ignore_errors` a cache that does not answer is an empty one: not for sessions.
+    A timeout of 0 means that a key never expires. Caches with different names are independent. Each
+    call waits up to `wait` seconds for the node. With `ignore_errors`, an unavailable cache behaves
+    as if it were empty, so do not use that option for sessions.
     """
 
     def __init__(
@@ -82,7 +83,7 @@ def _name(key: object) -> str:
 
 
 class _NumbersAsTheyAre:
-    """A serializer that leaves whole numbers alone, so that `inc` can add to them."""
+    """A serializer wrapper that leaves integers unserialized, so that `inc` can add to them."""
 
     def __init__(self, serializer: Any) -> None:
         self._serializer = serializer

@@ -1,17 +1,19 @@
-"""Django's cache in the shared parts of the cluster: the same on all hosts.
+"""A Django cache backend that stores its values in `raft.shared`, so that all hosts share them.
 
     CACHES = {"default": {
         "BACKEND": "raft.contrib.django.cache.RaftCache",
         "LOCATION": "unix:///run/shop/raft.sock",
     }}
 
-The node serves `raft.shared`. Any value will do: what is not plain data is pickled, as in Django's
-other caches, unless OPTIONS name a `SERIALIZER`. Further OPTIONS:
+The node must serve `raft.shared`. Values that are not plain data are pickled, as in Django's other
+backends, unless OPTIONS names a `SERIALIZER`. The other OPTIONS are:
 
-- `MAX_ENTRIES` bounds the keys. It makes the cache a place of its own, where it begins empty.
-- `NAME` does that, too. Without either, caches are told apart by `KEY_PREFIX`.
-- `WAIT` is for how many seconds a call waits for the node, 2 by default.
-- `IGNORE_ERRORS` makes a cache that does not answer an empty one. Not for sessions.
+    MAX_ENTRIES: limits the number of keys. It moves the cache to its own, initially empty
+        namespace.
+    NAME: also gives the cache its own namespace. Without either option, caches share a namespace
+        and are distinguished by `KEY_PREFIX`.
+    WAIT: the timeout of each call to the node, 2 seconds by default.
+    IGNORE_ERRORS: treats an unavailable cache as empty. Do not use it for sessions.
 """
 
 from __future__ import annotations
@@ -29,11 +31,16 @@ from raft.contrib.cache_base import WAIT, Cache, OwnNames
 from raft.shared.client.validation import check_amount, fit_key
 
 _PART = "dict/django cache"
-_MOST_AT_ONCE = 1000  # keys that a full cache drops with one command: others wait meanwhile
+# The maximum number of keys that a full cache evicts in one command. Other commands are blocked
+# while the eviction is applied.
+_MOST_AT_ONCE = 1000
 
 
 class RaftCache(BaseCache):
-    """See the module. Keys, versions and timeouts are as in all caches of Django."""
+    """A Django cache backend on `raft.shared`. The module docstring lists its options.
+
+    Keys, versions and timeouts behave as in Django's built-in backends.
+    """
 
     def __init__(self, address: str, params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -44,8 +51,9 @@ class RaftCache(BaseCache):
         if isinstance(serializer, type) or (serializer and not hasattr(serializer, "dumps")):
             serializer = serializer()  # a class or a factory
         has_most = "MAX_ENTRIES" in options
-        share = self._max_entries // (self._cull_frequency or 1)  # that go when it is full
-        # Another limit is another place: a small cache would empty a large one.
+        share = self._max_entries // (self._cull_frequency or 1)  # keys to evict when full
+        # The limit is part of the namespace name. Otherwise a cache with a small limit would evict
+        # the keys of a cache with a large one.
         name = options.get("NAME") or (f"{self.key_prefix}:{self._max_entries}" if has_most else "")
         self._needs_marker = not name and self.key_func is not default_key_func
         self._cache = Cache(
@@ -61,12 +69,13 @@ class RaftCache(BaseCache):
         )
         self._is_alone = bool(name)
 
-    # ---- names ----
+    # ---- key names ----
 
     def _name(self, key: Any, version: Any) -> str:
         name: str = self.make_and_validate_key(key, version=version)
         fitted = fit_key(name)
-        if fitted != name:  # the digest of a long name begins as all names do: `clear` finds it
+        # The key was replaced by a digest. Add the cache's prefix again, so that `clear` finds it.
+        if fitted != name:
             name = self.make_key(fitted, version=version)
         return name
 
@@ -74,12 +83,13 @@ class RaftCache(BaseCache):
         return {self._name(key, version): key for key in keys}
 
     def _own_names(self) -> OwnNames | None:
-        """Return how this cache's names begin, or None if a KEY_FUNCTION gives them no prefix.
+        """Return the pattern of this cache's keys, or None if a KEY_FUNCTION gives them no prefix.
 
-        As a rule a version comes next. Then the names of `shop` are not those of `shop:sessions`.
+        A version number usually follows the prefix. The pattern then requires it, so that the
+        prefix `shop` does not match the keys of `shop:sessions`.
         """
         names = self._sample_names("abcdefghij")
-        start = commonprefix(names)  # noqa: RUF071 - they are no paths
+        start = commonprefix(names)  # noqa: RUF071 - these are cache keys, not paths
         if names and all(name.startswith(f"{start}{n}") for n, name in enumerate(names)):
             own = OwnNames(start, rf"\d|{re.escape(str(self.version))}")
         elif start:
@@ -89,7 +99,7 @@ class RaftCache(BaseCache):
         return own._replace(is_ambiguous=self._needs_marker and self._matches_longer_prefix(own))
 
     def _matches_longer_prefix(self, own: OwnNames) -> bool:
-        """Return True if the names of a cache such as `app2` would pass for those of `app`."""
+        """Return True if the pattern also matches a longer key prefix, as `app` matches `app2`."""
         try:
             name = self.key_func("a", f"{self.key_prefix}2", self.version)
         except Exception:  # noqa: BLE001 - a KEY_FUNCTION need only accept the application's prefix
@@ -97,10 +107,10 @@ class RaftCache(BaseCache):
         return name != self.make_key("a") and own.have(name)
 
     def _clear_marker(self) -> str | None:
-        """Return the key that records the last `clear`, if this cache needs one.
+        """Return the key that records the last `clear`, or None if this cache needs no marker.
 
-        A KEY_FUNCTION may hash all keys or only some, and `clear` cannot tell those from the keys
-        of other caches. Caches share a marker if they give the same name to a sample key.
+        A KEY_FUNCTION may hash some or all keys, and `clear` cannot distinguish hashed keys from
+        those of other caches. Two caches share a marker if they map a sample key to the same name.
         """
         if not self._needs_marker:
             return None
@@ -108,14 +118,17 @@ class RaftCache(BaseCache):
         return fit_key(f"\0cleared {sample}")
 
     def _sample_names(self, keys: Iterable[str]) -> list[str]:
-        """Return the names of sample keys at versions 0, 1, ...; none if they are rejected."""
+        """Return the stored names of sample keys at versions 0, 1, and so on.
+
+        Return an empty list if the KEY_FUNCTION rejects a sample key.
+        """
         try:
             return [self.make_key(key, version=n) for n, key in enumerate(keys)]
         except Exception:  # noqa: BLE001 - a KEY_FUNCTION need only accept the application's keys
             return []
 
     def meets(self, other: RaftCache) -> bool:
-        """Tell whether one of two caches would change or clear what the other has."""
+        """Return True if either cache could overwrite or clear the other's keys."""
         if self._cache.place != other._cache.place:
             return False
         mine, others = self.make_key("a"), other.make_key("a")
@@ -125,7 +138,7 @@ class RaftCache(BaseCache):
         names = self._own_names()
         return names is not None and names.have(name)
 
-    # ---- what Django calls ----
+    # ---- Django's cache API ----
 
     def _seconds(self, timeout: Any) -> float | None:
         timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
