@@ -1,1 +1,1 @@
-"""The client side: connecting to a node, validation, lease renewal."""
+"""The client side of `raft.shared`: node connections, argument validation and lease renewal."""

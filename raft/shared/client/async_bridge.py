@@ -1,7 +1,8 @@
-"""Blocking calls for tasks of asyncio.
+"""Run the blocking calls of `raft.shared` from asyncio tasks.
 
-Each call that is under way has a thread of its own. With a pool, those who wait for a lock could
-keep its owner from giving it back. A task that is cancelled leaves nothing taken.
+Each call gets its own thread. With a thread pool, tasks that wait for a lock could occupy every
+thread and prevent the lock's owner from releasing it. If a task is cancelled, anything that its
+call acquires is released again.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ T = TypeVar("T")
 
 
 def runs_loop() -> bool:
-    """Tell whether this thread runs an event loop, which stands still while the thread waits."""
+    """Return True if the calling thread is running an asyncio event loop, so must not block."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -27,12 +28,19 @@ def runs_loop() -> bool:
 
 
 def who_runs() -> object:
-    """Return the calling task, or else the thread. Thread ids won't do, as they are reused."""
+    """Return the current asyncio task, or the current thread if no event loop is running.
+
+    Return the thread object rather than its id, because thread ids are reused.
+    """
     return asyncio.current_task() if runs_loop() else threading.current_thread()
 
 
 async def in_thread(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
-    """Do something on a thread of its own; undo it if nobody waits for it any more."""
+    """Call `work` on a new thread and return its result.
+
+    If the task is cancelled or the event loop closes before `work` returns, pass the result to
+    `undo` instead.
+    """
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
@@ -49,22 +57,23 @@ async def in_thread(work: Callable[[], T], undo: Callable[[T], object] = lambda 
         value, problem = None, None
         try:
             value = work()
-        except BaseException as error:  # noqa: BLE001 - it is the task's
+        except BaseException as error:  # noqa: BLE001 - re-raised in the awaiting task
             problem = error
         try:
             loop.call_soon_threadsafe(answer, value, problem)
-        except RuntimeError:  # the loop has ended
+        except RuntimeError:  # the event loop is closed
             if problem is None:
-                undo(value)  # type: ignore[arg-type]  # it is what `work` has returned
+                undo(value)  # type: ignore[arg-type]  # `work` succeeded, so `value` is a T
 
     start_thread("raft-shared-call", run)
     return await future
 
 
 async def take(work: Callable[[Callable[[], bool]], T], undo: Callable[[T], object]) -> T:
-    """Take something that may be long in coming; a cancelled task does not get it.
+    """Run a blocking acquire on a new thread, and abandon it if the task is cancelled.
 
-    `work` is told by a function whether it is over.
+    `work` receives a function that returns True once it should stop waiting. If `work` succeeds
+    despite the cancellation, its result is passed to `undo`.
     """
     is_over = threading.Event()
     try:

@@ -1,4 +1,8 @@
-"""How the shared parts of a process reach the state machine: through a node, or a client of one."""
+"""The connection through which the shared primitives send commands and queries.
+
+Locks, queues, dicts and durable functions all reach the state machine this way, either through a
+`Raft` node in the same process or through a `RaftClient`.
+"""
 
 from __future__ import annotations
 
@@ -57,32 +61,42 @@ _log = get_logger(__name__)
 
 T = TypeVar("T")
 
-_PAUSE = 0.1  # seconds before a node that cannot answer is asked again
-_LATER = 1.0  # seconds before something is given back again
-_LONGEST_QUESTION = 60.0  # seconds that a question for changes is open
-_LONGEST_TURN = 5.0  # seconds after which somebody else looks, if who was woken did not
-_LOOK = 0.5  # seconds after which a thread sees that it is not to wait any more
-_RECENT = 60.0  # seconds; a worker of an early release may write to its parts meanwhile
-_MOST_ASKED = 8  # such questions of a process; further ones are for all keys of a part
-_NAMED = 8  # parts in a line
+_PAUSE = 0.1  # seconds to wait before retrying a long poll that failed early
+# Seconds between attempts to release a lease. Also the timeout of a release after `close`, and the
+# duration below which a failed long poll counts as an early failure.
+_LATER = 1.0
+_LONGEST_QUESTION = 60.0  # maximum duration of one long poll for key changes, in seconds
+# Seconds after which a waiter retries its acquire without being notified, in case the waiter that
+# was notified never acquired the key.
+_LONGEST_TURN = 5.0
+_LOOK = 0.5  # seconds between cancellation checks while a thread is queued behind other waiters
+# Seconds to cache whether a legacy namespace is empty. A process that runs a release before 0.1.0
+# may still write to that namespace.
+_RECENT = 60.0
+# Once a connection has this many open watches, further watches cover a whole namespace instead of a
+# key prefix, so that more threads can share them.
+_MOST_ASKED = 8
+_NAMED = 8  # maximum number of namespaces named in the one-line size summary
 
 _clients: dict[str, RaftClient] = {}
 _with_parts: weakref.WeakSet[Raft | RaftClient] = weakref.WeakSet()
-_with_runs: weakref.WeakSet[object] = weakref.WeakSet()  # nodes, and connections with nodes
-_users: dict[int, weakref.ref[Parts]] = {}  # who has such a client
+# Nodes and client links known to support durable functions.
+_with_runs: weakref.WeakSet[object] = weakref.WeakSet()
+_users: dict[int, weakref.ref[Parts]] = {}  # connections that use a client from `_clients`, by id()
 
 
 def client_at(address: str) -> RaftClient:
-    """Return the client of this process for an address: one for all who ask.
+    """Return the process-wide client for `address`, creating it on first use.
 
-    Applications make a cache or a `Shared` for each request, and each client opens a session.
+    Clients are shared because each one opens a session, and applications often create a cache or a
+    `Shared` for every request.
     """
     return _clients.get(address) or _clients.setdefault(address, connect(address))
 
 
 @contextmanager
 def redirect_to(address: str) -> Iterator[None]:
-    """Have all parts of this process use another node meanwhile, whatever address they have."""
+    """Temporarily redirect all address-based connections in this process to `address`."""
     redirected.append(address)
     _forget_nodes()
     try:
@@ -105,7 +119,7 @@ def _forget_user(key: int, _: object) -> None:
 
 
 class LoopError(RuntimeError):
-    """A wait for others on the thread of an event loop: all tasks would stand still meanwhile."""
+    """A blocking acquire was called on an event loop's thread, where it would stall every task."""
 
     def __init__(self, part: str) -> None:
         kind, _, name = part.partition("/")
@@ -122,7 +136,7 @@ class Lease(NamedTuple):
     """A slot of a lock, or an item of a queue, that this process has acquired."""
 
     owner: bytes
-    requested_at: float  # by `THREADS.elapsed`; the TTL began no earlier than this
+    requested_at: float  # `THREADS.elapsed` when the request was sent; the TTL started no earlier
     token: int
     key: str
     value: bytes
@@ -130,15 +144,19 @@ class Lease(NamedTuple):
 
 
 class Line:
-    """Those of a process who wait for the same. The first one asks the node for all."""
+    """The threads of one process that are waiting for the same lock or queue.
+
+    Only the thread that holds `first` watches the node for changes. The others wait to take its
+    place.
+    """
 
     def __init__(self) -> None:
         self.first = threading.Lock()
-        self.version = 0  # nothing was free then
+        self.version = 0  # the latest state version at which an acquire found no free key
 
 
 class Parts:
-    """Sends commands and questions. Any thread calls."""
+    """Sends the commands and queries of the shared primitives to a node. Thread-safe."""
 
     def __init__(
         self, node: str | Raft | RaftClient | None = None, timeout: float | None = 10.0
@@ -150,20 +168,24 @@ class Parts:
         self._node = None if isinstance(node, str) else node
         self._is_given = self._node is not None
         self.blocks: dict[tuple[object, str, str], Any] = {}
-        """The holds of open `with` blocks, by thread or task, part and slot."""
+        """The leases of open `with` blocks, keyed by (thread or task, namespace, slot)."""
         self.functions: dict[str, Any] = {}
-        """The durable functions that were made with it, by name."""
+        """The durable functions defined through this connection, by name."""
         self._asked: dict[tuple[object, ...], Future[Any]] = {}
         self._lines: dict[tuple[int, str], Line] = {}
-        self._abandoned: dict[str, tuple[bool, float]] = {}  # and until when that is believed
+        # Maps a legacy namespace to whether it is empty, and to when that cached result expires.
+        self._abandoned: dict[str, tuple[bool, float]] = {}
 
     def forget_node(self) -> None:
-        """Look for the node anew at the next call, and forget what the last one has said."""
+        """Drop the cached node and the state learned from it, so that the next call reconnects."""
         self._node, self._lines, self._abandoned = None, {}, {}
 
     @property
     def node(self) -> Raft | RaftClient:
-        """The node, or a client of it; without an address that of `find_address`."""
+        """The `Raft` node or `RaftClient` that requests are sent to.
+
+        Unless one was passed in, connect on first use to the address that `find_address` selects.
+        """
         if not self._is_given:
             self._check_open()
         if (node := self._node) is None:
@@ -178,11 +200,15 @@ class Parts:
             raise TransportShutdownError("the shared parts were closed")
 
     def place(self) -> object:
-        """Return what is equal for all who use one node, without connecting."""
+        """Return a key that is equal for connections to the same node, without connecting."""
         return self._node if self._is_given else find_address(self.address)
 
     def _look_for_parts(self, node: Raft | RaftClient) -> None:
-        """Raise if the node has no shared parts: its state machine would take our commands."""
+        """Raise `InvalidConfigError` unless the node's state machine is a `SharedMachine`.
+
+        Without this check, commands for the shared primitives would be applied to the application's
+        own state machine.
+        """
         try:
             question = MARK + dump_value(["get", "", []])
             has_parts = node.query(question, self.timeout, is_consistent=False) == {}
@@ -197,9 +223,10 @@ class Parts:
         _with_parts.add(node)
 
     def close(self) -> None:
-        """Make later calls raise, and end the connection if nobody else uses it.
+        """Close this connection, and its client unless another connection still uses that client.
 
-        A node or client that was passed in stays usable, except for durable functions.
+        Later calls raise `TransportShutdownError`. If a node or client was passed in, it stays
+        open, and only calls for durable functions raise.
         """
         self.is_closed = True
         client = self._node
@@ -212,13 +239,19 @@ class Parts:
             client.close()
 
     def address_for_others(self) -> str:
-        """Return the address for another process; `TypeError` if this is of a node or client."""
+        """Return the address that another process can use to reach the same node.
+
+        Raise `TypeError` if this connection was created from a node or client object.
+        """
         if self._is_given:
             raise TypeError("other processes cannot use this node: give Shared its address")
         return self.address
 
     def do(self, command: KeyCommand[T], *, within: float = inf) -> T:
-        """Have a command applied once, and return its answer."""
+        """Apply a command exactly once and return its result.
+
+        Block for at most `within` seconds or the connection's timeout, whichever is shorter.
+        """
         _check_keys(command)
         timeout = min(inf if self.timeout is None else self.timeout, max(0.0, within))
         data = encode(command)
@@ -226,12 +259,15 @@ class Parts:
         return result
 
     def ask(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
-        """Return the answer to a question."""
+        """Run the named read-only query on the state machine and return its result."""
         question = MARK + dump_value([name, *arguments])
         return self.node.query(question, self.timeout, is_consistent=is_consistent)
 
     def is_abandoned(self, part: str) -> bool:
-        """Tell whether a part of an early release was empty at a recent look."""
+        """Return True if a namespace used by releases before 0.1.0 is empty.
+
+        The result is cached for `_RECENT` seconds.
+        """
         is_empty, until = self._abandoned.get(part, (False, 0.0))
         if THREADS.elapsed() >= until:
             is_empty = not self.ask("list", part, "", "", 1)
@@ -241,7 +277,11 @@ class Parts:
     # ---- durable functions ----
 
     def _node_with_runs(self) -> Raft | RaftClient:
-        """Return the node; raise if it lacks runs. Each connection may be with another program."""
+        """Return the node, or raise `NotAppliedError` if it does not support durable functions.
+
+        The check is repeated after a client reconnects, because the node may have been restarted
+        with a different release.
+        """
         self._check_open()
         node = self.node
         way = node._link if isinstance(node, RaftClient) else node
@@ -258,17 +298,20 @@ class Parts:
         return node
 
     def do_runs(self, command: RunCommand[T], *, within: float | None = None) -> T:
-        """Have a command about runs applied once; `within` takes the place of the timeout."""
+        """Apply a durable-function command exactly once and return its result.
+
+        `within` overrides the connection's timeout, in seconds. `inf` disables the timeout.
+        """
         timeout = self.timeout if within is None else None if within == inf else within
         result: T = self._node_with_runs().call(encode(command), timeout)
         return result
 
     def ask_runs(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
-        """Return the answer to a question about runs."""
+        """Run a read-only query about durable-function runs and return its result."""
         self._node_with_runs()
         return self.ask(name, *arguments, is_consistent=is_consistent)
 
-    # ---- taking what others may have ----
+    # ---- acquiring and releasing leases ----
 
     def take(
         self,
@@ -278,13 +321,15 @@ class Parts:
         until: float = inf,
         is_over: Callable[[], bool] = lambda: False,
     ) -> Lease | None:
-        """Take the first key of a part that nobody has, as soon as there is one.
+        """Lease a free lock slot or the next queue item, blocking until one is available.
 
-        Return None if no key was free by `until`, a time of `THREADS.elapsed`, or as soon as
-        `is_over` returns True.
+        `most` is the lock's number of slots, or 0 for a queue. Return None once `is_over` returns
+        True, or at the deadline `until`, which is a `THREADS.elapsed` time. Raise `LoopError`
+        rather than block the thread of an event loop.
         """
         owner = _name_owner()
-        # A child has a line of its own: the thread that is the first in this one may not be there.
+        # Wait queues are keyed by pid: the thread at the head of the parent's queue does not exist
+        # in a forked child, and would never release its place there.
         line, is_first = self._lines.setdefault((os.getpid(), part), Line()), False
         try:
             while not is_over():
@@ -304,8 +349,10 @@ class Parts:
                         news = self.watch(min(left, _LONGEST_TURN), part, "", line.version)
             return None
         except (NotAppliedError, LoopError):
-            raise  # nothing was taken
-        except BaseException:  # it may have been, or will be: nobody waits for that here
+            raise  # the acquire definitely did not take effect
+        # The outcome is unknown: the acquire may have committed, or may commit later. Release the
+        # lease in the background.
+        except BaseException:
             start_thread("raft-shared-leave", partial(self.leave, owner, part))
             raise
         finally:
@@ -313,9 +360,13 @@ class Parts:
                 line.first.release()
 
     def leave(self, owner: bytes, part: str, tries: int = 100) -> None:
-        """Free what an owner has, now or as soon as a node answers; at the latest its time does."""
+        """Release the leases that `owner` holds in a namespace.
+
+        If the request fails, retry in the background, for up to `tries` attempts in total. If all
+        attempts fail, the leases are left to expire.
+        """
         try:
-            if self.is_closed and not self._is_given:  # a block may end after `close`
+            if self.is_closed and not self._is_given:  # a `with` block may exit after `close`
                 with connect(find_address(self.address)) as client:
                     Parts(client, _LATER).do(ReleaseLeases(owner, part))
             else:
@@ -327,17 +378,21 @@ class Parts:
                 again.daemon = True
                 again.start()
 
-    # ---- following changes ----
+    # ---- watching for changes ----
 
     def watch(self, timeout: float, *question: Any) -> Any:
-        """Return what `Table` answers to a `watch`; None if it is to be asked again.
+        """Long-poll for key changes, and return the result of the `watch` query.
 
-        It is, whatever goes wrong, until the client or the node of this process is closed.
+        Return None after a timeout or a transient error; the caller should then poll again. Raise
+        only if the error is permanent, for example because the client or node is closed.
         """
         return self.await_answer(timeout, "watch", *question)
 
     def await_answer(self, timeout: float, *question: Any, is_consistent: bool = True) -> Any:
-        """Return an answer that may come later, as `watch` does."""
+        """Run a long-poll query and return its result, or None if the caller should poll again.
+
+        Errors are raised only if they are permanent.
+        """
         began = THREADS.monotonic()
         try:
             node = self.node if question[0] == "watch" else self._node_with_runs()
@@ -347,13 +402,13 @@ class Parts:
                 raise
             if THREADS.monotonic() - began < min(
                 timeout, _LATER
-            ):  # it was no question without news
+            ):  # the poll failed early, rather than timing out because nothing changed
                 _log.info("no news for a moment about=%s cause=%s", question[1], error)
                 time.sleep(_PAUSE)
         return None
 
     def has_ended(self, error: Exception) -> bool:
-        """Tell whether no later call can succeed."""
+        """Return True if `error` is permanent, so that no retry on this connection can succeed."""
         if self.is_closed and (not self._is_given or isinstance(error, TransportShutdownError)):
             return True
         if isinstance(error, InvalidConfigError):
@@ -363,27 +418,31 @@ class Parts:
         return isinstance(error, RaftShutdownError | ForkedProcessError)
 
     def news(self, part: str, prefix: str, since: int) -> Any:
-        """Return what `watch` does after a version; threads that ask the same share a question.
+        """Long-poll for changes after version `since`; return None if the caller should poll again.
 
-        With one for each, a thousand who follow a key would slow down every write to it.
+        Threads that make the same request share one `watch` query. With one query per thread, a
+        thousand watchers of a key would slow down every write to it. The result may include keys
+        outside `prefix`.
         """
         mine: Future[Any] = Future()
         asked = prefix if len(self._asked) < _MOST_ASKED else ""
-        question = os.getpid(), part, asked, since  # a forked child asks for itself
+        # A forked child must not wait for a query that its parent started.
+        question = os.getpid(), part, asked, since
         future = self._asked.setdefault(question, mine)
         if future is mine:
             try:
                 mine.respond(self.watch(_LONGEST_QUESTION, *question[1:]))
-            except Exception as error:  # noqa: BLE001 - it is for all who share the question
+            except Exception as error:  # noqa: BLE001 - re-raised in all waiting threads
                 mine.fail(error)
             finally:
                 del self._asked[question]
-                mine.respond(None)  # if this thread was interrupted, the others ask again
+                # If this thread was interrupted, make the other threads poll again.
+                mine.respond(None)
         return future.result()
 
 
 def _check_keys(command: object) -> None:
-    """Raise if a command would store a key from the application that is not a valid key."""
+    """Raise `TypeError` or `ValueError` if a command would store an invalid application key."""
     if isinstance(command, SetKeys):
         for key in command.values:
             check_key(key)
@@ -392,13 +451,13 @@ def _check_keys(command: object) -> None:
 
 
 def _name_owner() -> bytes:
-    """Return what no other one has, and what tells people who it is."""
+    """Return a unique lease owner id: random bits, then host, pid and thread name for display."""
     where = f"{socket.gethostname()} process {os.getpid()} {threading.current_thread().name}"
     return os.urandom(12).hex().encode() + b" " + where.encode(errors="replace")[:200]
 
 
 def describe_sizes(sizes: Mapping[str, Any]) -> str:
-    """Return in a line what the parts hold, the largest by name."""
+    """Return a one-line summary of the shared state: its size, and the largest namespaces."""
     size, keys = sizes["bytes"], sizes["keys"]
     most = sorted(keys, key=lambda part: -keys[part])[:_NAMED]
     named = "".join(f", {plain(str(part))}: {keys[part]}" for part in most)

@@ -1,4 +1,4 @@
-"""Where a process finds its node, and how it proves itself there."""
+"""Find the address of the node that this process should use, and connect with credentials."""
 
 from __future__ import annotations
 
@@ -13,26 +13,30 @@ from raft.runtime import THREADS, Deadline
 from raft.service.environment import read_credentials
 
 LOCAL_SOCKET = "data/raft.sock"
-"""Where `raft serve` serves its node if nothing else is said, below the working directory."""
+"""The default socket path of `raft serve`, relative to the working directory."""
 NO_NODE = (
     "no address of a node is known: run `raft serve` in this folder, or set RAFT_SOCKET, as in"
     " unix:///run/app/raft.sock"
 )
 
-_START = 3.0  # seconds for a `raft serve` that was started together with this process
-_LOOK = 0.05  # seconds between two looks for its socket
+_START = 3.0  # seconds to wait for the socket of a `raft serve` that may still be starting
+_LOOK = 0.05  # seconds between checks for the local socket
 
 redirected: list[str] = []
-"""The last of these takes the place of every address: a test has a node of its own there."""
+"""A stack of address overrides, used by tests. The last entry replaces every other address."""
 
 
 def local_address() -> str:
-    """Return the address of `LOCAL_SOCKET`."""
+    """Return the absolute `unix://` address of the default socket, `LOCAL_SOCKET`."""
     return f"unix://{os.path.abspath(LOCAL_SOCKET)}"
 
 
 def find_address(given: str | None = None) -> str:
-    """Return the given address, else `RAFT_SOCKET`, else the local socket if it exists, else ""."""
+    """Return the address of the node to use, or "" if none is known.
+
+    In order of precedence: a test override, `given`, the `RAFT_SOCKET` environment variable, and
+    the default socket if it exists.
+    """
     with suppress(IndexError):
         return redirected[-1]
     if address := given or os.environ.get("RAFT_SOCKET", ""):
@@ -41,7 +45,10 @@ def find_address(given: str | None = None) -> str:
 
 
 def await_address(given: str | None = None, timeout: float | None = None) -> str:
-    """Return what `find_address` does, or raise if no local socket appears soon."""
+    """Return the node's address, waiting briefly for the default socket to appear if necessary.
+
+    Raise `InvalidConfigError` if no address is found in time.
+    """
     deadline = Deadline(THREADS, _START if timeout is None else min(timeout, _START))
     while not (address := find_address(given)):
         if deadline.is_over():
@@ -53,12 +60,13 @@ def await_address(given: str | None = None, timeout: float | None = None) -> str
 def check_address(address: str) -> None:
     """Raise `InvalidConfigError` if an address is malformed. An empty one selects the default."""
     if address and not redirected:
-        # Only the form is checked. A port's real credentials are read when it is first used.
+        # Check only the syntax, using a dummy secret. The real credentials for a TCP address are
+        # read when connecting.
         Address(address, secret=os.urandom(32) if "tcp://" in address else None)
 
 
 def connect(address: str) -> RaftClient:
-    """Return a new client. At a port it uses the secret or the certificates of the environment."""
+    """Return a new client. For TCP, read the secret or TLS certificates from the environment."""
     if not address.strip().startswith("tcp://"):
         return RaftClient(address)
     return RaftClient(address, **read_credentials(os.environ, address))

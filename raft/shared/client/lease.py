@@ -1,4 +1,4 @@
-"""What somebody has taken for a while: a place of a lock, or an item of a queue."""
+"""Client-side tracking and renewal of a lease on a lock slot or a queue item."""
 
 from __future__ import annotations
 
@@ -15,46 +15,46 @@ from raft.shared.fsm.commands import SetTTL
 
 _log = get_logger(__name__)
 
-_SURE = 0.98  # of the time to live: clocks may differ in speed by 2 %
+_SURE = 0.98  # Fraction of the TTL for which the client trusts a lease. Allows for 2 % clock drift.
 
 
 class Hold:
-    """What one use has, until it is given back or its time is over.
+    """A lease on a lock slot or queue item, held until it is released or expires.
 
-    It belongs to the process that took it: a forked child neither has it nor gives it back.
+    The lease belongs to the process that acquired it. A forked child neither holds nor releases it.
     """
 
     def __init__(self, parts: Parts, part: str, ttl: float, lease: Lease) -> None:
-        """Note what `Parts.take` has found."""
+        """Track a lease returned by `Parts.take`. Renewal starts only when `keep` is called."""
         self._parts = parts
         self.part = part
         self.ttl = ttl
         self._owner, self.token, self.key = lease.owner, lease.token, lease.key
         self.value, self.tries = lease.value, lease.tries
-        self.until = lease.requested_at + _SURE * ttl  # nobody else can have it before
+        self.until = lease.requested_at + _SURE * ttl  # the earliest possible expiry
         self.also: Hold | None = None
-        """Something that is taken and given back together with this."""
+        """A second lease that is acquired and released together with this one."""
         self.handover_timeout = 0.0
-        """Seconds that the owner waits for another thread to release this, if it asks again."""
+        """Seconds to wait for another thread to release this lease, if its owner acquires again."""
         self._left = threading.Event()
         self._pid = os.getpid()
 
     def is_held(self) -> bool:
-        """Tell whether nobody else can have it now."""
+        """Return True if this process certainly still holds the lease."""
         if self._left.is_set() or self.is_inherited() or THREADS.elapsed() >= self.until:
             return False
         return self.also is None or self.also.is_held()
 
     def wait_until_released(self, timeout: float) -> bool:
-        """Return True if this is no longer held, after waiting for up to `timeout` seconds."""
+        """Wait up to `timeout` seconds for a release; return True if the lease is not held."""
         return not self.is_held() or self._left.wait(timeout) or not self.is_held()
 
     def has_ended(self) -> bool:
-        """Return True if the owner has given this up."""
+        """Return True if the owner has released the lease. Expiry does not count."""
         return self._left.is_set()
 
     def is_inherited(self) -> bool:
-        """Return True in a forked child of the process that this belongs to."""
+        """Return True if this process is a forked child of the process that owns the lease."""
         return self._pid != os.getpid()
 
     def adopt(self) -> None:
@@ -62,7 +62,9 @@ class Hold:
         self._pid = os.getpid()
 
     def keep(self, on_lost: Callable[[], object]) -> None:
-        """Have it live on until it is left, by a thread of its own; tell if that fails."""
+        """Start a thread that renews the lease until its release, and calls `on_lost` if it is
+        lost.
+        """
         start_thread("raft-shared-lock", partial(self._renew, on_lost))
 
     def _renew(self, on_lost: Callable[[], object]) -> None:
@@ -80,13 +82,17 @@ class Hold:
                 return
 
     def end(self) -> bool:
-        """Have it no longer; tell whether it is to be given back."""
+        """Mark the lease as released locally, which also stops its renewal.
+
+        Return True if the caller should release it in the cluster, too. That is the case only on
+        the first call, and only in the owning process.
+        """
         is_first = not self._left.is_set()
         self._left.set()
         return is_first and not self.is_inherited()
 
     def give_back(self) -> None:
-        """Have others take it."""
+        """Release this lease and its companion lease, if any, so that others can acquire them."""
         if self.end():
             self._parts.leave(self._owner, self.part)
         if self.also is not None:

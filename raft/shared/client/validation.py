@@ -1,7 +1,8 @@
-"""What is checked where it is typed. All that gets into the log can be read back by everybody.
+"""Client-side validation of keys, values and durations for the shared primitives.
 
-The state machine itself refuses nothing for this: earlier releases apply the same log, and would
-decide otherwise.
+These checks ensure that every process can decode whatever reaches the log. They cannot run in the
+state machine: servers on earlier releases apply the same log without them, so the replicas would
+diverge.
 """
 
 from __future__ import annotations
@@ -16,24 +17,27 @@ from raft.logs import get_logger
 from raft.types import check_name, plain
 
 Value = Any
-"""Plain data, see `raft.encoding.results`: None, numbers, strings, bytes, lists, dicts, dates."""
+"""Plain data: None, numbers, strings, bytes, lists, dicts, dates. See `raft.encoding.results`."""
 
 _log = get_logger(__name__)
 
-_LONGEST = 100 * 365 * 86400.0  # seconds
-_LONGEST_KEY = 16 * 1024  # bytes
-_KEPT = 200  # characters of a longer key, in front of its digest
-_MAX_AMOUNT_BITS = 128_000  # keeps sums within the 16 KiB of a number that `load_value` reads
+_LONGEST = 100 * 365 * 86400.0  # upper limit for any TTL or delay: 100 years, in seconds
+_LONGEST_KEY = 16 * 1024  # maximum size of a key, in UTF-8 bytes
+_KEPT = 200  # characters of an invalid key that are kept as a readable prefix before its hash
+_MAX_AMOUNT_BITS = 128_000  # keeps sums below the 16 KiB limit that `load_value` has for a number
 
 
 def part_of(kind: str, name: str) -> str:
-    """Return the part for what a user calls by a name; `ValueError` for no name."""
+    """Return the namespace of a named primitive, such as "lock/export".
+
+    Raise `ValueError` if the name is invalid.
+    """
     check_name(f"the name of a {kind}", name)
     return f"{kind}/{name}"
 
 
 def check_key(key: object) -> None:
-    """Raise `TypeError` or `ValueError` for what cannot be a key."""
+    """Raise `TypeError` or `ValueError` unless `key` is a UTF-8 string within the size limit."""
     if not isinstance(key, str):
         raise TypeError(f"a key is a string, not {type(key).__name__}: {key!r:.100}")
     try:
@@ -45,7 +49,10 @@ def check_key(key: object) -> None:
 
 
 def fit_key(key: str) -> str:
-    """Return a key as it is, or the digest of one that cannot be sent; for what visitors type."""
+    """Return `key` if it is valid, and otherwise a prefix of it followed by its SHA-256 hash.
+
+    Use this for keys built from untrusted input, where an invalid key should not cause an error.
+    """
     try:
         check_key(key)
     except ValueError:
@@ -55,7 +62,7 @@ def fit_key(key: str) -> str:
 
 
 def pack(value: Value) -> bytes:
-    """Return a value as it is sent; `ValueError` if nobody could read it."""
+    """Encode a value for the log. Raise `ValueError` if it could not be decoded again."""
     try:
         data = dump_value(value)
         load_value(data)
@@ -75,7 +82,10 @@ def pack(value: Value) -> bytes:
 
 
 def unpack(key: str, data: bytes) -> Value:
-    """Return a value; None for one that an early release has taken, and nobody can read."""
+    """Decode a stored value, or log a warning and return None if it cannot be decoded.
+
+    Releases before 0.1.0 accepted some values that cannot be decoded.
+    """
     try:
         return load_value(data)
     except RaftError as error:
@@ -84,7 +94,7 @@ def unpack(key: str, data: bytes) -> Value:
 
 
 def check_amount(amount: Any) -> int:
-    """Return a whole number, such as 2 or 2.0, as an int; `TypeError` for anything else."""
+    """Convert a whole number such as 2 or 2.0 to an int. Raise `TypeError` for anything else."""
     try:
         whole = int(amount)
     except (TypeError, ValueError, OverflowError):  # not a number, NaN or infinity
@@ -97,7 +107,7 @@ def check_amount(amount: Any) -> int:
 
 
 def check_seconds(what: str, seconds: Any) -> float:
-    """Return a time as it was given; raise if nothing could last so long, or so short."""
+    """Return a duration as a float. Raise `InvalidConfigError` unless it is in (0, 100 years]."""
     if type(seconds) not in (int, float) or not 0.0 < seconds <= _LONGEST:
         raise InvalidConfigError(
             f"{what} is a number of seconds above 0, and at most a century, not {seconds!r:.100}"
@@ -106,12 +116,12 @@ def check_seconds(what: str, seconds: Any) -> float:
 
 
 def check_ttl(ttl: float | None) -> float | None:
-    """Return a time to live; None is for ever."""
+    """Validate a TTL in seconds and return it. None means no expiry."""
     return None if ttl is None else check_seconds("ttl", ttl)
 
 
 def check_delay(what: str, seconds: Any) -> float:
-    """Return seconds to wait, which may be none. A `timedelta` will do."""
+    """Validate a delay, given as seconds or a `timedelta`, and return it in seconds. 0 is valid."""
     number = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
     if type(number) not in (int, float) or not 0.0 <= number <= _LONGEST:
         raise InvalidConfigError(
@@ -121,7 +131,7 @@ def check_delay(what: str, seconds: Any) -> float:
 
 
 def check_count(what: str, count: Any, least: int = -(10**9)) -> int:
-    """Return a whole number; raise for one below the least, or above a billion."""
+    """Return `count`. Raise `InvalidConfigError` unless it is an int from `least` to a billion."""
     if type(count) is not int or not least <= count <= 10**9:
         raise InvalidConfigError(
             f"{what} is a whole number from {least:,} to a billion, not {count!r:.100}"
@@ -130,5 +140,5 @@ def check_count(what: str, count: Any, least: int = -(10**9)) -> int:
 
 
 def nanoseconds(seconds: float) -> int:
-    """Return a time as the commands of durable functions have it."""
+    """Convert seconds to integer nanoseconds, the unit used in durable-function commands."""
     return round(seconds * 1e9)
