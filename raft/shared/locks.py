@@ -1,11 +1,12 @@
-"""Locks and semaphores whose owners may be on any host.
+"""Distributed locks and semaphores.
 
-Taking one gives it for some seconds, and a thread renews it meanwhile. An owner whose process does
-not run for so long has lost it, and others go on. It cannot know that while it stands still, so it
-says no before anybody else can have the lock.
+A lock is a lease with a TTL, which a background thread renews. If the owner's process is paused for
+longer than the TTL, the lease expires and another process can acquire the lock. A paused process
+cannot be notified, so the owner treats the lock as lost, by its own clock, slightly before the
+cluster can grant it to anyone else.
 
-This module is the client's side. The state machine grants a lock in `Items.acquire_lease` and
-expires it in `Items.expire_keys`, both in `raft/shared/fsm/keyspace.py`. The renewal thread is in
+This module is the client side. The state machine grants a lock in `Items.acquire_lease` and expires
+it in `Items.expire_keys`, both in `raft/shared/fsm/keyspace.py`. The renewal thread is in
 `raft/shared/client/lease.py`.
 """
 
@@ -29,7 +30,9 @@ from raft.shared.client.connection import Parts
 from raft.shared.client.lease import Hold
 from raft.shared.client.validation import check_seconds, part_of
 
-_HANDOVER_TIMEOUT = 15.0  # seconds that a thread waits for a lock that it may have handed over
+# Seconds that a thread waits for a lock that it already holds, in case another thread releases it,
+# before reporting a self-deadlock.
+_HANDOVER_TIMEOUT = 15.0
 _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
@@ -42,11 +45,11 @@ class LockLostError(RaftError):
 
 
 class _Use(NamedTuple):
-    """A block that has been entered and has not ended."""
+    """A `with` block on a lock that has been entered but not yet exited."""
 
-    who: object  # the thread or task that entered it
+    who: object  # the thread or task that entered the block
     hold: Hold
-    scope: object  # see `_scope_of`
+    scope: object  # the generator or exit stack that entered the block; see `_scope_of`
 
 
 class Lock:
@@ -77,19 +80,21 @@ class Lock:
             raise InvalidConfigError(f"the ttl of a lock is at least a second, not {ttl!r}")
         self.part = part_of("semaphore" if most > 1 else kind, name)
         self.ttl = ttl
-        # At 8be7f14 a semaphore of one place was the lock of that name, and old workers may run.
+        # In 0.0.3, a semaphore of size one was stored as the lock of the same name. Acquire that
+        # lock as well, to exclude processes that still run that release.
         self._early = part_of("lock", name) if most == 1 and kind == "semaphore" else ""
         self._parts = parts
         self._most = most
         self._wait = wait
         self._on_lost = on_lost
         self._uses: list[_Use] = []
-        self._latest: Hold | None = None  # of the block that was entered last, even if it has ended
+        # The lease of the most recently entered block, even after it has exited.
+        self._latest: Hold | None = None
 
-    # ---- taking it, whoever runs when it is given back ----
+    # ---- acquiring without a `with` block ----
 
     def take(self, is_over: Callable[[], bool] = lambda: False) -> Hold:
-        """Take the lock for one use; `LockTakenError` after `wait` seconds."""
+        """Acquire the lock and return its lease. Raise `LockTakenError` after `wait` seconds."""
         until = THREADS.elapsed() + (inf if self._wait is None else self._wait)
         hold = self._take(self.part, until, is_over)
         if self._early:
@@ -106,29 +111,29 @@ class Lock:
             if found is None:
                 raise LockTakenError(f"others have held {part} for {self._wait or 0:g} s")
             hold = Hold(self._parts, part, self.ttl, found)
-            if hold.is_held():  # else it came so late that its time is over
+            if hold.is_held():  # if the response arrived after the lease expired, acquire again
                 hold.keep(self._on_lost)
                 return hold
 
-    # ---- blocks ----
+    # ---- `with` blocks ----
 
     def __enter__(self) -> Self:
-        """Wait for the lock; `LockTakenError` after `wait` seconds."""
+        """Block until the lock is acquired. Raise `LockTakenError` after `wait` seconds."""
         self._refuse_own()
         return self._begin(self.take(), sys._getframe(1))
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
-        """Give the lock to others; `LockLostError` if that has happened already."""
+        """Release the lock. Raise `LockLostError` if it expired, unless the block raised."""
         if hold := self._end(error, sys._getframe(1)):
             hold.give_back()
 
     async def __aenter__(self) -> Self:
-        """Wait for the lock, while other tasks go on."""
+        """Acquire the lock without blocking the event loop."""
         self._refuse_own()
         return self._begin(await async_bridge.take(self.take, Hold.give_back), sys._getframe(1))
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        """Give the lock to others, as `__exit__` does."""
+        """Release the lock like `__exit__`, without blocking the event loop."""
         if hold := self._end(error, sys._getframe(1)):
             await async_bridge.in_thread(hold.give_back)
 
@@ -141,7 +146,11 @@ class Lock:
             )
 
     def _waits_for_itself(self) -> bool:
-        """Return True if the caller holds every slot that it could get. May wait for a handover."""
+        """Return True if the caller already holds every slot, so that acquiring would deadlock.
+
+        If the caller may have handed the lock to another thread, first wait for that thread to
+        release it.
+        """
         who, blocks = async_bridge.who_runs(), self._parts.blocks
         own = blocks.get((who, self.part, "0"))
         if self._most == 1 and own is not None and own.part == self.part:
@@ -149,7 +158,8 @@ class Lock:
             may_wait = not is_reentry and not async_bridge.runs_loop()
             if not own.wait_until_released(own.handover_timeout if may_wait else 0.0):
                 return True
-        # A dispatcher may hand all slots to slow workers, so only nested blocks count here.
+        # A dispatcher thread may acquire every slot of a semaphore and hand them to slow workers.
+        # That is not a deadlock, so count only slots that cannot have been handed over.
         for part in filter(None, (self.part, self._early)):
             slots = (blocks.get((who, part, str(slot))) for slot in range(self._most))
             if all(hold and not hold.handover_timeout and hold.is_held() for hold in slots):
@@ -157,7 +167,7 @@ class Lock:
         return False
 
     def _begin(self, hold: Hold, caller: FrameType) -> Self:
-        """Note that the caller is in a block; return what tells of that block alone."""
+        """Record that the caller entered a `with` block; return a lock object bound to it."""
         who = async_bridge.who_runs()
         if _may_hand_over(caller.f_code):
             hold.handover_timeout = _HANDOVER_TIMEOUT
@@ -170,9 +180,9 @@ class Lock:
         return use
 
     def _end(self, error: object, caller: FrameType) -> Hold | None:
-        """End the caller's block, and return the hold to release, if there is one.
+        """Record that the caller left its `with` block, and return the lease to release, if any.
 
-        Raise `LockLostError` if the block no longer had the lock, unless that would hide `error`.
+        Raise `LockLostError` if the block no longer held the lock, unless that would mask `error`.
         """
         use = self._entered_in(_scope_of(caller)) or self._mine()
         if use is None:
@@ -190,7 +200,7 @@ class Lock:
         return hold
 
     def _entered_in(self, scope: object) -> _Use | None:
-        """Return the latest block of a scope. Within one scope, blocks end in reverse order."""
+        """Return the most recent open block of a scope, which is the next one to exit there."""
         me = async_bridge.who_runs()
         for use in reversed(tuple(self._uses)):
             if use.scope == scope and (scope is not None or use.who == me):
@@ -204,31 +214,31 @@ class Lock:
         return found[-1] if found else None
 
     def _current(self) -> Hold | None:
-        """Return the hold of the caller's block, or else of the latest block."""
+        """Return the lease of the caller's `with` block, or else of the most recent block."""
         use = self._mine()
         return use.hold if use else self._latest
 
-    # ---- what a block may ask ----
+    # ---- inspecting the lock ----
 
     @property
     def token(self) -> int:
-        """A fencing token, which is higher for each new owner.
+        """A fencing token, which is higher for each new owner of the lock.
 
-        Pass it to the system that you change, and have that system reject lower tokens.
+        Pass it to the resource that the lock protects, and make that resource reject lower tokens.
         """
         hold = self._current()
-        # A semaphore of size one also takes the lock of its name, and only the token of that second
-        # step is higher than those of the lock's earlier owners.
+        # A semaphore of size one also acquires the lock of the same name. Only that second lease's
+        # token is guaranteed to exceed the tokens of the lock's earlier owners.
         return (hold.also or hold).token if hold else 0
 
     @property
     def until(self) -> float:
-        """The earliest moment at which the lock can expire, by `THREADS.elapsed`."""
+        """The earliest time at which the lock can expire, on the `THREADS.elapsed` clock."""
         hold = self._current()
         return hold.until if hold else 0.0
 
     def is_held(self) -> bool:
-        """Tell whether the lock is certainly still held."""
+        """Return True if the lock is certainly still held."""
         use = self._mine()
         return use is not None and use.hold.is_held()
 
@@ -251,10 +261,11 @@ class Lock:
 
 
 def _scope_of(caller: FrameType) -> object:
-    """Identify the generator or exit stack that enters or ends a block; None for other callers.
+    """Identify the generator or exit stack that enters or exits a block; None for other callers.
 
-    `__exit__` is not told which block ends, and the blocks of such scopes may end in any order.
-    The result does not keep the scope alive, because collecting a generator ends its blocks.
+    `__exit__` is not told which `with` block is exiting, and blocks in different generators or exit
+    stacks may exit in any order. The result must not keep the scope alive, because
+    garbage-collecting a generator is what exits its open blocks.
     """
     if caller.f_code.co_flags & _GENERATOR_FLAGS:
         return id(caller), caller.f_code
@@ -266,11 +277,11 @@ def _scope_of(caller: FrameType) -> object:
 
 
 def _may_hand_over(caller: CodeType) -> bool:
-    """Return True if a lock that this code enters may be released by another thread.
+    """Return True if a lock acquired by the code object `caller` may be released by another thread.
 
-    That takes an explicit call of `__enter__`, as in `ExitStack`, or a generator, which any thread
-    can resume. A `with` block of a plain function always ends on its own thread. The answer only
-    decides how soon a self-deadlock is reported, never who gets the lock.
+    That requires either an explicit call of `__enter__`, as in `ExitStack`, or a generator, which
+    any thread can resume. A `with` block in a plain function always exits on its own thread. The
+    result only affects how soon a self-deadlock is reported, never who gets the lock.
     """
     has_with = dis.opmap["WITH_EXCEPT_START"] in caller.co_code[::2]
     is_explicit = not has_with or not {"__enter__", "__aenter__"}.isdisjoint(caller.co_names)

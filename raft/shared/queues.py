@@ -1,4 +1,4 @@
-"""Queues whose items one process has at a time, and rate limits."""
+"""Distributed work queues, which lease each item to one worker at a time, and rate limits."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ from raft.shared.fsm.commands import DeleteKeys, Enqueue, HitMovingWindow, SetTT
 
 _log = get_logger(__name__)
 
-_PAUSE, _LONGEST_PAUSE = 0.5, 300.0  # seconds, from the second try that fails; doubled with each
-_EARLY_LIMITS = "rate/limits"  # where 8be7f14 has kept hits, by the name of the limit alone
+# Backoff for a failing item, in seconds. It starts at the second failure and doubles each time.
+_PAUSE, _LONGEST_PAUSE = 0.5, 300.0
+# The namespace in which 0.0.3 stored hits, keyed only by the limit's name.
+_EARLY_LIMITS = "rate/limits"
 
 
 class Queue:
@@ -41,11 +43,12 @@ class Queue:
         return self._parts.do(Enqueue(self._part, pack(value)))
 
     def take(self, wait: float | None = None, is_over: Callable[[], bool] = lambda: False) -> Work:
-        """Return the next item, for `with`; `TimeoutError` if none comes in `wait` seconds.
+        """Lease the next item, for use in a `with` block. Raise `TimeoutError` after `wait`
+        seconds.
 
-        Another worker gets the item if its lease expires or this process dies. After an exception
-        in the block, the item is retried at once. Further retries are delayed more and more, so
-        that a bad item does not block the queue.
+        Another worker gets the item if its lease expires or this process dies. After the first
+        exception in the block, the item is retried at once. Further retries back off exponentially,
+        so that a bad item does not block the queue.
         """
         until = THREADS.elapsed() + (inf if wait is None else wait)
         found = self._parts.take(self._part, self._lease, 0, until, is_over)
@@ -54,10 +57,10 @@ class Queue:
         return Work(self._parts, Hold(self._parts, self._part, self._lease or inf, found))
 
     def __len__(self) -> int:
-        """Return how many items there are, those that are taken included."""
+        """Return the number of items in the queue, including those that are currently leased."""
         try:
             return int(self._parts.ask("size", self._part))
-        except ValueError:  # the node is of 8be7f14
+        except ValueError:  # a node running 0.0.3 has no "size" query
             return int(self._parts.ask("sizes")["keys"].get(self._part, 0))
 
 
@@ -66,23 +69,24 @@ class LeaseLostError(RaftError):
 
 
 class Work:
-    """One item of a queue. Leaving the block removes it, or puts it back after an exception."""
+    """A leased queue item. Its `with` block removes it on success, or requeues it on error."""
 
     value: Value
-    """What was put into the queue."""
+    """The value that was passed to `Queue.put`."""
     tries: int
-    """How often the item has been taken, including this time."""
+    """The number of times that the item has been taken, including this time."""
 
     def __init__(self, parts: Parts, hold: Hold) -> None:
         self._parts = parts
         self._hold = hold
-        self._is_put_back = False  # by a call of `put_back`, which a block's end must not undo
+        # Set by `put_back`, so that leaving the block does not remove the item.
+        self._is_put_back = False
         self._is_done = False
         self.value = unpack(hold.part, hold.value)
         self.tries = int(hold.tries)
 
     def done(self) -> None:
-        """Remove the item; `LeaseLostError` if another worker has taken it, or it is gone.
+        """Remove the item from the queue. Raise `LeaseLostError` if the lease is no longer held.
 
         After a `NotAppliedError` the item is still yours: call `done` again, or `put_back`.
         """
@@ -139,7 +143,8 @@ class RateLimit:
             raise ValueError("the name of a rate limit is None: give it a string")
         self._parts = parts
         self._name, self._most, self._per = name, most, check_seconds("per", per)
-        # Visitors may type a part of the name. Another `most` or `per` is another limit.
+        # The name may contain untrusted input, so it may have to be hashed. The key includes the
+        # count and the period, so that each combination is a separate limit.
         self._key = fit_key(f"{name}/{most}/{self._per:g}")
 
     def hit(self) -> float:
@@ -152,12 +157,13 @@ class RateLimit:
         return float(min([wait, *early]))
 
     def _early_hits(self) -> list[float]:
-        """Return for how many seconds each hit counts yet that 8be7f14 has kept, oldest first."""
+        """Return the seconds until each hit recorded by 0.0.3 expires, oldest hit first."""
         if self._parts.is_abandoned(_EARLY_LIMITS):
             return []
         name = self._name if isinstance(self._name, bytes) else fit_key(f"{self._name}")
         row = self._parts.ask("get", _EARLY_LIMITS, [name], is_consistent=False).get(name)
         times = unpack(self._key, row[0]) if row else None
-        if not isinstance(times, list):  # the package `limits` has its counters there
+        # The backend for the `limits` package stores counters in the same namespace.
+        if not isinstance(times, list):
             return []
         return [left for at in times if (left := row[2] - (times[-1] - at) / 1e9) > 0.0]

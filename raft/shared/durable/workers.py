@@ -1,4 +1,8 @@
-"""The threads of a process that run durable functions."""
+"""The worker threads that execute durable functions in this process.
+
+Besides the threads that claim and execute runs, a worker has one thread that renews its lease and
+one that starts scheduled runs.
+"""
 
 from __future__ import annotations
 
@@ -40,21 +44,26 @@ from raft.shared.fsm.run_store import RunRecord
 
 _log = get_logger(__name__)
 
-_TTL = 15.0  # seconds after which a worker is given up that has not said that it lives
-_LOOK = 5.0  # seconds after which a worker asks again: who was told of a run may be paused
-_PAUSE = 0.2  # seconds before a node that has failed is asked again
-_TICK = 1.0  # seconds between two looks at the clock, which somebody may set
-_FROZEN_TICK = 0.02  # the same under freezegun, where a test waits for the effect of each tick
-_LAST_WORD = 2.0  # seconds for which a worker that stops tries to say so
-_REPORT = 10.0  # seconds between two records of trouble
-_HOME = 1 + int.from_bytes(os.urandom(7), "big")  # tells this process from the one before it
+_TTL = 15.0  # seconds without a heartbeat after which the cluster considers a worker dead
+# Seconds after which an idle worker polls for runs again. The cluster wakes only one worker per
+# run, and that worker may be paused.
+_LOOK = 5.0
+_PAUSE = 0.2  # seconds to wait before retrying a failed request to the node
+_TICK = 1.0  # maximum seconds between schedule checks, because the wall clock may be changed
+# Seconds between schedule checks under freezegun, where a test waits for each clock change to take
+# effect.
+_FROZEN_TICK = 0.02
+_LAST_WORD = 2.0  # seconds that a stopping worker spends trying to deregister
+_REPORT = 10.0  # minimum seconds between warnings that the cluster is unavailable
+# A random id that distinguishes this process from earlier processes that ran the same node.
+_HOME = 1 + int.from_bytes(os.urandom(7), "big")
 
 BETWEEN_RUNS: list[Callable[[], object]] = []
-"""Called on the thread of a run before and after it, as Django does around a request."""
+"""Hooks called on a run's thread before and after the run, like Django's request signals."""
 
 
 class Worker:
-    """Runs the durable functions of this process. Made by `Shared.work`."""
+    """Executes the durable functions defined in this process. `Shared.work` creates one."""
 
     def __init__(self, parts: Parts, threads: int) -> None:
         self._parts = parts
@@ -66,7 +75,7 @@ class Worker:
                 " @shared.durable first"
             )
         self.failure: Exception | None = None
-        """What has ended it by itself: the node has no shared parts, or they were closed."""
+        """The permanent error that stopped the worker, if any, such as a closed connection."""
         self._stopping = threading.Event()
         self._throttle = Throttle(THREADS, _REPORT)
         self._begin()
@@ -74,11 +83,12 @@ class Worker:
 
     def _begin(self) -> None:
         self._number = -1 - int.from_bytes(os.urandom(7), "big")
-        self._is_known = threading.Event()  # to the cluster
+        self._is_known = threading.Event()  # set once the cluster has registered the worker
         self._has_quit = threading.Event()
-        self._looking = threading.Lock()  # one thread at a time waits for a run
-        self._changed = threading.Condition()  # guards the next
-        self._busy: dict[int, int] = {}  # threads with their runs; 0 while one asks for a run
+        self._looking = threading.Lock()  # only one thread at a time polls for a run
+        self._changed = threading.Condition()  # guards `_busy`
+        # Thread id -> run number, or 0 while the thread is claiming a run.
+        self._busy: dict[int, int] = {}
         _log.info(
             "this process runs durable functions threads=%d functions=%s",
             *(self._threads, ",".join(self.functions)),
@@ -89,20 +99,24 @@ class Worker:
             start_thread(f"raft-worker-{number}", self._work)
 
     def _begin_in_child(self) -> None:
-        """Go on after a fork, unless the child is there for a step, or is of `multiprocessing`."""
+        """Restart the worker's threads in a forked child.
+
+        Stay stopped if the worker was stopping, or if the fork came from a durable function,
+        `multiprocessing` or `subprocess`.
+        """
         callers = [each.frame.f_globals.get("__name__", "") for each in inspect.stack(0)]
         is_helper = any(name.startswith(("multiprocessing.", "subprocess")) for name in callers)
         goes_on = not (is_helper or Attempt.__module__ in callers or self._stopping.is_set())
         self._stopping = threading.Event()
         if goes_on:
             self._begin()
-        else:  # so that `stop` waits for nothing
+        else:  # mark the worker as stopped, so that `stop` returns at once in the child
             self._changed, self._busy, self._has_quit = threading.Condition(), {}, self._stopping
 
     def stop(self, timeout: float | None = 25.0) -> bool:
-        """Begin no further step; tell whether those under way have ended within `timeout` seconds.
+        """Stop starting new steps, and wait up to `timeout` seconds for running steps to finish.
 
-        Other workers go on with the runs.
+        Return True if they finished in time. Other workers resume the unfinished runs.
         """
         with self._changed:
             self._stopping.set()
@@ -119,7 +133,9 @@ class Worker:
         self.stop()
 
     def _complain(self, error: Exception) -> None:
-        """Say why the cluster does not answer; stop if it never will."""
+        """Log a failed request and pause before the retry. Stop the worker if the error is
+        permanent.
+        """
         if self._parts.has_ended(error):
             if not self._stopping.is_set():
                 self.failure = error
@@ -127,9 +143,11 @@ class Worker:
             self._stopping.set()
         elif self._throttle.admits():
             _log.warning("a worker waits for the cluster cause=%s", error)
-        self._has_quit.wait(_PAUSE)  # not `_stopping`: steps under way go on asking after that
+        # Do not wait on `_stopping`: steps in progress keep retrying after it is set, and would
+        # spin.
+        self._has_quit.wait(_PAUSE)
 
-    # ---- the lease ----
+    # ---- worker lease ----
 
     def _greet(self) -> None:
         about = f"{socket.gethostname()} process {os.getpid()}"
@@ -146,27 +164,29 @@ class Worker:
         return self._stopping.is_set() and not self._busy
 
     def _live(self) -> None:
-        """Say that this worker lives, until it has stopped and its last step has ended."""
+        """Renew the worker's lease until it stops and its last step is done, then deregister."""
         while not self._has_stopped():
             try:
-                # A module may be imported later.
+                # Pick up durable functions from modules that were imported after the worker
+                # started.
                 self.functions = self.functions | functions_at(self._parts)
                 self._greet()
                 with self._changed:
                     self._changed.wait_for(self._has_stopped, _TTL / 3)
             except (RaftError, TimeoutError) as error:
                 self._complain(error)
-        with suppress(RaftError, TimeoutError):  # then its time ends it
+        with suppress(RaftError, TimeoutError):  # on failure, the lease simply expires
             self._parts.do_runs(RemoveWorker(self._number), within=_LAST_WORD)
         self._has_quit.set()
 
     # ---- schedules ----
 
     def _follow_clock(self, started_at: float) -> None:
-        """Tell the cluster of each due time. All workers do, and the first one counts.
+        """Report each schedule's due times to the cluster until the worker stops.
 
-        The first report only registers a new schedule, so it is for `started_at`. Otherwise a due
-        time that passes before this thread runs would start no run.
+        Every worker reports them, and only the first report of a due time starts a run. The very
+        first report for a schedule only registers it, so it is made as of `started_at`. Otherwise a
+        due time that passed before this thread began would start no run.
         """
         told: dict[str, float] = {}
         now = started_at
@@ -181,7 +201,7 @@ class Worker:
             now = calendar_time()
 
     def _tell_due(self, function: Function[..., Any], told: dict[str, float], now: float) -> float:
-        """Tell the latest due time, unless that is done; return the seconds until the next look."""
+        """Report a function's latest due time once, and return the seconds until the next check."""
         if (schedule := function.schedule) is None:
             return inf
         due, following = schedule.around(now)
@@ -190,7 +210,8 @@ class Worker:
             command = StartScheduledRun(
                 function.name, schedule.text, key, data, scheduled_at=nanoseconds(due)
             )
-            if early := self._parts.do_runs(command):  # by the leader's clock
+            # Seconds until the run is due by the leader's clock.
+            if early := self._parts.do_runs(command):
                 return float(early / 1e9)
             told[function.name] = due
         pause = max(0.0, following - calendar_time())
@@ -209,7 +230,7 @@ class Worker:
                 self._complain(error)
 
     def _wait_for_run(self) -> Attempt | None:
-        """Return a run as soon as there is one; this thread counts as busy then."""
+        """Poll for a run, claim it and mark this thread busy. Return None if there is no run."""
         if self._stopping.is_set() or not self._is_known.wait(_PAUSE):
             return None
         if not self._parts.await_answer(_LOOK, "look", self._number, is_consistent=False):
@@ -232,7 +253,7 @@ class Worker:
             self._changed.notify_all()
 
     def _stay_busy(self, attempt: Attempt | None) -> None:
-        """Do runs for as long as the report of one brings the next."""
+        """Execute runs back to back, for as long as reporting one outcome claims another run."""
         try:
             while attempt is not None:
                 _between_runs()
@@ -243,7 +264,7 @@ class Worker:
             self._rest()
 
     def _report(self, report: ReportRun | None) -> Attempt | None:
-        """Say what has become of a run until that is answered; return the next run, if any."""
+        """Report a run's outcome, with retries. Return the next claimed run, if any."""
         while True:
             try:
                 if not self._stopping.is_set():
@@ -258,9 +279,10 @@ class Worker:
 
     def _next(self, report: ReportRun | None) -> Attempt | None:
         asked_at = THREADS.elapsed()
-        # Without a timeout: a run whose answer is lost has used a try.
+        # Wait without a timeout: a claim whose response is abandoned would still use up one of the
+        # run's attempts.
         found = self._parts.do_runs(ClaimRun(self._number, report), within=inf)
-        if found is False:  # it was silent for too long
+        if found is False:  # the worker's lease has expired, so register again
             self._greet()
         if isinstance(found, bool):
             return None
@@ -274,5 +296,5 @@ def _between_runs() -> None:
     for call in BETWEEN_RUNS:
         try:
             call()
-        except Exception:  # noqa: BLE001 - foreign code
+        except Exception:  # noqa: BLE001 - hooks are user code
             _log.exception("%r has failed between two runs", call)
