@@ -105,7 +105,9 @@ def forget_overloads(app: Any) -> None:
 
 def hide_parts(app: Any, what: str, name: str, thing: Any, options: Any, *old: str) -> Any:
     """Show no constructor that only the library calls."""
-    is_inner = any(word in (old[0] or "") for word in ("connection.Parts", "(of:", "(shared:"))
+    is_inner = any(
+        word in (old[0] or "") for word in ("connection.SharedConnection", "(of:", "(shared:")
+    )
     return ("", None) if what == "class" and is_inner else None
 
 

@@ -172,9 +172,11 @@ def add(client: RaftClient, options: argparse.Namespace) -> Answer:
         _give_vote(client, options.id, options)
         return Answer(f"{options.id} has a vote", data | {"suffrage": "voter"})
     if client.get_configuration().has_vote(options.id):
-        raise RaftError(f"{options.id} has a vote already: take it by `raft demote {options.id}`")
+        raise RaftError(
+            f"{options.id} has a vote already: to remove it, run `raft demote {options.id}`"
+        )
     client.add_nonvoter(options.id, options.address, timeout=_CHANGE_SECONDS)
-    text = f"{options.id} gets every command, and has no vote"
+    text = f"{options.id} was added as a non-voter"
     return Answer(text, data | {"suffrage": "nonvoter"})
 
 
@@ -209,7 +211,7 @@ def _show_progress(client: RaftClient, server_id: str, is_over: threading.Event)
         while not is_over.wait(_PROGRESS_SECONDS):
             for peer in leader_peers(client):
                 if peer.id == server_id:
-                    print(f"  lacks {peer.lag or 0:,} entries ({peer.activity})", file=sys.stderr)
+                    print(f"  {peer.lag or 0:,} entries behind ({peer.activity})", file=sys.stderr)
 
 
 def replace(client: RaftClient, options: argparse.Namespace) -> Answer:
@@ -217,21 +219,21 @@ def replace(client: RaftClient, options: argparse.Namespace) -> Answer:
     old, new = options.old, options.new
     members = client.get_configuration()
     if old == new:
-        raise RaftError(f"a server with the id {old} is there: remove it first, and add it then")
+        raise RaftError(f"the old and new ids are both {old}: remove the server, then add it again")
     if not members.has_vote(old) and not (members.server(old) is None and members.has_vote(new)):
-        raise RaftError(f"{old} is not a voter, so nobody takes its place. See `raft add --help`")
+        raise RaftError(f"{old} is not a voter, so it cannot be replaced. See `raft add --help`")
     taken = members.server(old)
     if taken is not None and taken.address == options.address:
-        raise RaftError(f"{old} is at {taken.address}: remove it first, and add {new} then")
+        raise RaftError(f"{old} is at {taken.address}: remove it first, then add {new}")
     if members.server(new) != Server(new, options.address):
         check_free(client, new, options.address)
-        _say(options, f"{new} gets the log. Then it gets a vote")
+        _say(options, f"{new} is catching up before it becomes a voter")
         _give_vote(client, new, options)
-        _say(options, f"{new} has a vote. Now {old} is removed")
+        _say(options, f"{new} is a voter. Removing {old}")
     if members.server(old) is not None:
         check_majority(client, old)
         client.remove_server(old, timeout=_CHANGE_SECONDS)
-    text = f"{new} has the place of {old}: now stop {old}, and its web server"
+    text = f"{new} has replaced {old}: now stop {old}, and its web server"
     return Answer(text, {"id": new, "address": options.address, "removed": old})
 
 
@@ -249,7 +251,7 @@ def move(client: RaftClient, options: argparse.Namespace) -> Answer:
     ):
         raise RaftError(
             f"{server_id} still answers at {server.address}. Stop it there, and start it at"
-            f" {address}: of two servers with one id, or copies of one folder, only one may run. If"
+            f" {address}: never run two servers with one id or copies of one data directory. If"
             " both addresses lead to the same server, add --yes"
         )
     has_vote = server.suffrage is ServerSuffrage.VOTER
@@ -270,8 +272,8 @@ def move(client: RaftClient, options: argparse.Namespace) -> Answer:
 
     if not wait_for(is_there, _ANSWER_SECONDS):
         raise RaftError(
-            f"{server_id} has the address {address} now, and does not answer there: {error}. Start"
-            " it, or correct the address by the same command"
+            f"{server_id} was moved to {address}, but does not respond there: {error}. Start"
+            " it, or run this command again with the correct address"
         )
     return Answer(f"{server_id} is at {address}", {"id": server_id, "address": address})
 
@@ -304,7 +306,7 @@ def transfer(client: RaftClient, options: argparse.Namespace) -> Answer:
 def compare(client: RaftClient, _: argparse.Namespace) -> Answer:
     """Check that the state machines of all servers are consistent (detect divergence)."""
     found = client.compare_replicas()
-    lines = [f"{i} has another state than the others" for i in found.different]
+    lines = [f"{i} has diverged from the other servers" for i in found.different]
     lines += [f"{i} has not answered" for i in found.silent]
     if not lines:
         lines = [f"all servers have the same state after entry {found.index}"]
@@ -335,7 +337,7 @@ def config(client: RaftClient, options: argparse.Namespace) -> Answer:
         if str(value) != str(changes[name]):  # compare as strings, because NaN != NaN
             raise UsageError(f"{name} is given as {value} and as {changes[name]}: keep one")
     if options.action == "get" and changes:
-        raise RaftError("`raft config get` changes nothing: say `raft config set`")
+        raise RaftError("`raft config get` takes no settings: use `raft config set`")
     if options.action == "set-all":
         refusals = client.reload_all(changes)
     elif changes:

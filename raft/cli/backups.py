@@ -16,14 +16,14 @@ from raft.errors import RaftError, SnapshotError
 from raft.service.operations import moment
 from raft.types import SnapshotMeta, plain
 
-_DOUBT = "No leader is known here, so the cluster may have more: see `raft doctor`"
+_DOUBT = "No leader is known here, so the backup may be stale: see `raft doctor`"
 
 
 def backup(client: RaftClient, options: argparse.Namespace) -> Answer:
     """Back up the cluster state to a file; works on any server."""
     is_output = pipes.is_output(options.file)
     if is_output and options.json:
-        raise UsageError("the backup goes to standard output, so --json cannot: leave it out")
+        raise UsageError("--json cannot be used when the backup is written to standard output")
     with pipes.to_write(options.file) as place:
         index = client.save_backup(place)
     status = DONE if client.leader_with_id()[1] else NO_LEADER
@@ -46,9 +46,11 @@ def restore(client: RaftClient, options: argparse.Namespace) -> Answer:
         text = f"{name} has {describe_state(new)}"
         kept = None
         if old is not None:
-            text += f". It takes the place of {describe_state(old)}"
+            text += f". It replaces {describe_state(old)}"
             if new.cluster_id and old.cluster_id not in ("", new.cluster_id) and not options.yes:
-                raise RaftError(f"{text}. That is another cluster: if it is meant, add --yes")
+                raise RaftError(
+                    f"{text}. The backup is from another cluster: add --yes to restore it anyway"
+                )
             folder = Path(options.file).parent if is_named else Path.cwd()
             path = str(folder / f"before-{old.id}.raft")
             kept, said = _keep_state(client, path, is_needed=not options.yes)
@@ -62,7 +64,7 @@ def restore(client: RaftClient, options: argparse.Namespace) -> Answer:
 def inspect_backup(name: str) -> Answer:
     """Verify the integrity of a backup and return a summary of its metadata."""
     with pipes.to_read(name) as place, open_backup(place) as (meta, _):
-        return Answer(f"a whole backup: {describe_state(meta)}", _plain(meta))
+        return Answer(f"backup is intact: {describe_state(meta)}", _plain(meta))
 
 
 def _plain(meta: SnapshotMeta) -> dict[str, Any]:
@@ -80,15 +82,15 @@ def _keep_state(client: RaftClient, path: str, *, is_needed: bool) -> tuple[str 
     except SnapshotError as error:
         if is_needed:
             raise RaftError(
-                f"what is there cannot be kept: {error}. If it may go, add --yes"
+                f"cannot save the current state: {error}. Add --yes to overwrite it anyway"
             ) from None
-        return None, f"what was there is not kept: {error}"
-    return path, f"what was there is in {path}: if this was wrong, restore that"
+        return None, f"the previous state was not saved: {error}"
+    return path, f"the previous state is in {path}: restore that file to undo this"
 
 
 def describe_state(state: SnapshotMeta) -> str:
     """Format a snapshot's size, cluster id, last index and creation time for display."""
     cluster = f" of cluster {plain(state.cluster_id)}" if state.cluster_id else ""
     stamp = state.id.rpartition("-")[2]  # a snapshot id ends with its Unix time in milliseconds
-    at = f", of {moment(int(stamp) / 1000)}" if stamp.isdecimal() and len(stamp) < 15 else ""
+    at = f", taken {moment(int(stamp) / 1000)}" if stamp.isdecimal() and len(stamp) < 15 else ""
     return f"{state.size:,} bytes{cluster}, up to entry {state.index}{at}"

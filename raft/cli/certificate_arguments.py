@@ -16,18 +16,27 @@ def add_actions(parser: argparse.ArgumentParser) -> list[argparse.ArgumentParser
 
     def command(name: str, text: str, days: int, days_text: str) -> argparse.ArgumentParser:
         made = commands.add_parser(name, help=text, description=text)
-        made.add_argument("folder", type=Path, help="of the authority; keep it from the servers")
-        made.add_argument("--days", type=int, default=days, help=f"{days_text} (default {days})")
+        made.add_argument("folder", type=Path, help="CA directory; do not store it on the servers")
+        made.add_argument("--days", type=int, default=days, help=f"{days_text} (default: {days})")
         return made
 
-    created = command("create", "make an authority", 3650, "how long it is valid")
-    created.add_argument("--name", default="raft cluster", help="how people know the authority")
-    issued = command("issue", "make or renew certificates", 365, "how long they are valid")
-    revoked = command("revoke", "list certificates that count no more", 90, "until a new list")
+    created = command(
+        "create", "create a certificate authority (CA)", 3650, "validity period in days"
+    )
+    created.add_argument("--name", default="raft cluster", help="common name (CN) of the CA")
+    issued = command("issue", "issue or renew server certificates", 365, "validity period in days")
+    revoked = command(
+        "revoke",
+        "revoke certificates and renew the revocation list (CRL)",
+        90,
+        "days until the CRL expires",
+    )
     issued.add_argument(
         "ids", nargs="+", metavar="ID", help="the server's id, as in Config.local_id"
     )
-    revoked.add_argument("ids", nargs="*", metavar="ID", help="nobody: only renew the list")
-    listed = commands.add_parser("list", help="show what was issued, and how long it is valid")
-    listed.add_argument("folder", type=Path)
+    revoked.add_argument(
+        "ids", nargs="*", metavar="ID", help="servers to revoke; omit to only renew the CRL"
+    )
+    listed = commands.add_parser("list", help="list issued certificates and when they expire")
+    listed.add_argument("folder", type=Path, help="CA directory")
     return [created, issued, revoked, listed]

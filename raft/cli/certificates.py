@@ -213,11 +213,11 @@ def _read_key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(_read(path), None)
     except FileNotFoundError as exc:
-        raise InvalidConfigError(f"there is no {path}: begin with `create`") from exc
+        raise InvalidConfigError(f"{path} does not exist: run `create` first") from exc
     except (ValueError, TypeError) as exc:
         raise InvalidConfigError(f"{path} does not hold a private key: {exc}") from exc
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise InvalidConfigError(f"{path} holds a key of another kind than this program makes")
+        raise InvalidConfigError(f"{path} does not hold an elliptic-curve private key")
     return key
 
 
@@ -236,19 +236,21 @@ def run(options: argparse.Namespace) -> Answer:
     folder = options.folder
     if options.command == "create":
         Authority.create(folder, options.name, options.days)
-        return Answer(f"made {folder}: next, `issue {folder} ID...`", {"folder": str(folder)})
+        return Answer(
+            f"created a CA in {folder}: next, run `issue {folder} ID...`", {"folder": str(folder)}
+        )
     authority = Authority(folder)
     if options.command == "issue":
         made = {each: str(authority.issue(each, options.days)) for each in options.ids}
-        lines = [f"{i}: copy {path} to the server, and to nobody else" for i, path in made.items()]
+        lines = [f"{i}: copy {path} to that server only" for i, path in made.items()]
         return Answer("\n".join(lines), {"folders": made})
     if options.command == "revoke":
         path = authority.revoke(options.ids, options.days)
         end = datetime.now(UTC) + timedelta(days=options.days)
         text = (
             f"copy {path} to all servers, and reload (MutualTLS.from_files(revoked=...))\n"
-            f"it ends on {end:%Y-%m-%d}, and then no server accepts another: renew it before that\n"
-            f"by `revoke {folder}`"
+            f"the list expires on {end:%Y-%m-%d}, and servers then reject all peers: renew it\n"
+            f"before that date with `revoke {folder}`"
         )
         return Answer(text, {"file": str(path), "ends_at": end.timestamp()})
     return _list(authority)
@@ -269,7 +271,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run `python -m raft.cli.certificates` and return the exit status."""
     parser = argparse.ArgumentParser(
         prog="python -m raft.cli.certificates",
-        description="Make a private authority for one cluster, and certificates for its servers.",
+        description="Create a private certificate authority (CA) and TLS certificates for servers.",
     )
     add_actions(parser)
     try:

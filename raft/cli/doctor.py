@@ -125,7 +125,7 @@ def _changes(before: dict[str, str], after: dict[str, str], peers: Sequence[Peer
     if int(after["term"]) > int(before["term"]) + 1:  # a single election is normal
         yield (
             f"The term has grown from {before['term']} to {after['term']} within a second: servers"
-            " hold one election after the other. Look for a slow disk, or a bad network."
+            " keep starting elections. Look for a slow disk, or a bad network."
         )
     elif before["state"] == after["state"] == "Leader":
         committed = int(after["commit_index"])
@@ -145,8 +145,8 @@ def compare(views: Sequence[View]) -> Iterator[str]:
     for old, new in pairwise(leaders):
         if old.stats["cluster_id"] == new.stats["cluster_id"]:
             yield (
-                f"{old.id} and {new.id} both believe to lead. {new.id} has the later term. {old.id}"
-                " commits nothing, and notices soon that it has no majority."
+                f"{old.id} and {new.id} both claim to lead. {new.id} has the later term. {old.id}"
+                " cannot commit, and will step down when it detects that it has no quorum."
             )
     running = {view.id for view in views}
     for view in views:
@@ -167,7 +167,7 @@ def compare(views: Sequence[View]) -> Iterator[str]:
         yield (
             f"heartbeat_timeout and election_timeout differ ({found}), so the servers do not agree"
             " on when a leader is missing. Use the same on all: `raft config set-all` changes them"
-            " until the next restart, and your programs for good."
+            " until the next restart; change your application's Config to make that permanent."
         )
     clusters = {view.stats["cluster_id"]: view.id for view in views if view.stats["cluster_id"]}
     if len(clusters) > 1:

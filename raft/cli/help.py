@@ -88,7 +88,7 @@ def show(words: list[str], commands: Mapping[str, str]) -> str:
         names = ", ".join(name for name in commands if " " not in name)
         return "\n".join(
             [
-                "raft help TOPIC shows a page, or what its headings name:",
+                "raft help TOPIC shows a page, or searches the headings:",
                 *_list_pages(pages),
                 "\nraft help COMMAND shows a command:",
                 textwrap.fill(names, initial_indent="  ", subsequent_indent="  "),
@@ -100,8 +100,8 @@ def show(words: list[str], commands: Mapping[str, str]) -> str:
     if found := _find(rf"(?<!\w){pattern}(?!\w)", pages) or _find(pattern, pages):
         return "\n\n".join(found)
     if there := [topic for topic, text in pages.items() if wanted.lower() in text.lower()]:
-        raise RaftError(f"no heading names {wanted!r}; these pages do: {', '.join(there)}")
-    raise RaftError(f"the manual does not name {wanted!r}. Its pages are {', '.join(pages)}")
+        raise RaftError(f"no heading matches {wanted!r}; it appears in: {', '.join(there)}")
+    raise RaftError(f"the manual does not mention {wanted!r}. Its pages are {', '.join(pages)}")
 
 
 def _list_pages(pages: Mapping[str, str]) -> Iterator[str]:

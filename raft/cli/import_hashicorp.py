@@ -119,7 +119,9 @@ class _Tree:
     def _spend(self, size: int) -> None:
         self._left -= size
         if self._left < 0:
-            raise ValueError("its pages refer to the same bytes again and again, or beyond its end")
+            raise ValueError(
+                "its pages refer to the same bytes repeatedly, or past the end of the file"
+            )
 
 
 def _terms(keys: Mapping[bytes, bytes], order: Any) -> tuple[int, int]:

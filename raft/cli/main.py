@@ -49,8 +49,10 @@ from raft.shared.client.discovery import connect, find_address, local_address
 from raft.shared.fsm.run_store import STATES
 from raft.types import printable
 
-_NO_LEADER = "No leader is known here: `raft doctor` says why"
-_WHERE = "where the node is served, as in unix:///run/shop/raft.sock"
+_NO_LEADER = "No leader is known here: run `raft doctor` to find the cause"
+_WHERE = (
+    "node address, such as unix:///run/shop/raft.sock (default: $RAFT_SOCKET or data/raft.sock)"
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -71,7 +73,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except UsageError as error:
         parser.error(printable(str(error)))
     except KeyboardInterrupt:
-        return _fail("interrupted: the node goes on with what it was asked for. See `raft status`")
+        return _fail("interrupted: the node may still complete the request. See `raft status`")
     except BrokenPipeError:  # the reader closed the pipe, as in `raft status | head -1`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return DONE
@@ -94,7 +96,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
     if run is runs.work:
         return run(options)
     if len(set(options.sockets)) > 1 and run is not examine:
-        parser.error("give one --socket: only `raft doctor` asks several nodes")
+        parser.error("give one --socket: only `raft doctor` accepts more than one")
     if run is serve:
         return serve(options)
     with connect(options.sockets[-1]) as client:
@@ -127,7 +129,7 @@ def _check_socket(parser: argparse.ArgumentParser, address: str, *, is_local: bo
         parser.error(NO_SOCKET)
     if not address.startswith("unix:///" if is_local else ("unix:///", "tcp://")):
         parser.error(
-            f"{address!r} is not an address of an endpoint of this host: give a whole path, as in"
+            f"{address!r} is not a valid socket address: use an absolute path, such as"
             " unix:///run/app/raft.sock"
         )
 
@@ -159,9 +161,9 @@ def _add(
 
 def _add_output(parser: argparse.ArgumentParser, *, has_quiet: bool, default: Any = False) -> None:
     add = partial(parser.add_argument, action="store_true", default=default)
-    add("--json", help="print JSON, for programs")
+    add("--json", help="print machine-readable JSON")
     if has_quiet:
-        add("-q", "--quiet", help="print nothing if all is well")
+        add("-q", "--quiet", help="print only warnings and errors")
 
 
 def _add_socket(parser: argparse.ArgumentParser, text: str) -> None:
@@ -179,10 +181,9 @@ def _add_socket(parser: argparse.ArgumentParser, text: str) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="raft",
-        description="Run a node as a service, look at it, and change the members.",
-        epilog="Exit status: 0 done, 1 failed, 2 wrong arguments. `status`, `doctor` and `backup`:"
-        " 3 if no leader is known. `doctor`: 4 with a leader and troubles. `compare`: 4 if states"
-        " differ.",
+        description="Run, monitor and administer a Raft cluster.",
+        epilog="Exit status: 0 success, 1 failure, 2 usage error, 3 no known leader (`status`,"
+        " `doctor`, `backup`), 4 problems found (`doctor`) or replicas diverged (`compare`).",
     )
     parser.add_argument("--version", action="version", version=f"raft-threads {__version__}")
     _add_socket(parser, _WHERE)
@@ -194,7 +195,7 @@ def _parser() -> argparse.ArgumentParser:
         # SUPPRESS preserves a --json or --quiet that was given before the action.
         _add_output(action, has_quiet=True, default=argparse.SUPPRESS)
     add("help", _help, where="").add_argument(
-        "topic", nargs="*", help="a command, a page, or words"
+        "topic", nargs="*", help="command, manual page, or words to search for in headings"
     )
     return parser
 
@@ -202,103 +203,139 @@ def _parser() -> argparse.ArgumentParser:
 def _add_service(add: _Add) -> None:
     service = add("serve", serve)
     text = (
-        "MODULE:NAME of a function that starts and returns a node. By default it has the shared"
-        " parts, and without MEMBERS it runs alone in ./data, for development"
+        "MODULE:NAME of a function that starts and returns a node (default: a node that hosts"
+        " raft.shared; without MEMBERS, a single development node in ./data)"
     )
     service.add_argument("node", nargs="?", help=text)
     add("status", admin.status)
     add("ping", admin.ping)
     add("history", admin.history)
     add("watch", watch)
-    several = f"{_WHERE}; if given more than once, the answers are compared"
+    several = f"{_WHERE}; repeat the option to compare several nodes"
     add("doctor", examine, where=several)
-    text = "HOST:PORT, %(default)s by default"
+    text = "HOST:PORT to listen on (default: %(default)s)"
     add("web", web).add_argument("--listen", default="127.0.0.1:8080", help=text)
 
 
 def _add_members(add: _Add) -> None:
     new = add("add", admin.add)
-    new.add_argument("id")
-    new.add_argument("address", help="HOST:PORT")
-    new.add_argument("--nonvoter", action="store_true", help="let it in without a vote, for good")
+    new.add_argument("id", help="id of the new server")
+    new.add_argument("address", help="HOST:PORT of the new server")
+    new.add_argument("--nonvoter", action="store_true", help="add it as a non-voter (read replica)")
     other = add("replace", admin.replace)
-    other.add_argument("old", help="id of the server that goes, which may be lost")
-    other.add_argument("new", help="id of the server that comes")
-    other.add_argument("address", help="HOST:PORT of the new one")
+    other.add_argument("old", help="id of the server to remove; it may be down")
+    other.add_argument("new", help="id of the replacement server")
+    other.add_argument("address", help="HOST:PORT of the replacement server")
     moved = add("move", admin.move)
-    moved.add_argument("id")
-    moved.add_argument("address", help="HOST:PORT, the new one")
-    text = "also if it still answers at the old one: both lead to the same server"
+    moved.add_argument("id", help="id of the server whose address has changed")
+    moved.add_argument("address", help="new HOST:PORT of the server")
+    text = "proceed even if the old address still responds; both must reach the same server"
     moved.add_argument("--yes", action="store_true", help=text)
-    add("demote", admin.demote).add_argument("id")
-    add("remove", admin.remove).add_argument("id")
+    add("demote", admin.demote).add_argument("id", help="id of the voter to demote")
+    add("remove", admin.remove).add_argument("id", help="id of the server to remove")
     transfer = add("transfer", admin.transfer)
-    transfer.add_argument("id", nargs="?", default="", help="of the next leader; any by default")
+    transfer.add_argument(
+        "id", nargs="?", default="", help="id of the new leader (default: any voter)"
+    )
 
 
 def _add_state(add: _Add) -> None:
     config = add("config", admin.config)
-    text = "set-all changes the settings of all servers"
+    text = "get: show this node's settings; set: change them; set-all: change them on all servers"
     config.add_argument("action", choices=("get", "set", "set-all"), help=text)
-    config.add_argument("settings", nargs="*", type=admin.read_setting, metavar="NAME=VALUE")
+    config.add_argument(
+        "settings",
+        nargs="*",
+        type=admin.read_setting,
+        metavar="NAME=VALUE",
+        help="setting to change",
+    )
     add("compare", admin.compare)
     add("snapshot", admin.snapshot)
-    add("backup", backup).add_argument("file", help="or - for standard output")
+    add("backup", backup).add_argument(
+        "file", help="backup file to write, or - for standard output"
+    )
     back = add("restore", restore)
-    back.add_argument("file", help="or - for standard input")
-    text = "also if it is of another cluster, or what is there cannot be kept"
+    back.add_argument("file", help="backup file to read, or - for standard input")
+    text = "restore even if the backup is from another cluster or the current state cannot be saved"
     back.add_argument("--yes", action="store_true", help=text)
 
 
 def _add_shared(add: _Add) -> None:
     look = add("shared", shared)
-    look.add_argument("part", nargs="?", default="", help="a dict to show, as dict/flags")
-    look.add_argument("prefix", nargs="?", default="", help="which its keys begin with")
-    look.add_argument("--free", metavar="LOCK", help="let others have lock/NAME")
+    look.add_argument(
+        "part", nargs="?", default="", help="dict or counter to show, such as dict/flags"
+    )
+    look.add_argument("prefix", nargs="?", default="", help="show only keys with this prefix")
+    look.add_argument("--free", metavar="LOCK", help="force-release lock/NAME or semaphore/NAME")
     under = add("lock", lock)
-    under.add_argument("name")
-    under.add_argument("--places", type=int, default=1, help="how many commands may run at a time")
-    text = "seconds, no limit by default; status 75 if others have the lock for longer"
+    under.add_argument("name", help="name of the lock")
+    under.add_argument(
+        "--places",
+        type=int,
+        default=1,
+        help="maximum concurrent holders, as in a semaphore (default: 1)",
+    )
+    text = "seconds to wait for the lock before exiting with status 75 (default: no timeout)"
     under.add_argument("--wait", type=float, help=text)
-    text = "seconds until others have the lock if this host is lost, %(default)s by default"
+    text = "seconds until the lock expires if this host fails (default: %(default)s)"
     under.add_argument("--ttl", type=float, default=15.0, help=text)
-    under.add_argument("command", nargs="+", help="with its arguments, after --")
+    under.add_argument("command", nargs="+", help="command to run and its arguments, after --")
 
 
 def _add_runs(add: _Add) -> None:
     work = add("work", runs.work)
-    text = "that have durable functions, as in shop.app:shared"
+    text = "modules that define durable functions, such as shop.app:shared"
     work.add_argument("modules", nargs="*", metavar="MODULE[:NAME]", help=text)
-    text = "how many runs execute here at a time, %(default)s by default"
+    text = "maximum concurrent runs in this worker (default: %(default)s)"
     work.add_argument("--threads", type=int, default=8, help=text)
-    text = "seconds that a stop waits for steps under way, %(default)s by default"
+    text = "graceful shutdown timeout: seconds to wait for running steps (default: %(default)s)"
     work.add_argument("--patience", type=float, default=25.0, help=text)
     look = add("runs", runs.runs)
-    look.add_argument("function", nargs="?", default="", help="whose runs are shown")
+    look.add_argument("function", nargs="?", default="", help="list the runs of this function")
     states = look.add_mutually_exclusive_group()
-    states.add_argument("--state", choices=STATES, default="", help="only runs in this state")
-    text = "only runs that have failed"
+    states.add_argument("--state", choices=STATES, default="", help="list only runs in this state")
+    text = "list only failed runs"
     states.add_argument("--failed", action="store_const", const="failed", dest="state", help=text)
-    look.add_argument("--most", type=int, default=100, help="runs, %(default)s by default")
+    look.add_argument(
+        "--most",
+        type=int,
+        default=100,
+        help="maximum number of runs to list (default: %(default)s)",
+    )
     one = add("run", runs.run)
-    one.add_argument("number", help="as `raft runs FUNCTION` shows it")
+    one.add_argument("number", help="run number, as listed by `raft runs FUNCTION`")
     actions = one.add_mutually_exclusive_group()
-    actions.add_argument("--cancel", action="store_true", help="begin no further step")
-    actions.add_argument("--repeat", action="store_true", help="go on after the last finished step")
-    one.add_argument("--after", metavar="STEP", help="with --repeat: after this one; 0 for none")
+    actions.add_argument(
+        "--cancel", action="store_true", help="cancel the run before its next step"
+    )
+    actions.add_argument(
+        "--repeat",
+        action="store_true",
+        help="retry the run, resuming after its last completed step",
+    )
+    one.add_argument(
+        "--after", metavar="STEP", help="with --repeat: resume after this step; 0 restarts the run"
+    )
 
 
 def _add_stopped(add: _Add) -> None:
     look = add("inspect", _inspect, where="")
-    look.add_argument("folder", help="of a stopped server, or a backup; - for standard input")
-    text = "the entries of its log instead, as CSV; with --json one object a line"
+    look.add_argument(
+        "folder", help="data directory of a stopped server, backup file, or - for standard input"
+    )
+    text = "dump the log entries as CSV, or as JSON Lines with --json"
     look.add_argument("--log", "--csv", action="store_true", help=text)
     take = add("import", _import_go, where="")
-    take.add_argument("source", type=Path, help="its folder, with raft.db or a raft-wal")
-    take.add_argument("folder", type=Path, help="a new one, for open_node")
+    take.add_argument(
+        "source", type=Path, help="the Go server's data directory (raft-boltdb or raft-wal)"
+    )
+    take.add_argument("folder", type=Path, help="new data directory to create for open_node")
     again = add("recover", _recover, where="")
-    again.add_argument("node", nargs="?", help="MODULE:NAME, if `raft serve` is given one")
-    text = "do it: make a new cluster of this server"
+    again.add_argument(
+        "node", nargs="?", help="MODULE:NAME of the node factory, as passed to `raft serve`"
+    )
+    text = "perform the recovery: force a new single-node cluster from this server's data"
     again.add_argument("--yes", action="store_true", help=text)
 
 
@@ -310,11 +347,11 @@ def _inspect(options: argparse.Namespace) -> Answer:
     folder = Path(options.folder)
     if pipes.is_input(options.folder) or folder.is_file():
         if options.log:
-            raise UsageError("a backup has no log: leave --log out, or give the folder of a server")
+            raise UsageError("a backup has no log: omit --log, or pass a server's data directory")
         return inspect_backup(options.folder)
     if options.log:
         if options.quiet:
-            raise UsageError("--log prints the entries, and --quiet nothing: give one of them")
+            raise UsageError("--log and --quiet are mutually exclusive")
         (write_log_as_json if options.json else write_log)(folder, sys.stdout)
         return Answer("")
     found = look_into(folder)

@@ -103,8 +103,8 @@ def _opened(folder: Path) -> Iterator[tuple[SQLiteStore, SQLiteStore | SegmentLo
             yield store, logs
     except StoreLockedError as error:
         raise StoreLockedError(
-            f"a node runs over {folder}: stop its service, and run this again. `raft status` and"
-            " `raft backup` need no stop"
+            f"a running node is using {folder}: stop its service, and run this again. `raft status`"
+            " and `raft backup` work while the node is running"
         ) from error
     except StoreError as error:
         if "disk I/O error" in str(error) and os.statvfs(folder).f_bavail < _ROOM:
@@ -202,18 +202,18 @@ def describe(found: Mapping[str, Any]) -> str:
         f"log: from entry {found['first_index']} on" if found["first_index"] else "log: empty",
     ]
     for each in found["snapshots"]:
-        state = each["damage"] or f"{each['bytes']} bytes, whole"
+        state = each["damage"] or f"{each['bytes']} bytes, intact"
         lines.append(f"snapshot up to entry {each['index']}: {state}")
     if found["damaged_entries"]:
         count, first = len(found["damaged_entries"]), found["damaged_entries"][0]
         lines.append(
-            f"damaged entries: {count}, the first is {first}. Start the server: it gets them anew"
+            f"damaged entries: {count}, the first is {first}. Start the server: it refetches them"
             " from the leader"
         )
     if found["must_reach"]:
         lines.append(
             f"damage has cut the log short: it reached entry {found['must_reach']}. Start the"
-            " server: it gets the rest anew from the leader"
+            " server: it refetches the rest from the leader"
         )
     if found["damage"]:
         lines.append(found["damage"])
@@ -246,7 +246,7 @@ def _check_lost(stopped: NodeParts, found: Mapping[str, Any]) -> None:
     regain its quorum with this server, or a member already belongs to another cluster.
     """
     heard, own = _ask(stopped, found), stopped.config.local_id
-    last_resort = "If nobody can be elected even so, stop the others, too, and run this again"
+    last_resort = "If no leader is elected even then, stop the other servers and run this again"
     if later := heard.later_than(found["members_since"]):
         said = describe_later(own, stopped.address, *later)
         raise RaftError(f"{own} is out of date, and is not recovered. {said} {last_resort}")
@@ -267,7 +267,7 @@ def _check_lost(stopped: NodeParts, found: Mapping[str, Any]) -> None:
         if stopped.members.get(name) == address:
             raise RaftError(
                 f"{name} at {address} belongs to another cluster. If it was recovered, give"
-                f" {_place(stopped)} another name, start this service, and say `raft add {own}"
+                f" {_place(stopped)} another name, start this service, and run `raft add {own}"
                 f" {stopped.address}` there. If not, stop it or correct MEMBERS, and run this again"
             )
 
@@ -338,12 +338,12 @@ def recover(stopped: NodeParts, *, is_sure: bool) -> Answer:
             f"{own.id} has everything up to entry {found['last_index']} of term"
             f" {found['last_term']}. Its cluster has {len(others)} other members: {names or '-'}.\n"
             "\n"
-            "Recover only if a majority of the members is lost for good. Else start them again.\n"
+            "Recover only if a majority of members is permanently lost. Otherwise restart them.\n"
             "1. Stop all servers that are left, and run this command on each.\n"
             "2. Choose the one with the highest term, and among those the highest entry.\n"
             "3. There, run this command again with --yes. It makes a new cluster of that server"
             " alone.\n"
-            "What only the lost servers had is lost. Nothing was changed yet."
+            "Entries stored only on the lost servers will be lost. Nothing was changed yet."
         )
         return Answer(text, {"id": own.id, "recovered": False, **found})
     validate_config(stopped.config)
@@ -356,7 +356,7 @@ def recover(stopped: NodeParts, *, is_sure: bool) -> Answer:
         recover_stores(stopped.config, stopped.fsm, stores, Configuration([own]), strict=strict)
     found = _look_at(stopped.storage)
     if is_damaged(found) or found["members"] != [_member(own)]:
-        raise RaftError(f"the recovery has failed, look at it:\n{describe(found)}")
+        raise RaftError(f"recovery failed and left this state:\n{describe(found)}")
     steps = [
         f"{own.id} is a cluster of its own, with everything up to entry {found['last_index']}.",
         "1. Start its service.",

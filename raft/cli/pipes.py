@@ -48,7 +48,9 @@ def to_write(name: str) -> Iterator[str | BinaryIO]:
     file = open(descriptor, "wb")  # noqa: SIM115
     try:
         if file.isatty():
-            raise RaftError("a backup is not for a terminal: give a file, or add `| gzip > FILE`")
+            raise RaftError(
+                "cannot write a backup to a terminal: give a file, or add `| gzip > FILE`"
+            )
         yield file
         if stat.S_ISREG(os.fstat(descriptor).st_mode):
             sync(descriptor)
@@ -69,13 +71,13 @@ def to_read(name: str) -> Iterator[str | BinaryIO]:
     with ExitStack() as opened:
         file = opened.enter_context(open(name if descriptor is None else os.dup(descriptor), "rb"))
         if file.isatty():
-            raise RaftError("a backup does not come from a terminal: give a file, or a pipe")
+            raise RaftError("cannot read a backup from a terminal: give a file, or a pipe")
         start = file.read(len(_ARCHIVE))
         if start != _ARCHIVE:
             raise RaftError(
-                "what comes in is not a backup. If it is compressed, unpack it: `zcat FILE | ...`"
+                "the input is not a backup. If it is compressed, unpack it: `zcat FILE | ...`"
                 if start
-                else "nothing comes in: look at the command before the pipe"
+                else "the input is empty: check the command before the pipe"
             )
         if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             yield file
@@ -93,8 +95,8 @@ def _keep(start: bytes, rest: BinaryIO, opened: ExitStack) -> BinaryIO:
             return opened.enter_context(open(os.dup(kept.fileno()), "rb"))
     except OSError as error:
         raise RaftError(
-            f"the backup cannot be kept in {tempfile.gettempdir()} to be checked: {error}. Set"
-            " TMPDIR to a folder with room"
+            f"cannot buffer the backup in {tempfile.gettempdir()} for verification: {error}. Set"
+            " TMPDIR to a directory with enough free space"
         ) from error
 
 

@@ -62,12 +62,12 @@ def work(options: argparse.Namespace) -> Answer:
         except Empty:
             pass
     systemd.notify("STOPPING=1")
-    _log.info("stopping once the steps under way have ended seconds=%g", options.patience)
+    _log.info("stopping, waiting for running steps to finish seconds=%g", options.patience)
     has_ended = worker.stop(options.patience)
     if worker.failure is not None:
         raise RaftError(f"the worker has ended: {worker.failure}")
     if not has_ended:
-        _log.warning("some steps have not ended in time: other workers will run them again")
+        _log.warning("steps still running at the shutdown timeout, other workers will rerun them")
     return Answer("", None, DONE if has_ended else FAILED)
 
 
@@ -84,12 +84,12 @@ def _import(names: Sequence[str]) -> Parts:
                 f"{module} cannot be imported: {error}. Give MODULE:NAME, as in shop.app:shared"
             ) from error
     if wrong := [type(each).__name__ for each in named if not isinstance(each, Shared)]:
-        raise RaftError(f"the name after the colon is that of a Shared, not of a {wrong[0]}")
+        raise RaftError(f"NAME in MODULE:NAME must be an instance of Shared, not {wrong[0]}")
     places = {each.place(): each for each in [each._parts for each in named] or defining_parts()}
     if not places:
         raise RaftError("no durable function was found: give the modules with @shared.durable")
     if len(places) > 1:
-        raise UsageError("these functions are for several nodes: give one MODULE:NAME of a Shared")
+        raise UsageError("the functions use different nodes: select one Shared with MODULE:NAME")
     ((place, parts),) = places.items()
     if not place:
         try:
@@ -109,7 +109,7 @@ def runs(client: RaftClient, options: argparse.Namespace) -> Answer:
         ]
         text = _table(("run", "function", "id", "state", "since", "why"), rows)
         data = [{name: getattr(run, name) for name in _SHORT} for run in found]
-        return Answer(text if found else "There is no such run.", {"runs": data})
+        return Answer(text if found else "No matching runs.", {"runs": data})
     functions = parts.ask_runs("functions")
     for each in functions.values():
         del each["events"]  # event counts are local to this server, not cluster-wide
@@ -118,13 +118,13 @@ def runs(client: RaftClient, options: argparse.Namespace) -> Answer:
         for name, each in functions.items()
     ]
     text = _table(("function", *STATES, "workers", "ready for"), counts)
-    return Answer(text if counts else "There is no run, and no worker.", {"functions": functions})
+    return Answer(text if counts else "No runs and no workers.", {"functions": functions})
 
 
 def run(client: RaftClient, options: argparse.Namespace) -> Answer:
     """Show, cancel or retry one run of a durable function."""
     if options.after is not None and not options.repeat:
-        raise UsageError("--after belongs to --repeat: give both")
+        raise UsageError("--after requires --repeat")
     found = Shared(client).run(options.number)
     if options.cancel and not found.cancel() and found.look().state != "failed":
         raise RaftError(f"run {found.number} is done, so it cannot be cancelled")

@@ -97,8 +97,8 @@ def web(client: RaftClient, options: argparse.Namespace) -> Answer:
         )
     except InvalidConfigError:
         raise RaftError(
-            f"RAFT_WEB_TOKEN has {len(token)} characters, which is too short for what operators log"
-            " in with. Set it to what `openssl rand -hex 16` prints"
+            f"RAFT_WEB_TOKEN has {len(token)} characters, which is too short for a login token."
+            " Generate one with `openssl rand -hex 16`"
         ) from None
     except (OSError, ValueError) as error:
         raise RaftError(
@@ -180,7 +180,7 @@ def start_log(*, as_json: bool) -> None:
         handler.setFormatter(_JSONFormatter() if as_json else for_people)
         logging.basicConfig(level=logging.INFO, handlers=[handler])
     elif as_json:
-        raise UsageError("this program has set up its own logging: choose the format there")
+        raise UsageError("--json has no effect: the application configures its own logging")
 
 
 def _reload(node: Raft, port: Endpoint | None) -> None:
@@ -193,7 +193,7 @@ def _reload(node: Raft, port: Endpoint | None) -> None:
         if port and (tls := read_credentials(os.environ, "RAFT_CLIENTS")["tls"]):
             port.reload(tls)
     except (RaftError, OSError) as error:
-        _log.warning("SIGHUP: the port for clients keeps its certificates: %s", error)
+        _log.warning("SIGHUP: failed to reload the client port's certificates: %s", error)
 
 
 def _check_listen(address: str) -> str:

@@ -32,7 +32,7 @@ def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
     parts = Shared(client)
     if options.free is not None:
         if options.part:
-            raise UsageError(f"--free takes one lock, so {options.part} is too much: leave it out")
+            raise UsageError(f"--free takes one lock, but {options.part} was also given")
         return _free(parts, options.free)
     if options.part:
         return _show(parts, options.part, options.prefix)
@@ -69,7 +69,7 @@ def _held(parts: Parts) -> list[dict[str, Any]]:
 
 def _show(parts: Shared, part: str, prefix: str) -> Answer:
     if not part.startswith(("dict/", "counter/")):
-        raise RaftError(f"{part!r} is no dict: give dict/NAME, or counter/NAME")
+        raise RaftError(f"{part!r} is not a dict: use dict/NAME, or counter/NAME")
     items = SharedDict(parts._parts, part).items(prefix)
     lines = [f"{plain(key)}: {plain(repr(value))}".lstrip(": ") for key, value in items.items()]
     return Answer("\n".join(lines), items)
@@ -77,9 +77,9 @@ def _show(parts: Shared, part: str, prefix: str) -> Answer:
 
 def _free(parts: Shared, part: str) -> Answer:
     if not part.startswith(LOCKS):
-        raise RaftError(f"{part!r} is no lock: give lock/NAME, or semaphore/NAME")
+        raise RaftError(f"{part!r} is not a lock: use lock/NAME, or semaphore/NAME")
     count = parts._parts.do(DeleteKeys(part, None, None))
-    who = f"{count} had it, and will hear of that when they renew it" if count else "nobody had it"
+    who = f"{count} holder(s) will find out at their next renewal" if count else "it was not held"
     return Answer(f"{part} is free: {who}", {"freed": count})
 
 
@@ -113,10 +113,10 @@ def lock(client: RaftClient, options: argparse.Namespace) -> Answer:
                 signal.signal(signal.SIGTERM, before)
             return Answer("", {"status": status, "token": turn.token}, status)
     except LockTakenError:
-        text = f"others have {options.name}, for {THREADS.monotonic() - began:.0f} s now"
+        text = f"could not acquire {options.name} within {THREADS.monotonic() - began:.0f} s"
         # Losing is normal when cron starts the same job on every host, so --quiet hides it.
         if not options.quiet:
-            print(f"raft: {text}: `raft shared` says who", file=sys.stderr)
+            print(f"raft: {text}: `raft shared` lists its holders", file=sys.stderr)
         return Answer("", {"status": _TAKEN}, _TAKEN)
 
 

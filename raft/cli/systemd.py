@@ -31,7 +31,7 @@ def notify(text: str) -> None:
             target.setblocking(False)
             target.sendto(text.encode(), address)
     except OSError as error:
-        _log.debug("systemd does not listen address=%s cause=%s", address, error)
+        _log.debug("failed to notify systemd address=%s cause=%s", address, error)
 
 
 @contextmanager

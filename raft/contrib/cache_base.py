@@ -128,7 +128,7 @@ class Cache:
     ) -> None:
         self.place = (node, part)
         self._part = part
-        self._parts = Parts(node, check_seconds("the time to wait for a cache", wait))
+        self._parts = Parts(node, check_seconds("the cache's wait option", wait))
         self._form = _AnyValue() if serializer is None else _Serialized(serializer, reads_plain)
         self._ignores_errors = ignore_errors
         self._own_names = own_names
@@ -166,7 +166,7 @@ class Cache:
                 found[name] = self._form.load(data)
             # Serializers and unpickling can raise anything.
             except Exception as error:  # noqa: BLE001
-                _log.debug("a value cannot be read key=%s cause=%s", plain(name), error)
+                _log.debug("failed to decode cached value key=%s cause=%s", plain(name), error)
         return found
 
     def set(self, values: Mapping[str, Any], ttl: float | None) -> bool:
@@ -249,7 +249,7 @@ class Cache:
         After a timeout, calls fail immediately for `_SILENCE` seconds.
         """
         known = self._known
-        error: Exception = EnqueueTimeoutError("the node did not answer the cache a moment ago")
+        error: Exception = EnqueueTimeoutError("cache call skipped: the node timed out recently")
         if THREADS.monotonic() >= known.silent_until:
             try:
                 return call()
@@ -263,7 +263,9 @@ class Cache:
                 error = caught
         if not self._ignores_errors:
             raise error
-        known.warn("a cache counts as empty part=%s cause=%s", plain(self._part), error)
+        known.warn(
+            "cache unavailable, treating it as empty part=%s cause=%s", plain(self._part), error
+        )
         return otherwise
 
     # ---- eviction ----
@@ -301,7 +303,7 @@ class Cache:
 
     def _make_room(self, size: float) -> None:
         """Evict about `size` bytes from this cache, in key order, resuming after the last key."""
-        self._known.warn("the shared parts are nearly full: a cache drops keys part=%s", self._part)
+        self._known.warn("shared state is nearly full, evicting cache keys part=%s", self._part)
         names = OwnNames("", "") if self._own_names is None else self._own_names()
         if names is not None:  # without a pattern, the cache cannot identify its own keys
             at = self._part, names.start
@@ -363,7 +365,7 @@ class _AnyValue:
             if _is_plain(value) and not _is_pickle(value):
                 return (_VERBATIM if type(value) in (str, bytes) else b"") + dump_value(value)
         if type(value) is object:
-            raise _UnstorableError("an object() equals nothing but itself: it could not come back")
+            raise _UnstorableError("cannot cache a bare object(): a copy would never equal it")
         try:
             return _PICKLED + dump_value(pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
         except Exception as error:
@@ -374,7 +376,7 @@ class _AnyValue:
         if data.startswith(_PICKLED):
             return pickle.loads(load_value(data[len(_PICKLED) :]))
         if data.startswith(_SERIALIZED) and not data.startswith(_VERBATIM):
-            raise ValueError("a serializer has written it that is not set any more")
+            raise ValueError("the value was written by a serializer, but this cache has none")
         return load_value(data)
 
 
@@ -394,7 +396,7 @@ class _Serialized:
         if data.startswith(_VERBATIM):
             if self._reads_plain:
                 return stored
-            raise ValueError("it was stored without the serializer")
+            raise ValueError("the value was stored without this cache's serializer")
         try:
             return self._serializer.loads(stored)
         except Exception:

@@ -28,22 +28,22 @@ class Answer(NamedTuple):
 
 _BUSY = 503
 _ANSWERS: tuple[tuple[type[Exception], Answer], ...] = (
-    (CommandTooLargeError, Answer(413, "This is too large. Nothing was changed.")),
+    (CommandTooLargeError, Answer(413, "The request is too large. Nothing was changed.")),
     # Use 422 rather than 409. With an Idempotency-Key header, 409 means that the original request
     # is still in progress, so clients would retry.
     (OperationIDError, Answer(422, "Another request had the same id. Nothing was changed.")),
-    (RunNotFoundError, Answer(404, "This is not known here.")),
+    (RunNotFoundError, Answer(404, "The requested run was not found.")),
     (InvalidConfigurationError, Answer(409, "This change is not possible. Nothing was changed.")),
     (
         NotAppliedError,
         Answer(
             _BUSY,
-            "Not available now. Nothing was changed. Please try again in a moment.",
+            "The service is unavailable. Nothing was changed. Please try again in a moment.",
         ),
     ),
     (
         OutcomeUnknownError,
-        Answer(504, "It is not known whether this was done. Please look before you try again."),
+        Answer(504, "The request may or may not have succeeded. Check before you try again."),
     ),
 )
 

@@ -84,7 +84,8 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         if limit > _MOST_TIMES:
             raise InvalidConfigError(
-                f"a moving window has the time of each hit, so {limit:,} are too many: at most"
+                f"a limit of {limit:,} is too high for a moving window, which stores every hit:"
+                " the maximum is"
                 f" {_MOST_TIMES:,}. Use the strategy sliding-window-counter"
             )
         command = HitMovingWindow(_PART, _times_of(key), limit, float(expiry), amount)

@@ -35,8 +35,8 @@ class Settings:
             raise InvalidConfigError(f"{names} cannot change while a node runs")
         if not self._lock.acquire(may_wait, _PATIENCE if may_wait else -1):
             raise DeadlockError(
-                "another change of settings has not ended: try again; a signal handler that has"
-                " interrupted it must set a flag instead"
+                "another settings change is still in progress: try again. In a signal handler,"
+                " set a flag and change the settings after the handler returns"
             )
         try:
             validate_config(replace(config, **changes))

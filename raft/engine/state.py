@@ -283,13 +283,15 @@ class NodeState:
         """Publish the current term, which must already be durable."""
         with self._lock:
             if term < self.term:
-                raise RaftInternalError(f"term would fall from {self.term} to {term}")
+                raise RaftInternalError(f"term must not decrease from {self.term} to {term}")
             self.term = term
 
     def set_commit_index(self, index: int) -> None:
         """Publish the commit index, which must never decrease."""
         if index < self.commit_index:
-            raise RaftInternalError(f"commit index would fall: {self.commit_index} to {index}")
+            raise RaftInternalError(
+                f"commit index must not decrease from {self.commit_index} to {index}"
+            )
         self.commit_index = index
 
     def set_applied(self, index: int) -> None:

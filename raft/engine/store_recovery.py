@@ -38,7 +38,7 @@ def recover_disk(core: Core) -> bool:
     core.set_fault(_try_reread(core))
     if core.fault is not None:
         return False
-    core.logger.info("disk is fit again last_index=%d", core.raft_log.last_index())
+    core.logger.info("disk recovered last_index=%d", core.raft_log.last_index())
     return True
 
 
@@ -73,10 +73,10 @@ def _reread(core: Core, has_failed: bool) -> None:
 class Remedy(Enum):
     """How the node recovers from a corrupt log entry."""
 
-    DROP = "a snapshot covers it: it is deleted, with what is before it"
-    SNAPSHOT = "the state machine has it: the next snapshot covers it"
-    FETCH = "the log ends before it, and a leader sends it again"
-    NONE = "nobody else has it: nothing is touched"
+    DROP = "a snapshot covers the entry: delete it and all earlier entries"
+    SNAPSHOT = "the entry is already applied: take a snapshot that covers it"
+    FETCH = "end the log before the entry, and wait for a leader to resend it"
+    NONE = "no other server can resend the entry: leave the log unchanged"
 
 
 def knows_others(core: Core) -> bool:
@@ -111,7 +111,7 @@ def mend(core: Core, error: LogCorruptError, write: WriteNow) -> None:
     index = error.index  # 0 if the store cannot identify the corrupt entry
     found = remedy_for(core, index)
     if found is Remedy.DROP:
-        write("drop spoiled entries", lambda: core.raft_log.drop_upto(index))
+        write("drop corrupt entries", lambda: core.raft_log.drop_upto(index))
     elif found is Remedy.FETCH:
         write("end of damaged log", lambda: _end_before(core, index))
     else:
@@ -147,7 +147,7 @@ def _read_stores(core: Core, has_failed: bool) -> None:
     core.publish_cluster_id(load_cluster_id(core.stable))
     hard_state = HardState.load(core.stable)
     if hard_state.term < core.hard_state.term:
-        raise RaftInternalError("the vote record fell back: the disk lost a durable write")
+        raise RaftInternalError("the stored term has decreased: the disk lost a durable write")
     core.publish_hard_state(hard_state)
     if hard_state.term < core.raft_log.last().term:  # a bootstrap stopped before storing the term
         core.save_hard_state(HardState(core.raft_log.last().term))

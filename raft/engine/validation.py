@@ -65,10 +65,14 @@ def _check_entries(request: AppendEntriesRequest) -> None:
         if log.index != expected:
             raise RemoteError(f"entries are not in order: {log.index} instead of {expected}")
         if not NO_TERM < log.term <= request.term:
-            raise RemoteError(f"entry {log.index} of term {log.term} came in term {request.term}")
+            raise RemoteError(
+                f"entry {log.index} has invalid term {log.term} for a request in term {request.term}"
+            )
 
 
 def _check_snapshot(request: InstallSnapshotRequest) -> None:
     index, term = request.last_log_index, request.last_log_term
     if not NO_INDEX < index <= LARGEST_INDEX or term > request.term:
-        raise RemoteError(f"a snapshot up to {index} of term {term} came in term {request.term}")
+        raise RemoteError(
+            f"invalid snapshot index {index} or term {term} for a request in term {request.term}"
+        )

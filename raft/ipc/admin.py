@@ -79,7 +79,7 @@ def start(name: str, work: Callable[..., None], *arguments: Any) -> None:
     try:
         threading.Thread(target=work, args=arguments, name=name, daemon=True).start()
     except RuntimeError as error:
-        raise NotAppliedError(f"the node's process has no thread for it: {error}") from None
+        raise NotAppliedError(f"the node cannot start a thread for the request: {error}") from None
 
 
 # ---- request handlers, which may block ----
@@ -173,7 +173,9 @@ class _Errand(futures.Future[bytes]):
         """Encode the result and complete the future. An oversized result becomes an error."""
         packed = pack(answer)
         if len(packed) > _MOST_BYTES:
-            packed = pack(Raised(AnswerLostError("the answer is too large for another server")))
+            packed = pack(
+                Raised(AnswerLostError("the result is too large to send between servers"))
+            )
         self.set_result(packed)
 
 
@@ -276,7 +278,9 @@ class Errands:
         while not answer.answer:
             answer = _insist(ask, patience, outcome)
             if not answer.is_known:
-                raise OutcomeUnknownError(f"{leader} was asked, and has restarted: see its status")
+                raise OutcomeUnknownError(
+                    f"leader {leader} restarted after it received the request: see `raft status`"
+                )
         found = unpack_answer(answer.answer)
         if isinstance(found, Raised):
             raise found.error
@@ -337,7 +341,7 @@ def _insist(
         except (RaftError, OSError) as error:
             if THREADS.monotonic() > until or outcome():
                 raise OutcomeUnknownError(
-                    f"the leader was asked, and does not answer any more: {describe_error(error)}."
-                    " See `raft status`"
+                    "the leader stopped responding after the request was sent:"
+                    f" {describe_error(error)}. See `raft status`"
                 ) from None
         threading.Event().wait(_PAUSE)

@@ -31,7 +31,7 @@ _MOST_READ = 1 << 20  # bytes returned by one `read_state` request
 # Seconds after which an idle transfer is dropped. A transfer normally ends with its client's
 # connection, but the leader is not notified if the node that forwards for the client crashes.
 _LONGEST_PAUSE = 600.0
-_UNKNOWN = "the node knows nothing of this copy any more: begin again"
+_UNKNOWN = "the node no longer has this backup or restore in progress: start it again"
 
 Ask = Callable[..., Any]
 
@@ -93,8 +93,8 @@ class Copies:
                 self._drop(number)
         if not self._places.acquire(blocking=False):
             raise NotAppliedError(
-                f"{_MOST_COPIES} backups and restores are under way at this node: try again when"
-                " one has ended, or end the programs that have begun them"
+                f"{_MOST_COPIES} backups and restores are in progress on this node: try again"
+                " when one has finished, or stop the programs that started them"
             )
         try:
             meta, content = begin()
@@ -171,8 +171,8 @@ class Copies:
         there = file.seek(0, os.SEEK_END)
         if not 0 <= offset <= min(there, size - len(data)):
             raise SnapshotError(
-                f"the backup has {size:,} bytes, of which {there:,} have come: {len(data):,} more"
-                f" at {offset:,} do not fit. Begin again with a file that does not change"
+                f"cannot write {len(data):,} bytes at offset {offset:,}: the backup has {size:,}"
+                f" bytes, and {there:,} were received. Retry with a file that is not being modified"
             )
         file.seek(offset)
         file.write(data)

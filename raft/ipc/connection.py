@@ -119,7 +119,7 @@ class Link:
         while self._is_full():
             if not self._room.wait(self._is_full, deadline):
                 raise EnqueueTimeoutError(
-                    f"{MOST_REQUESTS} requests of this client have no answer yet: the node is busy"
+                    f"{MOST_REQUESTS} requests from this client are pending: the node is busy"
                 )
 
     def _enqueue(

@@ -132,7 +132,7 @@ class Switchboard:
         try:
             self._serve(memoryview(bytearray(_PIECE)))
         except Exception:  # noqa: BLE001 - top of the thread, so log any failure
-            _log.exception("clients are not served any more")
+            _log.exception("endpoint I/O loop failed, no longer serving clients")
         finally:
             self._is_closed = True
             for client in list(self.clients):
@@ -167,7 +167,7 @@ class Switchboard:
             if left > 0.0:
                 seconds = left if seconds is None else min(left, seconds)
                 break
-            self._end(client, ConnectionLostError("the client reads no answers"))
+            self._end(client, ConnectionLostError("the client is not reading its responses"))
         if self._new or self._ready or self._is_closed:
             seconds = 0.0
         self._turn.release()

@@ -91,8 +91,8 @@ class Address:
             ) from None
         if (tls is None) == (secret is None) or (tls is not None and not self._authorized):
             raise InvalidConfigError(
-                "who reaches a TCP port may do everything, so both sides must prove who they are:"
-                " give secret=..., or tls=... with authorize=... for the ids of the other side"
+                "a TCP endpoint grants full access, so both sides must authenticate: pass either"
+                " secret=..., or tls=... together with authorize=... listing the other side's ids"
             )
 
     def __str__(self) -> str:
@@ -102,7 +102,7 @@ class Address:
         """Use new TLS certificates for future connections."""
         if self._tls is None:
             raise InvalidConfigError(
-                f"{self} was made without certificates: there are none to renew"
+                f"{self} was created without TLS, so it has no certificates to reload"
             )
         self._tls = tls
 
@@ -173,7 +173,7 @@ def _remove_left_behind(path: str) -> None:
     if not os.path.lexists(path):
         return
     if not stat.S_ISSOCK(os.lstat(path).st_mode):
-        raise InvalidConfigError(f"{path} is another file, not a socket: give a new name")
+        raise InvalidConfigError(f"{path} exists and is not a socket: choose another path")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         code = probe.connect_ex(path)
@@ -203,7 +203,9 @@ def _check_user(sock: socket.socket, path: str) -> None:
     _, user, _ = _CREDENTIALS.unpack(said)
     own = os.geteuid() or os.stat(os.path.dirname(path)).st_uid
     if user not in (own, 0):
-        raise WrongServerError(f"user {user} has made {path}: use a folder that is yours alone")
+        raise WrongServerError(
+            f"{path} is served by another user (uid {user}): use a directory that only you can write to"
+        )
 
 
 def greet(stream: SocketStream, deadline: Deadline, greeting: bytes = GREETING) -> None:
@@ -217,10 +219,10 @@ def greet(stream: SocketStream, deadline: Deadline, greeting: bytes = GREETING) 
     while rest:
         count = stream.receive_into(rest, deadline.remaining())
         if not count:
-            raise ProtocolError(f"{stream.peer} has closed the connection at once")
+            raise ProtocolError(f"{stream.peer} closed the connection during the handshake")
         rest = rest[count:]
     if said == FULL:
-        raise RaftError("it serves as many clients as it can: close those that are not used")
+        raise RaftError("the endpoint has too many clients: close those that are not used")
     if said != GREETING:
         raise ProtocolError(f"{stream.peer} does not speak version {VERSION} of this protocol")
 

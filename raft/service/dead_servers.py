@@ -46,9 +46,7 @@ def remove_dead_server(node: Raft, after: float) -> ServerID:
     except RaftError as error:
         _log.warning("dead server not removed peer=%s error=%s", server_id, describe_error(error))
         return ""
-    _log.warning(
-        "removed a server that was silent for more than seconds=%g peer=%s", after, server_id
-    )
+    _log.warning("removed dead server after its timeout seconds=%g peer=%s", after, server_id)
     return server_id
 
 

@@ -66,7 +66,7 @@ def read_credentials(environment: Mapping[str, str], address: str) -> Credential
     names = _split(environment.get("RAFT_AUTHORIZE", ""))
     if secret is None and tls is None:
         raise InvalidConfigError(
-            f"a client of {address} can do everything, so both sides must prove who they are: set"
+            f"a client of {address} has full access, so both sides must authenticate: set"
             " SECRET_FILE or RAFT_TLS. See `raft help containers`"
         )
     if tls and not names:

@@ -98,5 +98,5 @@ def check_rest(members: Configuration, peers: Mapping[str, Peer], leaver: str) -
     if missing and len(voters) - len(missing) <= len(voters) // 2:
         raise NotAppliedError(
             f"without {leaver} no command would work, because {', '.join(missing)} of"
-            f" {', '.join(voters)} cannot be counted on. Mend or remove those first"
+            f" {', '.join(voters)} cannot count toward a quorum. Fix or remove those first"
         )

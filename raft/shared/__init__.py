@@ -241,7 +241,7 @@ class Shared:
         """Return a handle to the run with this number. To look up an id, use `Function.run`."""
         if not str(number).isdecimal() or int(number) >> 62:
             raise RunNotFoundError(
-                f"{number!r:.100} is no number of a run. For an id, use run(id) of its function"
+                f"{number!r:.100} is not a run number. To look up an id, use function.run(id)"
             )
         return Run(self._parts, int(number))
 

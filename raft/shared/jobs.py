@@ -128,7 +128,11 @@ class Runner:
             except LockTakenError:
                 seen = now  # another process runs the job for this period
             except (RaftError, TimeoutError) as error:
-                _log.warning("a job has no turn job=%s cause=%s", self._name, error)
+                _log.warning(
+                    "failed to acquire or keep job lease, retrying job=%s cause=%s",
+                    self._name,
+                    error,
+                )
                 self._stopping.wait(_PAUSE)
 
     @contextmanager
@@ -143,7 +147,7 @@ class Runner:
                 # of the two threads sees the other's write.
                 self._has_turn = True
                 if self._stopping.is_set():
-                    raise LockTakenError("the job was stopped here")
+                    raise LockTakenError("the job was stopped in this process")
                 yield turn
         finally:
             self._has_turn = False

@@ -75,9 +75,9 @@ class Lock:
         kind: str = "lock",
     ) -> None:
         if type(most) is not int or not 0 < most <= 10_000:
-            raise InvalidConfigError(f"a semaphore has 1 to 10,000 places, not {most!r}")
+            raise InvalidConfigError(f"a semaphore must have 1 to 10,000 slots, not {most!r}")
         if check_seconds("ttl", ttl) < 1.0:
-            raise InvalidConfigError(f"the ttl of a lock is at least a second, not {ttl!r}")
+            raise InvalidConfigError(f"the ttl of a lock must be at least 1 second, not {ttl!r}")
         self.part = part_of("semaphore" if most > 1 else kind, name)
         self.ttl = ttl
         # In 0.0.3, a semaphore of size one was stored as the lock of the same name. Acquire that
@@ -109,7 +109,7 @@ class Lock:
         while True:
             found = self._parts.take(part, self.ttl, self._most, until, is_over)
             if found is None:
-                raise LockTakenError(f"others have held {part} for {self._wait or 0:g} s")
+                raise LockTakenError(f"could not acquire {part} within {self._wait or 0:g} s")
             hold = Hold(self._parts, part, self.ttl, found)
             if hold.is_held():  # if the response arrived after the lease expired, acquire again
                 hold.keep(self._on_lost)
@@ -141,7 +141,7 @@ class Lock:
         """Raise `LockTakenError` if the caller would wait forever for a lock that it holds."""
         if self._wait is None and self._waits_for_itself():
             raise LockTakenError(
-                f"the caller has {self.part} already: it would wait for itself. If another thread"
+                f"the caller already holds {self.part} and would wait for itself. If another thread"
                 " will release the lock, pass wait=SECONDS"
             )
 
@@ -250,13 +250,13 @@ class Lock:
         if hold is None:
             raise LockLostError(f"{self.part} was not taken")
         if hold.has_ended():
-            raise LockLostError(f"{self.part} was released: others may have it")
+            raise LockLostError(f"{self.part} was released: another owner may hold it now")
         raise self._lost()
 
     def _lost(self) -> LockLostError:
         return LockLostError(
-            f"{self.part} was not renewed for {self.ttl:g} s, because this process or its node"
-            " stood still, or a parent process has it: others may have it"
+            f"{self.part} may have another owner: it was not renewed for {self.ttl:g} s because"
+            " this process or its node stalled, or it was acquired by a parent process"
         )
 
 

@@ -53,7 +53,7 @@ class Queue:
         until = THREADS.elapsed() + (inf if wait is None else wait)
         found = self._parts.take(self._part, self._lease, 0, until, is_over)
         if found is None:
-            raise TimeoutError(f"{self._part} had nothing to take for {wait or 0:g} s")
+            raise TimeoutError(f"no item became available in {self._part} within {wait or 0:g} s")
         return Work(self._parts, Hold(self._parts, self._part, self._lease or inf, found))
 
     def __len__(self) -> int:
@@ -94,11 +94,11 @@ class Work:
         if self._is_done:
             raise LeaseLostError("the item was already removed by an earlier call of done()")
         if self._is_put_back:
-            raise LeaseLostError("the item was put back: others may work on it")
+            raise LeaseLostError("the item was put back: another worker may have taken it")
         is_removed = self._parts.do(DeleteKeys(hold.part, [hold.key], hold.token))
         hold.end()
         if not is_removed:
-            raise LeaseLostError("the item took longer than its lease: others may work on it, too")
+            raise LeaseLostError("the item's lease expired: another worker may process it, too")
         self._is_done = True
 
     def put_back(self, delay: float = 0.0) -> None:
@@ -116,7 +116,9 @@ class Work:
             try:
                 self._parts.do(SetTTL(hold.part, hold.key, hold.token, delay))
             except (RaftError, TimeoutError) as error:
-                _log.warning("an item comes back when its lease expires cause=%s", error)
+                _log.warning(
+                    "failed to requeue item, it returns when its lease expires cause=%s", error
+                )
 
     def __enter__(self) -> Work:
         self._hold.adopt()
@@ -138,7 +140,7 @@ class RateLimit:
 
     def __init__(self, parts: Parts, name: object, most: int, per: float) -> None:
         if type(most) is not int or not 0 < most <= 100_000:
-            raise InvalidConfigError(f"a rate limit is 1 to 100,000 hits, not {most!r}")
+            raise InvalidConfigError(f"a rate limit must allow 1 to 100,000 hits, not {most!r}")
         if name is None:
             raise ValueError("the name of a rate limit is None: give it a string")
         self._parts = parts

@@ -271,7 +271,7 @@ def given_offline(configuration, local_id="n1"):
             (Configuration([Server("n1", "n1:1"), Server("n2", address)]), "n1", re.escape(address))
             for address in UNDIALABLE
         ),
-        (servers("n1", "n2"), "n3", "n3, the server of these stores"),
+        (servers("n1", "n2"), "n3", "the local server n3 is not in"),
         (
             Configuration([Server("n1", "h:1"), Server("n2", "h:1")]),
             "n1",

@@ -22,8 +22,8 @@ ROOT = Path(__file__).parents[2]
     [
         (errors.NotLeaderError("x", "n1", "10.0.0.1:7000"), 503, "Nothing was changed"),
         (errors.EnqueueTimeoutError("x"), 503, "Nothing was changed"),
-        (errors.ResultTimeoutError("x"), 504, "not known whether this was done"),
-        (errors.ShutdownOutcomeUnknownError("x"), 504, "not known whether this was done"),
+        (errors.ResultTimeoutError("x"), 504, "may or may not have succeeded"),
+        (errors.ShutdownOutcomeUnknownError("x"), 504, "may or may not have succeeded"),
         (errors.CommandTooLargeError("x"), 413, "too large"),
         (errors.OperationIDError("x"), 422, "same id"),
         (errors.NoSuchServerError("x"), 409, "not possible"),
@@ -70,10 +70,10 @@ def manage(*arguments: str, **environment: str) -> str:
     ("arguments", "address", "text"),
     [
         (["check"], "unix:///nowhere/raft.sock", "no issues"),
-        (["check"], "n1:7000", "RAFT_SOCKET is wrong"),
+        (["check"], "n1:7000", "RAFT_SOCKET is invalid"),
         (["migrate", "--plan"], "", "RAFT_SOCKET is not set: views that use the cluster will fail"),
-        (["check", "--deploy"], "unix:///nowhere/raft.sock", "no node is served at /nowhere"),
-        (["raft", "--help"], "unix:///nowhere/raft.sock", "show the node and what it knows"),
+        (["check", "--deploy"], "unix:///nowhere/raft.sock", "no node is listening at /nowhere"),
+        (["raft", "--help"], "unix:///nowhere/raft.sock", "show the node's state"),
     ],
 )
 def test_django_looks_before_it_starts(arguments: list[str], address: str, text: str) -> None:

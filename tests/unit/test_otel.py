@@ -94,7 +94,7 @@ def test_broken_tracing_changes_no_answer(
 ) -> None:
     """Nor does it halt a node, or keep the exception of a command from its caller."""
     monkeypatch.setattr(otel, "_tracer", BrokenTracer(begins=begins))
-    monkeypatch.setattr(otel, "_complaints", Throttle(THREADS, 60.0))
+    monkeypatch.setattr(otel, "_warning_throttle", Throttle(THREADS, 60.0))
     with Cluster(3, make_fsm=TracedFSM) as cluster:
         node = cluster.leader().node
         outside = trace.NonRecordingSpan(trace.SpanContext(7, 8, False, trace.TraceFlags(1)))

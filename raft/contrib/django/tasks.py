@@ -56,11 +56,12 @@ class RaftBackend(BaseTaskBackend):
         options = {name.lower(): value for name, value in self.options.items()}
         if unknown := options.keys() - _OPTIONS:
             raise ImproperlyConfigured(
-                f"TASKS[{alias!r}] has the OPTIONS {sorted(unknown)}: give {sorted(_OPTIONS)}"
+                f"TASKS[{alias!r}] has unknown OPTIONS {sorted(unknown)}:"
+                f" the valid options are {sorted(_OPTIONS)}"
             )
         if not self.queues:
             raise ImproperlyConfigured(
-                f"TASKS[{alias!r}]: list all QUEUES, so that workers know them"
+                f"TASKS[{alias!r}]: QUEUES is empty. List every queue that workers should serve"
             )
         address = getattr(settings, "RAFT_SOCKET", None)
         key = repr((alias, address, sorted(self.queues), options))
@@ -144,7 +145,7 @@ def _call(path: str, args: list[Any], kwargs: dict[str, Any], alias: str, queue:
     try:
         task = _find_task(run)
     except ImportError as error:  # leave the run for a worker whose newer code may define the task
-        attempt.misfit(f"this code lacks the task: {error}")
+        attempt.misfit(f"this worker cannot import the task: {error}")
     sender, result = type(task_backends[alias]), _as_result(run, task)
     task_started.send(sender, task_result=result)
 

@@ -164,8 +164,8 @@ class _Page:
         if request.endpoint in _OPEN:
             return None
         if request.endpoint not in ("login", *_VIEWS) and not self._is_ours():
-            self._complain("a request")
-            return "This request comes from another site, and was refused.\n", 403
+            self._complain("cross-site request")
+            return "Cross-site request rejected.\n", 403
         if request.endpoint == "login":
             return None
         if self._is_operator(request):
@@ -173,7 +173,7 @@ class _Page:
             return None
         if self._token and request.endpoint in _VIEWS:
             return _render("login"), 401
-        self._complain("a stranger")
+        self._complain("unauthenticated request")
         return "Only operators may see this.\n", 403
 
     def _has_logged_in(self, _: Request) -> bool:
@@ -202,7 +202,7 @@ class _Page:
         if self._complaints[who].admits():
             path, origin = plain(request.path), plain(request.headers.get("Origin", ""))
             _log.warning(
-                "refused %s path=%s from=%s origin=%s", who, path, request.remote_addr, origin
+                "rejected %s path=%s from=%s origin=%s", who, path, request.remote_addr, origin
             )
 
     def protect(self, response: Response) -> Response:
@@ -226,7 +226,7 @@ class _Page:
             # The value doubles as the session id.
             session["is_operator"] = secrets.token_urlsafe(16)
             return redirect(back, 303)
-        self._complain("a wrong token")
+        self._complain("login with incorrect token")
         return redirect(f"{back}{'&' if '?' in back else '?'}wrong=1", 303)
 
     def logout(self) -> ResponseReturnValue:
@@ -272,7 +272,7 @@ class _Page:
         cluster = self._watch.look()
         try:
             if "shared" not in cluster.stats:
-                raise InvalidConfigError("this node has no shared parts")
+                raise InvalidConfigError("this node does not run the raft.shared state machine")
             found, status = read(LocalParts(self._client), cluster), 200
         except RunNotFoundError:
             found, status = {"is_unknown": True}, 404
@@ -283,15 +283,15 @@ class _Page:
     def act(self, action: str) -> ResponseReturnValue:
         """Perform an operator's action, and redirect back with a result message."""
         if action not in ACTIONS:
-            return "The page does not know this action.\n", 404
-        _log.info("operator asks for action=%s id=%s", action, plain(request.form.get("id", "")))
+            return "Unknown action.\n", 404
+        _log.info("operator requested action=%s id=%s", action, plain(request.form.get("id", "")))
         flash(act(self._client, action, request.form))
         return redirect(_back(), 303)
 
     def fail(self, error: RaftError) -> ResponseReturnValue:
         """Respond with 503 if the local node is unreachable. Only operators see the cause."""
         if request.endpoint in _OPEN:
-            return "no answer\n", 503
+            return "node not responding\n", 503
         return _render("away", why=advise_on_socket(error)), 503
 
     # ---- health checks for load balancers ----

@@ -38,7 +38,7 @@ def act(client: RaftClient, action: str, form: Form) -> str:
     except (NotAppliedError, InvalidConfigError, RunNotFoundError) as error:
         said = f"Nothing was changed: {error}"
     except (RaftError, TimeoutError) as error:
-        said = f"It is not known: {error}"
+        said = f"The outcome is unknown: {error}"
     return clip(said, _LONGEST_MESSAGE)
 
 
@@ -51,16 +51,16 @@ def _check_reach(client: RaftClient, *, needs_leader: bool) -> None:
     try:
         client.is_ready(PATIENCE)
     except (RaftError, TimeoutError):
-        raise NotAppliedError("the node of this host does not answer") from None
+        raise NotAppliedError("the local node is not responding") from None
     if needs_leader and not wait_for(lambda: bool(client.leader_with_id()[1]), PATIENCE):
-        raise NotAppliedError("no leader is known here")
+        raise NotAppliedError("the local node knows of no leader")
 
 
 # ---- server actions ----
 
 
 def _transfer(client: RaftClient, form: Form) -> str:
-    return f"{client.leadership_transfer(form.get('id', ''))} leads."
+    return f"{client.leadership_transfer(form.get('id', ''))} is now the leader."
 
 
 def _snapshot(client: RaftClient, _: Form) -> str:
@@ -74,19 +74,19 @@ def _add(client: RaftClient, form: Form) -> str:
     server_id, address = form.get("id", ""), form.get("address", "")
     check_free(client, server_id, address)
     client.add_voter(server_id, address, timeout=_CHANGE_SECONDS, catch_up=True)
-    return f"{server_id} has a vote."
+    return f"{server_id} is now a voter."
 
 
 def _demote(client: RaftClient, form: Form) -> str:
     check_majority(client, server_id := form.get("id", ""))
     client.demote_voter(server_id, timeout=_CHANGE_SECONDS)
-    return f"{server_id} has no vote."
+    return f"{server_id} is now a non-voter."
 
 
 def _remove(client: RaftClient, form: Form) -> str:
     check_majority(client, server_id := form.get("id", ""))
     client.remove_server(server_id, timeout=_CHANGE_SECONDS)
-    return f"{server_id} is removed. Now stop it."
+    return f"Removed {server_id} from the cluster. Now stop that server."
 
 
 # ---- lock and run actions ----
@@ -96,26 +96,27 @@ def _free(client: RaftClient, form: Form) -> str:
     """Force-release a lock, but only if the owner that the page displayed still holds it."""
     part, key, token = form.get("id", ""), form.get("key", ""), _number(form, "token")
     if not part.startswith(LOCKS):
-        raise NotAppliedError(f"{part!r} is no lock")
+        raise NotAppliedError(f"{part!r} is not a lock")
     if not Parts(client, _COMMAND_SECONDS).do(DeleteKeys(part, [key], token)):
-        raise NotAppliedError(f"that owner no longer has {part}")
-    return f"Freed {part}. Its former owner notices that at its next renewal."
+        raise NotAppliedError(f"that owner no longer holds {part}")
+    return f"Freed {part}. The previous owner will find out when it next renews its lease."
 
 
 def _cancel(client: RaftClient, form: Form) -> str:
     run = _run(client, form)
     if not run.cancel():
-        raise NotAppliedError(f"run {run.number} has ended already")
-    return f"Cancelled run {run.number}. A step under way still ends."
+        raise NotAppliedError(f"run {run.number} has already ended")
+    return f"Cancelled run {run.number}. A step that is in progress will still finish."
 
 
 def _repeat(client: RaftClient, form: Form) -> str:
     run = _run(client, form)
     if not run.repeat(_number(form, "after") if form.get("after") else None):
         raise NotAppliedError(
-            f"run {run.number} has not failed, and waits neither for a retry nor for other code"
+            f"run {run.number} cannot be repeated: it has not failed, and is not waiting for a"
+            " retry or for a worker with matching code"
         )
-    return f"Run {run.number} goes on."
+    return f"Resumed run {run.number}."
 
 
 def _run(client: RaftClient, form: Form) -> Run[object]:
@@ -131,7 +132,7 @@ def _run(client: RaftClient, form: Form) -> Run[object]:
 def _number(form: Form, name: str) -> int:
     text = form.get(name, "")
     if not text.isdecimal() or len(text) > _MOST_DIGITS:
-        raise NotAppliedError(f"the field {name} takes a number, not {text!r:.100}")
+        raise NotAppliedError(f"the field {name} must be a number, not {text!r:.100}")
     return int(text)
 
 

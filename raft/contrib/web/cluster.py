@@ -151,7 +151,7 @@ class Watch:
                 ServerView(
                     server,
                     peer := peers.get(server.id),
-                    "leads" if server.id == leader else _health(peer),
+                    "leader" if server.id == leader else _health(peer),
                     _actions(members, peers, server) if report and server.id != leader else [],
                 )
                 for server in members.servers
@@ -187,7 +187,7 @@ class Watch:
         except TimeoutError:
             return _SLOW
         except DiskFullError:
-            return _Write(fault="its disk is too full for writes")
+            return _Write(fault="its disk is too full to accept writes")
         # Only the leader's host can time a write. This host is not the leader, or leadership is
         # changing.
         except RaftError:
@@ -212,18 +212,18 @@ def _health(peer: Peer | None) -> str:
     if peer is None:
         return ""
     if peer.failures:
-        return "silent"
+        return "unreachable"
     if peer.match_index is None:
         return ""
     if peer.counts is False and peer.suffrage is ServerSuffrage.VOTER:
-        return "does not count"
-    return "late" if (peer.lag or 0) > _LATE else "keeps up"
+        return "excluded from quorum"
+    return "lagging" if (peer.lag or 0) > _LATE else "up to date"
 
 
 def _actions(members: Configuration, peers: Mapping[str, Peer], server: Server) -> list[str]:
     """Return the names of the actions that an operator can currently perform on a follower."""
     has_vote = server.suffrage is ServerSuffrage.VOTER
-    is_sound = _health(peers.get(server.id)) not in ("silent", "does not count")
+    is_sound = _health(peers.get(server.id)) not in ("unreachable", "excluded from quorum")
     actions = ["transfer" if has_vote else "add"] if is_sound else []
     with suppress(RaftError):
         check_rest(members, peers, server.id)

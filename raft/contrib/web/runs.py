@@ -109,7 +109,7 @@ def _views(
         seconds = due if cluster.leader else None  # the log clock does not advance without a leader
         why = hindrances[run.function] if run.state == READY else _why(run, seconds)
         if not cluster.leader and run.state not in ENDED:
-            why = "There is no leader, so no step begins. " + ("" if run.state == READY else why)
+            why = "There is no leader, so no step can start. " + ("" if run.state == READY else why)
         child = run.awaits.removeprefix(OF_RUN)
         views.append(
             RunView(
@@ -127,12 +127,12 @@ def _views(
 def _hindrance(parts: LocalParts, name: str, function: Mapping[str, Any] | None) -> str:
     """Return a sentence that explains why a function's ready runs have not started."""
     if function is None or not function["workers"]:
-        return "No worker knows this function. Start one with `raft work MODULE`."
+        return "No worker is running this function. Start one with `raft work MODULE`."
     limits = [most for _, most, _ in parts.ask_newer("workers", name) or ()]
     if limits and all(0 < most <= function[RUNNING] for most in limits):
-        return f"Waits for its turn: at most {counted(max(limits), 'run')} may execute at a time."
+        return f"Queued: at most {counted(max(limits), 'run')} may execute at a time."
     return (
-        f"Waits for a free thread: the function has {counted(function['workers'], 'worker')}, and"
+        f"Waiting for a free thread: the function has {counted(function['workers'], 'worker')}, and"
         f" {counted(function[READY], 'ready run')}."
     )
 
@@ -144,23 +144,24 @@ def _why(run: RunRecord, seconds: float | None) -> str:
     """
     error = clip(run.error.partition("\n")[0], 300)
     if run.state in ENDED:
-        return "Has finished." if run.state == DONE else error
+        return "Finished." if run.state == DONE else error
     if run.state == RUNNING:
-        return f"Executes step {len(run.steps) + 1} on {clip(run.by)}, in try {run.tries}."
+        return f"Executing step {len(run.steps) + 1} on {clip(run.by)}, attempt {run.tries}."
     when = "" if seconds is None else f" in {duration(seconds)}"
     if run.awaits:
         name = run.awaits.removeprefix(ANSWER)
         what = f"the result of {name}" if name == run.awaits else f"the answer “{clip(name)}”"
-        return f"Waits for {what}." + (when and f" The wait times out{when}.")
+        return f"Waiting for {what}." + (when and f" The wait times out{when}.")
     if run.alarm:
-        return "Sleeps." + (when and f" It wakes{when}.")
+        return "Sleeping." + (when and f" It wakes{when}.")
     if not error:
-        return "Waits for the end of its delay." + (when and f" It starts{when}.")
+        return "Waiting for its start delay." + (when and f" It starts{when}.")
     if run.result:
         return (
-            f"Waits for try {run.tries + 1}{when and ', which begins'}{when}. Last error: {error}"
+            f"Waiting for attempt {run.tries + 1}{when and ', which starts'}{when}."
+            f" Last error: {error}"
         )
-    return f"Waits for a worker with other code: {error}."
+    return f"Waiting for a worker with matching code: {error}."
 
 
 def _repeat(run: RunRecord) -> str:

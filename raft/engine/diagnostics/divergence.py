@@ -86,10 +86,10 @@ class Replicas:
         core.emit(ReplicaDivergedObservation(server_id, index))
         core.logger.error(
             "the state machine of %s differs from the others, at entry %d or before: commands must"
-            " do the same on every server. Mend that. %s",
+            " be deterministic. Fix the state machine. %s",
             server_id,
             index,
-            "Then remove this one, and add it again with an empty folder"
+            "Then remove that server, and add it again with an empty data directory"
             if is_alone
-            else "So do others: find out whose state is right before you remove any",
+            else "Other servers differ too: find out which state is correct before you remove any",
         )

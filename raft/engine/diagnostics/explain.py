@@ -39,7 +39,7 @@ def explain(core: Core, failure: BaseException | None = None) -> list[str]:
     """
     now = core.state.published()
     if now.role is RaftState.SHUTDOWN:
-        return [f"This node has ended: {failure or 'it was shut down'}."]
+        return [f"This node has stopped: {failure or 'it was shut down'}."]
     return [
         *explain_address(core),
         *_addresses(core),
@@ -57,7 +57,7 @@ def _own(core: Core) -> Iterator[str]:
     yield from _certificate(core)
     if core.reload_failure:
         yield (
-            "This server goes on with its former certificates, but would not start again, as the"
+            "This server still uses its old certificates, and would not start again, because the"
             f" new files cannot be used: {core.reload_failure}."
         )
 
@@ -97,7 +97,7 @@ def _cluster(core: Core, now: Published) -> Iterator[str]:
         yield "This server belongs to no cluster yet. Bootstrap it, or have a leader add it."
     elif members.server(core.local_id) is None:
         yield (
-            f"{core.local_id} is not a member. If it was removed on purpose, stop it. If not, say"
+            f"{core.local_id} is not a member. If it was removed on purpose, stop it. If not, run"
             f" `raft add {core.local_id} {core.header.address}` on the host of a member."
         )
     elif now.role is RaftState.LEADER:
@@ -124,8 +124,8 @@ def explain_address(core: Core) -> Iterator[str]:
     own = core.given.get(core.local_id, "")
     if core.header.address.startswith("127.0.1.1:") and not own.startswith("127."):
         yield (
-            f"This host takes {own} for {core.header.address}, which no other host reaches. Correct"
-            " the line of 127.0.1.1 in /etc/hosts, or give the transport an address:"
+            f"This host resolves {own} to {core.header.address}, which no other host reaches. Fix"
+            " the 127.0.1.1 line in /etc/hosts, or give the transport an address:"
             f' TCPTransport("0.0.0.0:{own.rpartition(":")[2]}", advertise="{own}").'
         )
 
@@ -136,14 +136,14 @@ def _addresses(core: Core) -> Iterator[str]:
     own, given = now.configuration.server(core.local_id), core.given.get(core.local_id)
     if own is not None and given and own.address not in (given, core.header.address):
         yield (
-            f"The cluster has {own.id} at {own.address}, and MEMBERS at {given}. Say `raft move"
-            f" {own.id} {given}`, or the others do not reach it."
+            f"The cluster has {own.id} at {own.address}, and MEMBERS at {given}. Run `raft move"
+            f" {own.id} {given}`, or the other servers cannot reach it."
         )
     asker = _outsider(core)
     if asker is not None and now.leader_id and now.configuration.server(asker.id) is None:
         yield (
             f"A machine at {asker.address} asks for votes as {asker.id}, which is not a member any"
-            " more. Stop the service there, and empty its folder."
+            " more. Stop the service there, and empty its data directory."
         )
 
 
@@ -166,8 +166,8 @@ def _double(core: Core, peers: list[Peer]) -> Iterator[str]:
             continue
         if calls_itself.get(peer.id) not in (None, asker.address):
             yield (
-                f"A machine at {asker.address} takes itself for {peer.id}, which answers at"
-                f" {peer.address}. Stop the service there, and empty its folder."
+                f"A machine at {asker.address} claims to be {peer.id}, which responds at"
+                f" {peer.address}. Stop the service there, and empty its data directory."
             )
 
 
@@ -177,7 +177,7 @@ def _never_added(core: Core, now: Published) -> Iterator[str]:
     for server_id, address in core.given.items():
         if now.configuration_index == first and now.configuration.server(server_id) is None:
             yield (
-                f"MEMBERS names {server_id}, which is not a member: say `raft add {server_id}"
+                f"MEMBERS names {server_id}, which is not a member: run `raft add {server_id}"
                 f" {address}`."
             )
 
@@ -188,7 +188,7 @@ def _advise(core: Core, now: Published, server_id: ServerID, error: str) -> str:
     if server is None or given in (None, server.address) or not is_silence(error):
         return advise(error)
     return (
-        f"{error}. MEMBERS has it at {given}. If it has moved there, say `raft move {server_id}"
+        f"{error}. MEMBERS has it at {given}. If it has moved there, run `raft move {server_id}"
         f" {given}`."
     )
 
@@ -212,9 +212,9 @@ def _no_leader(core: Core, now: Published) -> Iterator[str]:
         yield f"{own} has no vote and cannot lead. Ask the voters: {voters}."
     elif unheard := ", ".join(core.elections.unheard):
         yield (
-            f"{own} is the only voter, unless its folder is an older copy. So it waits up to"
+            f"{own} is the only voter, unless its data was rolled back. So it waits up to"
             f" {_ASKS_AGAIN * core.config.election_timeout:g} s after a start for {unheard} of"
-            " MEMBERS. Start these, or take them out of MEMBERS."
+            " MEMBERS. Start those servers, or remove them from MEMBERS."
         )
     elif lost is not None:
         quorum, reasons = lost.voters // 2 + 1, lost.refusals.values()
@@ -233,8 +233,8 @@ def _no_leader(core: Core, now: Published) -> Iterator[str]:
                     " addresses again, and move one server after the other."
                 )
             yield (
-                "If a majority is lost for good, with its disks or with its addresses, stop this"
-                " service and run `raft recover`: it says what can be done."
+                "If a majority has permanently lost its disks or its addresses, stop this service"
+                " and run `raft recover`, which lists the options."
             )
 
 
@@ -250,12 +250,12 @@ def _peers(core: Core, now: Published) -> Iterator[str]:
         elif peer.counts is False and peer.suffrage is ServerSuffrage.VOTER:
             silent += 1
             yield (
-                f"{peer.id} has lost its data, or a part, so its vote does not count. If its disk"
-                " is only not mounted, stop its service, and mount the disk. Else say `raft remove"
+                f"{peer.id} has lost some or all of its data, so its vote does not count. If its"
+                " disk is just unmounted, stop its service and mount it. Otherwise run `raft remove"
                 f" {peer.id}`, and then `raft add {peer.id} {peer.address}`."
             )
         elif (peer.lag or 0) > _MANY:
-            yield f"{peer.id} lacks {peer.lag:,} entries, and gets them now ({peer.activity})."
+            yield f"{peer.id} is {peer.lag:,} entries behind, and catching up ({peer.activity})."
     yield from _double(core, peers)
     if silent and _is_last_quorum(peers, silent):
         yield "If one more server fails, no command works."
@@ -264,13 +264,13 @@ def _peers(core: Core, now: Published) -> Iterator[str]:
         if each.troubles:
             yield f"{each.id} {'said last' if each.id in absent else 'says'}: {each.troubles}"
         elif lacking := core.program.missing_at(each):
-            yield f"{each.id} lacks {lacking}, which is in use. Install the same program there."
+            yield f"{each.id} lacks {lacking}, which is in use. Upgrade its application."
     own = core.fsm.refusals() or Refusals()
     if disputes := {i: at for i, at in core.disputes.items() if at > own.began}:
         yield (
             f"The state machines of {' and '.join(disputes)} and of this server are of different"
-            f" versions: one has answered entry {max(disputes.values())} by an exception, and the"
-            " other has not. So their states differ. Install the new version everywhere. Then find"
+            f" versions: one raised an exception for entry {max(disputes.values())}, and the"
+            " other did not. So their states differ. Install the new version everywhere. Then find"
             " out whose state is right, back that up, and restore it."
         )
     latest, _ = core.header.digest
@@ -281,10 +281,10 @@ def _peers(core: Core, now: Published) -> Iterator[str]:
         what = "s of {} differ" if is_split else " of {} differs from that of the others"
         yield (
             f"The state{what.format(' and '.join(odd))}, as last compared. Find the command that"
-            " does not do the same on every server."
+            " is not deterministic."
         )
         if len(odd) == 1:
-            yield f"Then remove {odd[0]}, and add it again with an empty folder."
+            yield f"Then remove {odd[0]}, and add it again with an empty data directory."
         else:
             yield "Then find out whose state is right, before you remove any of them."
 
@@ -293,7 +293,7 @@ def _absence(core: Core, peer: Peer) -> str:
     """Describe a failing peer: it is either unreachable, or responds but rejects entries."""
     seconds = peer.last_contact or 0.0
     if seconds < core.config.heartbeat_timeout:
-        return "does not take the log"
+        return "does not accept log entries"
     return f"has been missing for {_duration(seconds)}"
 
 
@@ -323,15 +323,15 @@ def _disk(core: Core) -> Iterator[str]:
     elif core.disk.pace > _SLOW_WRITE:
         yield (
             f"This server's disk is slow: the last writes took {core.disk.pace:.2f} s each. Find"
-            " out who else writes to it, or give the folder a faster one."
+            " out what else writes to it, or move the data directory to a faster disk."
         )
     if core.disk.is_full:
         yield "This server's disk is nearly full. As leader it refuses commands. Make room."
     if core.runs.is_copy:
         own = core.local_id
         yield (
-            f"{own} has come back over an older copy of its folder, and cannot lead. If the right"
-            " disk is only not mounted, stop the service, and mount it. Else say `raft remove"
+            f"{own} was started on an older copy of its data, and cannot lead. If the right disk is"
+            " just unmounted, stop the service and mount it. Otherwise run `raft remove"
             f" {own}`, and then `raft add {own} {core.given.get(own, core.header.address)}`."
         )
     if not core.damage.is_whole():
@@ -344,38 +344,38 @@ def _disk(core: Core) -> Iterator[str]:
 def _state_machine(core: Core) -> Iterator[str]:
     if core.state.applied_index < core.halted_at:
         yield (
-            f"The state machine of this server has ended it at entry {core.halted_at}, and may do"
+            f"The state machine halted this server at entry {core.halted_at}, and may do"
             " so again. Its log says why."
         )
     poison = core.fsm.restores.poison
     if isinstance(poison, TooOldError):
         yield (
-            f"T{str(poison)[1:]}. It applies nothing from there on, answers nobody, and cannot"
-            " lead. Install the program of the other servers here."
+            f"T{str(poison)[1:]}. It applies nothing from there on, serves no clients, and cannot"
+            " lead. Install the application version that the other servers run."
         )
         return  # any further finding would be a consequence of this one
     if poison is not None:
         yield (
             f"The state machine of this server could not restore a snapshot: {shown(poison)}. This"
-            " server answers nobody and cannot lead. It tries again, in vain until the cause is"
-            " gone. Its log has the whole error. If a newer version wrote the snapshot, install"
+            " server serves no clients and cannot lead. It keeps retrying until the cause is"
+            " fixed. Its log has the full error. If a newer version wrote the snapshot, install"
             " that version here."
         )
     if (seconds := _busy_seconds(core)) > _LONG_APPLY:
         yield (
             f"The state machine of this server has been busy for {_duration(seconds)} with"
-            f" entry {core.state.applied_index + 1} and what came with it. No later command is"
-            " answered here until that ends. Find out what FSM.apply waits for."
+            f" entry {core.state.applied_index + 1} and the rest of its batch. No later command"
+            " completes here until that ends. Find out what FSM.apply waits for."
         )
     if failure := core.snapshotter.failure:
         yield (
             f"The last snapshot of this server failed: {failure}. Until one succeeds, the log"
-            " grows. Correct the cause, and say `raft snapshot`."
+            " grows. Fix the cause, and run `raft snapshot`."
         )
     pending, pace = core.fsm.pending(), core.fsm.pace
     if pending > _MANY or pending * pace > _LONG_WAIT:
         yield (
-            f"The state machine of this server is {pending:,} entries late, and takes"
+            f"The state machine of this server is {pending:,} entries behind, and takes"
             f" {pace * 1000:.3g} ms for each, so callers wait for {pending * pace:.1f} s. Make"
             " FSM.apply faster, or send fewer commands."
         )
@@ -388,8 +388,8 @@ def _process(core: Core) -> Iterator[str]:
     ago = core.runtime.monotonic() - pause.ended_at
     if ago < _RECENT:
         yield (
-            f"This process stood still for {pause.seconds:.1f} s, {_duration(ago)} ago:"
-            f" {pause.cause}. If that comes again, look for what else runs in this process and on"
+            f"This process was paused for {pause.seconds:.1f} s, {_duration(ago)} ago:"
+            f" {pause.cause}. If that happens again, check what else runs in this process and on"
             " this machine."
         )
 
@@ -412,4 +412,4 @@ def _soon(seconds: float | None) -> str:
     """Describe an expiry that is near or has passed. Return an empty string otherwise."""
     if seconds is None or seconds >= _FEW_DAYS * _DAY:
         return ""
-    return f"ends in {seconds / _DAY:.0f} days" if seconds > 0 else "has ended"
+    return f"expires in {seconds / _DAY:.0f} days" if seconds > 0 else "has expired"

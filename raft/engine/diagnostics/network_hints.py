@@ -22,11 +22,11 @@ _ADVICE = (
     ("Connection refused", "Nothing listens there. Run `raft doctor` on that host."),
     (
         "not known|name resolution|No address associated",
-        "This host cannot look that name up: mend DNS, or correct the address.",
+        "This host cannot resolve that name: fix DNS, or correct the address.",
     ),
     (
         NOT_A_VOTER,
-        "If this server was removed, stop it. To have it join again, empty its folder first.",
+        "If this server was removed, stop it. To let it rejoin, empty its data directory first.",
     ),
     ("not yet valid", "Compare the clocks of both machines."),
     (
@@ -36,15 +36,15 @@ _ADVICE = (
     ),
     (
         "alert certificate expired",
-        "So the certificate of this server has ended. Issue another one, copy it here, and restart"
+        "The certificate of this server has expired. Issue a new one, copy it here, and restart"
         " this service.",
     ),
-    ("expired", "Issue another certificate, copy it to its server, and restart that."),
-    ("certificate", "Look at the certificates of both."),
-    ("No space left|disk", "Look at the disk of that server."),
+    ("expired", "Issue a new certificate, copy it to its server, and restart that server."),
+    ("certificate", "Check the certificates of both servers."),
+    ("No space left|disk", "Check the disk of that server."),
     (
         _SILENCE,  # "Connection refused" never gets here, because it matches above
-        "Look at that machine, and at the network and the firewalls between.",
+        "Check that machine, and the network and firewalls in between.",
     ),
 )
 

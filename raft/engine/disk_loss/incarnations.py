@@ -83,9 +83,9 @@ def _not_after(index: int, note: Note) -> Note:
 class Verdict(Enum):
     """The result of comparing a voter's incarnation with the recorded one."""
 
-    KNOWN = "it is the one that was counted on"
-    NEW = "none was counted on: it may be noted, and counts once that is durable"
-    ANOTHER = "another one was counted on: it counts for nothing"
+    KNOWN = "matches the recorded incarnation, so the voter counts"
+    NEW = "a new incarnation, which counts once it is durably recorded"
+    ANOTHER = "differs from the recorded incarnation, so the voter does not count"
 
 
 class Incarnations:
@@ -343,7 +343,7 @@ class Incarnations:
             return
         noted = self._noted(server_id)
         expected = noted.incarnation if noted is not None else ""
-        reason = "voter has another data directory than before and forgot what it acknowledged"
+        reason = "voter's data directory was replaced, so it has lost acknowledged entries"
         cure = (
             "Remove the server and add it again (remove_server, then add_voter with catch_up=True)"
         )

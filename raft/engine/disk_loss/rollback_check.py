@@ -18,7 +18,7 @@ def hear_of_itself(core: Core, notes: Sequence[Note]) -> None:
         if (note.server_id, note.incarnation) != (core.local_id, core.header.incarnation):
             continue
         if core.runs.lacks(note.run) or core.damage.last().index < note.has:
-            be_copy(core, "it lacks what this server has said or acknowledged", note.run)
+            be_copy(core, "it is missing state that this server reported to its peers", note.run)
         elif core.runs.is_copy:  # the peer has accepted the new incarnation
             core.write("older copy", core.runs.forget_copy)
 
@@ -42,7 +42,7 @@ def be_copy(core: Core, reason: str, known_run: int = 0) -> None:
     core.write("older copy", begin_anew)
     core.advertise_incarnation(incarnation)
     core.logger.error(
-        "data directory is an older copy, so its vote does not count: %s. `raft doctor` says what"
-        " to do",
+        "data directory is an older copy, so this server's vote does not count: %s."
+        " Run `raft doctor` for the next steps",
         reason,
     )

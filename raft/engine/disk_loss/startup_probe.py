@@ -40,7 +40,9 @@ class Others:
         core = self._core
         if core.elections.unheard and self._until.is_over():
             silent, core.elections.unheard = ", ".join(core.elections.unheard), ()
-            core.logger.warning("leading alone without an answer of the other members=%s", silent)
+            core.logger.warning(
+                "other servers did not respond, leading as the sole voter members=%s", silent
+            )
         question = RequestPreVoteRequest(core.header, NO_TERM, NO_INDEX, NO_TERM)
         for server_id in core.elections.unheard:
             server = Server(server_id, core.given[server_id])
@@ -58,7 +60,7 @@ class Others:
         if answer.server_id not in core.elections.unheard or answer.members_index is None:
             return False
         if answer.members_index > core.membership.latest_index:
-            be_copy(core, f"{answer.server_id} knows later members")
+            be_copy(core, f"{answer.server_id} has a newer cluster configuration")
             return True
         core.elections.unheard = tuple(i for i in core.elections.unheard if i != answer.server_id)
         return not core.elections.unheard

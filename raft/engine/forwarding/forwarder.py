@@ -42,7 +42,7 @@ MOST_COMMANDS = 512  # maximum commands per forwarding request
 _ID_BYTES = 8
 _PAUSE = 0.02  # seconds before resending a command that the leader did not accept
 _ASIDE = 0.1  # seconds before resending a command that itself caused a rejection
-_NO_SESSIONS = "the state machine of the node is not in raft.sessions.ExactlyOnce"
+_NO_SESSIONS = "the node's state machine is not wrapped in raft.sessions.ExactlyOnce"
 # Election timeouts to wait for a possibly delivered command to appear in the log, before its
 # outcome is reported as unknown.
 _DOUBT = 5
@@ -158,7 +158,7 @@ class Forwarder:
         if call.withdraw():
             refusal = call.refusal if self._session is None else self._session.refusal_of(call)
             error: RaftError = EnqueueTimeoutError(
-                f"no leader took the command in time: {refusal}. explain() says more"
+                f"no leader took the command in time: {refusal}. Call explain() for details"
             )
         else:
             error = ResultTimeoutError("no answer in time: the command may still take effect")
@@ -305,7 +305,9 @@ class Forwarder:
                 return left
             self._doubts.popleft()
             call.future.fail(
-                OutcomeUnknownError(f"the leader was lost while it got the command: {call.refusal}")
+                OutcomeUnknownError(
+                    f"the leader was lost while the command was being sent: {call.refusal}"
+                )
             )
             self.calls.drop(call)
         return None

@@ -103,7 +103,7 @@ class Line:
 
     def _way(self) -> WithForwarding:
         if self._transport is None:
-            raise PeerUnreachableError("the transport cannot take commands to the leader")
+            raise PeerUnreachableError("the transport does not support forwarding to the leader")
         return self._transport
 
     def _leader(self) -> tuple[str, str]:
@@ -122,7 +122,7 @@ class Line:
 
         self.ask_here(request, answer)
         if not answered.wait(self._config.election_timeout):
-            raise RPCTimeoutError("this node did not answer itself in time")
+            raise RPCTimeoutError("timed out waiting for the local node to handle the request")
         if isinstance(answers[0], Exception):
             raise RemoteError(describe_error(answers[0]))
         return cast(Response, answers[0])

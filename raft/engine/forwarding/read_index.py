@@ -77,7 +77,7 @@ class FollowerReads:
             return True
         for deadline, future in readers:
             if deadline.is_over():
-                future.fail(NotLeaderError(f"no leader can be asked what to read: {refusal}"))
+                future.fail(NotLeaderError(f"failed to get a read index from a leader: {refusal}"))
             else:
                 self._readers.append((deadline, future))
         return False

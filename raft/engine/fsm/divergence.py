@@ -63,8 +63,8 @@ class Digests:
             found: object = self._fsm.digest()
             if not isinstance(found, bytes | bytearray | memoryview):
                 self._logger.warning(
-                    "this server is not compared with the others: `digest` of its state machine"
-                    " returned %s, not bytes",
+                    "replica comparison is disabled on this server: the state machine's"
+                    " `digest` returned %s, not bytes",
                     type(found).__name__,
                 )
                 self._fsm = None
@@ -72,7 +72,7 @@ class Digests:
             digest = hashlib.blake2b(found, digest_size=_BYTES).digest()
         except BaseException as error:
             let_pass(error)
-            self._logger.exception("the state machine gave no digest index=%d", log.index)
+            self._logger.exception("failed to compute state machine digest index=%d", log.index)
         else:
             self.tell(log.index, digest)
 

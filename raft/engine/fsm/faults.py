@@ -86,9 +86,9 @@ def command_failed(log: Log, error: BaseException) -> FSMFailedError:
     """Return the error that halts the node when `FSM.apply` hits a fault of the local machine."""
     return FSMFailedError(
         f"FSM.apply raised {shown(error)} for entry {log.index} of term {log.term}, so this node"
-        " stopped before it applied anything later. If this machine is at fault, mend it and start"
-        " the node again. If the command is at fault, set Config.fsm_halt_on=() on every node and"
-        " start them: the exception is then the answer to this command, and the nodes go on",
+        " stopped before it applied anything later. If this machine is at fault, fix it and restart"
+        " the node. If the command is at fault, set Config.fsm_halt_on=() on every node and"
+        " restart them: the exception then becomes the command's result, and the nodes continue",
         log.index,
     )
 
@@ -97,8 +97,8 @@ def batch_failed(first: Log, last: Log, reason: str) -> FSMFailedError:
     """Return the error that halts the node when `apply_batch` raises or miscounts its results."""
     return FSMFailedError(
         f"FSM.apply_batch {reason} for the entries {first.index} to {last.index}, so this node"
-        " stopped before it applied anything later. apply_batch must return one answer for each"
-        " entry, also for a bad command: correct it on every node, and start them",
+        " stopped before it applied anything later. apply_batch must return one result for each"
+        " entry, even for an invalid command: fix it on every node, and restart them",
         first.index,
     )
 
@@ -107,8 +107,8 @@ def configuration_failed(log: Log, error: BaseException) -> FSMFailedError:
     """Return the error that halts the node when `store_configuration` raises."""
     return FSMFailedError(
         f"FSM.store_configuration raised {shown(error)} for entry {log.index} of term {log.term},"
-        " so this node stopped before it applied anything later. It must not raise: correct it, or"
-        " this machine, and start the node again",
+        " so this node stopped before it applied anything later. It must not raise: fix the method"
+        " or this machine, and restart the node",
         log.index,
     )
 
@@ -138,8 +138,8 @@ def note_halt(
         write(lambda: stable.set(HALT_KEY, b"%d" % error.index))
         return error
     again = FSMFailedError(
-        f"{error}. This node stopped at entry {error.index} before: the entry itself looks guilty,"
-        " and not this machine",
+        f"{error}. This node stopped at entry {error.index} before: the cause is probably the"
+        " entry itself, not this machine",
         error.index,
     )
     again.__cause__ = error.__cause__

@@ -45,7 +45,7 @@ class Call:
         "id",
         "is_in_doubt",
         "is_numbered",
-        "is_told",
+        "notify_session_expiry",
         "operation_id",
         "refusal",
     )
@@ -136,7 +136,7 @@ class ForwardedCalls:
 
     def drop(self, call: Call) -> None:
         """Unregister a call whose caller has given up or already has the result."""
-        call.future.fail(OutcomeUnknownError("nobody waits for the answer any more"))
+        call.future.fail(OutcomeUnknownError("the caller stopped waiting for the result"))
         self._by_id.pop(call.id, None)
 
     def has(self, call: Call) -> bool:
@@ -207,7 +207,7 @@ class ForwardedCalls:
                 answer = Raised(OperationIDError(f"the operation_id {answer.reason}: use another"))
             else:
                 error = AnswerLostError if answer.is_applied else OutcomeUnknownError
-                answer = Raised(error(f"the answer to the command is not known: {answer.reason}"))
+                answer = Raised(error(f"the result of the command is not known: {answer.reason}"))
         call.future.set_index(index)
         if isinstance(answer, Raised):
             call.future.fail(answer.error)
@@ -227,7 +227,7 @@ class ForwardedCalls:
                 self._lose(call)
 
     def _lose(self, call: Call) -> None:
-        why = "a snapshot covers the command here, so its answer is not known"
+        why = "a snapshot covers the command on this server, so its result is not known"
         if self.has(call) and not self._retry(call, why, True):
             self._by_id.pop(call.id, None)
             call.future.fail(OutcomeUnknownError(why))
@@ -236,7 +236,7 @@ class ForwardedCalls:
         """Fail all calls because the node has shut down."""
         self.fail_all(
             ShutdownNotAppliedError("the node is shut down"),
-            ShutdownOutcomeUnknownError("the node was shut down before it had the answer"),
+            ShutdownOutcomeUnknownError("the node was shut down before it had the result"),
         )
 
     def fail_all(self, unsent: NotAppliedError, sent: OutcomeUnknownError) -> None:

@@ -107,7 +107,7 @@ def read_versions(reader: BufferedReader) -> Versions:
     reader.read(len(VERSIONS_MARK))
     versions = _unpack(reader.readline(len(_pack(Versions(0, _LARGEST, _LARGEST))) + 1))
     if versions is None:
-        raise SnapshotError("the snapshot is damaged: its line of versions cannot be read")
+        raise SnapshotError("the snapshot is damaged: its version header cannot be read")
     return versions
 
 

@@ -53,8 +53,8 @@ def check_offline(configuration: Configuration, local_id: ServerID) -> None:
     check_bootstrap(configuration)
     if configuration.server(local_id) is None:
         raise InvalidConfigurationError(
-            f"{local_id}, the server of these stores, is not in {configuration}: give each server"
-            " the configuration of all, and Config.local_id as it is named there. Note that"
+            f"the local server {local_id} is not in {configuration}: pass the full configuration"
+            " to every server, and set Config.local_id to one of its ids. Note that"
             " read_peers_json uses the addresses as ids, and read_config_json reads ids"
         )
 
@@ -120,7 +120,7 @@ def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | N
     is_blank = not core.raft_log.last_index() and core.damage.is_whole()
     if not is_blank or core.cluster_id not in (None, chosen):
         raise CantBootstrapError(
-            "bootstrap only works on new clusters: this node has state, of cluster"
+            "bootstrap only works on new clusters: this node already has state for cluster"
             f" {core.cluster_id} with {core.membership.latest}. {BOOTSTRAP_ADVICE}"
         )
     # Keep any existing term and vote: a server that was bootstrapped earlier may already have

@@ -65,7 +65,7 @@ def recover(
     failures.report(strict=strict)
     gone = replaced_by(stable)
     if gone > last:
-        _log.warning("going on without a lost snapshot term=%d index=%d", gone.term, gone.index)
+        _log.warning("continuing without a lost snapshot term=%d index=%d", gone.term, gone.index)
     if isinstance(fsm, ConfigurationStore):
         # Before the snapshot, which may include it.
         fsm.store_configuration(last.index, configuration)
@@ -90,7 +90,7 @@ def recover(
     if [meta.id for meta in snapshots.list()[:1]] != [taken.id]:
         raise SnapshotError(
             f"the store does not list snapshot {taken.id} as its newest: check the clock, and"
-            " that the store keeps what it is given; the log was left as it is"
+            " that the store retains new snapshots; the log was not changed"
         )
     forget_incarnations(stable)
     forget_copy(stable)
@@ -177,8 +177,8 @@ def _replay(
     if newest > last:
         raise SnapshotError(
             f"the snapshot of term {newest.term} at {newest.index} cannot be read, and the log ends"
-            f" before it, at {last.index}: what is between would be lost. Recover from another"
-            " server; if there is none, move that snapshot away to go on without"
+            f" before it, at {last.index}: the entries in between would be lost. Recover from"
+            " another server; if there is none, move that snapshot away to continue without it"
         )
     return last, failures
 
@@ -187,7 +187,7 @@ def _forget_damage(stable: StableStore) -> None:
     """Clear the corruption marker, since no server is left to resend the lost entries."""
     upto = read_damage(stable).index
     if upto:
-        _log.warning("recovered a log that was damaged, and whole up to index=%d before", upto)
+        _log.warning("recovered a damaged log that previously ended at index=%d", upto)
         stable.set(DAMAGE_KEY, b"0")
 
 

@@ -26,7 +26,7 @@ def change_all(core: Core, changes: Mapping[str, float]) -> dict[ServerID, str]:
 def _refusal(core: Core, peer: Peer, changes: Mapping[str, float]) -> str:
     """Send `changes` to one peer. Return the error text, or "" if the peer confirmed them."""
     if not isinstance(core.transport, WithSettings):
-        return "the transport cannot take settings to other servers"
+        return "the transport cannot send settings to other servers"
     request = SettingsRequest(core.header, tuple(changes.items()))
     try:
         core.transport.change_settings(peer.id, peer.address, request, core.config.election_timeout)

@@ -89,7 +89,7 @@ def load_state(core: Core) -> None:
     _apply_committed(core)
     is_alone = not core.membership.latest.has_other_voter(core.local_id)
     if isinstance(poison := core.fsm.restores.poison, TooOldError) and is_alone:
-        raise TooOldError(f"{poison}. Start the program that has written it")
+        raise TooOldError(f"{poison}. Run the application version that wrote this data")
     core.publish_log()
     core.logger.info(
         "initial configuration index=%d servers=%s",
@@ -110,7 +110,7 @@ def _replace_restores(core: Core, meta: SnapshotMeta) -> None:
     for other in core.snapshots.list():
         if other.unsettled and other.last < last:
             if other.index > meta.index and core.log_store.first_index() == other.index + 1:
-                core.logger.warning("restored snapshot never took hold id=%s", other.id)
+                core.logger.warning("discarding uncommitted user restore id=%s", other.id)
                 core.log_store.delete_range(other.index + 1, core.log_store.last_index())
             core.pending_restore.forget(other)
 
@@ -140,7 +140,7 @@ def _explain_gap(error: LogGapError, lost: EntryID | None) -> LogGapError:
         return error
     return LogGapError(
         f"the newest snapshot, of term {lost.term} at {lost.index}, is gone or could not be"
-        f" restored, and what is left does not do without it: {error}"
+        f" restored, and the log does not cover the missing entries: {error}"
     )
 
 
@@ -161,12 +161,12 @@ def _fall_back(core: Core, lost: EntryID) -> None:
     if not knows_others(core):
         raise SnapshotError(
             f"the snapshot of term {lost.term} at {lost.index} is gone or cannot be restored, and"
-            " neither the log nor another voter that is known here has what it covers. See whether"
-            " the snapshots' directory is where it was; the log above shows more. Else rebuild this"
+            " neither the log nor any known voter has its entries. Check that the snapshot"
+            " directory has not moved, and see the earlier log messages. Otherwise rebuild this"
             " node from its peers (`raft help backup`), or restore a backup"
         )
     core.damage.note(lost)
-    core.logger.error("snapshot is lost, waiting for a leader's upto=%d", lost.index)
+    core.logger.error("snapshot is lost, waiting for a leader to resend it upto=%d", lost.index)
 
 
 def _load_term(core: Core) -> None:
@@ -204,7 +204,7 @@ def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
     usable = usable_snapshots(listed, core.log_store, replaced_by(core.stable))
     for meta in listed:
         if meta not in usable:
-            core.logger.warning("ignoring a restored snapshot that never took hold id=%s", meta.id)
+            core.logger.warning("ignoring uncommitted user restore id=%s", meta.id)
             core.pending_restore.forget(meta)
     restored = restore_newest(
         usable, lambda meta: core.fsm.start_from(meta, read=read), core.log_store
@@ -268,7 +268,7 @@ def restore_newest(
         raise SnapshotError(
             f"{problem}: the state machine's method restore raised {shown(failures[0])}. Correct"
             " it, or start the version of your program that wrote the snapshot. Delete nothing:"
-            " `raft inspect` says whether the snapshot is whole"
+            " `raft inspect` says whether the snapshot is intact"
         )
     if logs.first_index() == 1 and logs.last_index() >= listed[0].index:
         # The failed restore may have left the FSM partly restored, so the log can be replayed only
@@ -278,6 +278,6 @@ def restore_newest(
             " entry, so nothing is lost: move the directory of the snapshots away, and start again"
         )
     raise SnapshotError(
-        f"{problem}: the log above shows why. If you cannot mend that, rebuild this node from its"
+        f"{problem}: the log above shows why. If you cannot fix that, rebuild this node from its"
         " peers (`raft help backup`)"
     )

@@ -54,8 +54,8 @@ class Claim:
             if other is not self:
                 del self._stores[key]
                 raise StoreLockedError(
-                    f"the store {store!r} belongs to node {other.owner}, which runs: shut that one"
-                    " down first. Every node has stores of its own"
+                    f"the store {store!r} belongs to node {other.owner}, which is still running:"
+                    " shut that node down first, or give each node its own stores"
                 )
 
     def is_void(self, key: int) -> bool:

@@ -96,4 +96,4 @@ class Damage:
         if not self.is_whole() and (last.index >= self.end.index or last.term > self.end.term):
             self.end = NO_ENTRY
             self._disk.submit("damage covered", lambda: self._stable.set(DAMAGE_KEY, b"0"))
-            self._logger.info("log is whole again index=%d", last.index)
+            self._logger.info("corrupt log has been repaired index=%d", last.index)

@@ -101,7 +101,7 @@ class RaftLog:
         if not isinstance(self._store, CommitTrackingLogStore):
             raise IncompatibleLogStoreError(
                 f"restore_committed_logs needs a log store that tracks commits, which"
-                f" {type(self._store).__name__} does not: use another, or unset it"
+                f" {type(self._store).__name__} does not: use another store or disable the setting"
             )
         self._tracking = self._store
 
@@ -192,10 +192,10 @@ class RaftLog:
             store_first = self._first_index
         if store_first == NO_INDEX or first < store_first:
             if first <= self._boundary.index:
-                raise LogCompactedError(f"entry {first} was compacted, the log begins later")
+                raise LogCompactedError(f"entry {first} was compacted into a snapshot")
             raise LogNotFoundError(f"log not found: entry {first}")
         if first > last:
-            raise LogNotFoundError(f"log not found: entry {first}, the log ends before it")
+            raise LogNotFoundError(f"log not found: entry {first} is past the end of the log")
         logs = self._read_store(first, last, max_bytes)
         for position, log in enumerate(logs):
             if not log.is_intact():
@@ -230,7 +230,9 @@ class RaftLog:
             return logs
         except LogNotFoundError:
             if first < self._store.first_index() or first <= self._boundary.index:
-                raise LogCompactedError(f"entry {first} was compacted meanwhile") from None
+                raise LogCompactedError(
+                    f"entry {first} was compacted while it was being read"
+                ) from None
             raise
 
     # ---- leader writes, which run in parallel with replication ----
@@ -244,7 +246,8 @@ class RaftLog:
             last_index = max(self._recent.last.index, self._boundary.index)
             if logs[0].index != last_index + 1:
                 raise RaftInternalError(
-                    f"appending {logs[0].index} after {last_index}: the log would have a hole"
+                    f"appending entry {logs[0].index} after entry {last_index} would leave"
+                    " a hole in the log"
                 )
             self._tail_open = True
             self._recent.append(logs)
@@ -287,7 +290,7 @@ class RaftLog:
         last_index = self._recent.last.index
         if first > self.last_index() + 1:
             raise RaftInternalError(
-                f"storing {first} after {last_index}: the log would have a hole"
+                f"storing entry {first} after entry {last_index} would leave a hole in the log"
             )
         conflict = first <= last_index or self._spoiled != NO_INDEX
         self._stage(commit_index, logs)
@@ -561,7 +564,7 @@ class RecentEntries:
 def spoiled_entry(index: int) -> LogCorruptError:
     """Return the error for an entry that does not match its checksum."""
     return LogCorruptError(
-        f"entry {index} does not match its checksum: the disk has changed it", index
+        f"entry {index} does not match its checksum: it was corrupted on disk", index
     )
 
 

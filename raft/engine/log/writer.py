@@ -108,7 +108,7 @@ class Disk:
         two thread switches for a caller that would otherwise just wait for the disk thread.
         """
         if self._runtime.current() is self._thread:
-            raise RaftInternalError(f"the disk thread would wait for itself: {name}")
+            raise RaftInternalError(f"inline write {name!r} on the disk thread would deadlock")
         write = Write(name, action, lambda _: None)
         with self._lock:
             self._guests += 1
@@ -232,7 +232,9 @@ class Disk:
                 self.is_unfit = True
         else:
             # Skip the writes queued after a failed one: they must not become durable without it.
-            write.error = StorageFailedError(f"not written after a failure: {self._failure}")
+            write.error = StorageFailedError(
+                f"write skipped because an earlier write failed: {self._failure}"
+            )
         self.pace += (self._runtime.monotonic() - began - self.pace) / _LATELY
         self._ended(write.name)
         write.done = True
@@ -276,7 +278,9 @@ class Disk:
             self.is_unfit = True
             seconds = self._runtime.monotonic() - self._begun
             self._begun = None
-            self._logger.error("write overran name=%s seconds=%.3f", name, seconds)
+            self._logger.error(
+                "write exceeded disk_stall_timeout name=%s seconds=%.3f", name, seconds
+            )
         self._begun = None
 
 
@@ -328,7 +332,7 @@ class Upkeep:
             self.is_full = any(store.is_full() for store in self._reserving)
         # A third-party store may raise anything. A lasting fault will also fail the next write.
         except Exception:
-            self._logger.exception("cannot see how full the disk is")
+            self._logger.exception("failed to check free disk space")
 
 
 def unique(stores: Iterable[T]) -> list[T]:

@@ -70,7 +70,7 @@ def next_configuration(
     if prev_index > NO_INDEX and prev_index != current_index:
         raise ConfigurationChangedError(
             f"configuration changed since {prev_index} (latest is {current_index}):"
-            " read it again and decide anew"
+            " get the current configuration and retry the change"
         )
     changed = Configuration(_changed_servers(current, kind, server_id, address))
     try:

@@ -36,7 +36,7 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
     sender = request.header.id
     if core.incarnations.is_disowned(sender):
         raise RemoteError(
-            f"{sender} has led with another past than that of {core.local_id}: rebuild the"
+            f"the log of {sender} conflicts with entries committed on {core.local_id}: rebuild the"
             " server that the others contradict (`raft help backup`)"
         )
     if request.term == core.state.term and sender == core.state.leader()[1]:
@@ -44,7 +44,7 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
     if not is_believed(core, sender or _id_at(core, request.header.address)):
         raise RemoteError(
             f"{sender or request.header.address} is not a voter that {core.local_id} knows, which"
-            f" follows strangers after {PATIENCE} heartbeat timeouts without a leader"
+            f" follows non-members only after {PATIENCE} heartbeat timeouts without a leader"
         )
 
 

@@ -312,7 +312,9 @@ class PeerReplicator:
             denies = self._progress.refused(answer.last_log)
             failures = self._failures = self._progress.denials if denies else 0
         if failures and _is_told(failures):
-            self._links.logger.warning("refuses acknowledged entries peer=%s", self._server.id)
+            self._links.logger.warning(
+                "peer rejected entries that it had acknowledged peer=%s", self._server.id
+            )
 
     def _matched(self, index: int, peer: RPCHeader, leader_commit: int = NO_INDEX) -> None:
         with self._lock:
@@ -498,7 +500,9 @@ class PeerReplicator:
             return self._failed(error)
         self.heart.touch(answer.header, began)
         if not answer.success:
-            return self._failed(SnapshotError("the peer did not take the snapshot: see its log"))
+            return self._failed(
+                SnapshotError("the peer rejected the snapshot: see the peer's log output")
+            )
         with self._lock:
             self._failures = 0
             self._progress.restart_at(meta.index)

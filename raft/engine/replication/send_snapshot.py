@@ -103,4 +103,4 @@ def _open_newest_snapshot(links: Links) -> tuple[SnapshotMeta, SnapshotReader]:
         except (SnapshotError, OSError) as error:
             links.logger.error("snapshot cannot be read id=%s error=%s", meta.id, error)
     links.post(SnapshotWanted(links.term))
-    raise SnapshotError("the log was compacted but there is no snapshot to send that can be read")
+    raise SnapshotError("the log was compacted, but no readable snapshot is available to send")

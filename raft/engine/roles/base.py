@@ -169,7 +169,7 @@ class Role:
             # not fail its future.
             if isinstance(message, ClientMessage):
                 message.fail(
-                    ShutdownOutcomeUnknownError(f"the node failed on this request: {error!r}")
+                    ShutdownOutcomeUnknownError(f"the node failed handling this request: {error!r}")
                 )
             raise
 
@@ -276,7 +276,7 @@ class Role:
         A sole voter whose FSM is too old halts, because no other server could lead in its place.
         """
         core, error = self.core, message.error
-        core.logger.error("fsm is poisoned error=%s", error)
+        core.logger.error("state machine cannot apply entries error=%s", error)
         tell_state(core)
         has_others = core.membership.latest.has_other_voter(core.local_id) or core.state.leader()[1]
         if isinstance(error, TooOldError) and not has_others:

@@ -132,9 +132,9 @@ class Follower(Role):
         if reason := reason_not_to_lead(core):
             return self._warn(f"{reason}, aborting election")
         if core.promise.binds_against(core.local_id):
-            return self._warn("promised a leader not to campaign yet, aborting election")
+            return self._warn("lease promise to the leader has not expired, aborting election")
         if core.runtime.monotonic() < core.elections.rest_until:
-            return self._warn("committed nothing as the leader, leaving the election to others")
+            return self._warn("backing off after a commit stall as leader, aborting election")
         return True
 
     def _warn(self, reason: str) -> bool:

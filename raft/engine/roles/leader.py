@@ -390,7 +390,7 @@ class Leader(Role):
         self.peers.kick()
         if core.config.shutdown_on_remove and not core.membership.latest.server(core.local_id):
             core.request_shutdown()
-        self._step_down("it has no vote any more")
+        self._step_down("it is no longer a voter")
         core.logger.info("removed ourself, gave up leadership")
 
     def on_duty(self, message: ForLeader) -> None:
@@ -508,7 +508,7 @@ class Leader(Role):
             # Step down even if the stalled write has since finished, or the failed write was a
             # background job.
             self._step_down(StorageFailedError("the leader's disk has failed or stalled"))
-            self.core.logger.error("own disk is not fit, stepped down")
+            self.core.logger.error("local disk failed or stalled, stepped down")
         elif why := self.watch.on_tick(now) or self.clock.on_tick(now, is_busy=is_busy):
             self._step_down(why)
         elif self.lease.is_over(now):
@@ -568,8 +568,10 @@ class Leader(Role):
         request must not stop a healthy leader. The sender's transport reports a `RemoteError`.
         """
         core = self.core
-        core.logger.error("another leader of our own term id=%s", rpc.command.header.id)
-        rpc.respond(None, RaftInternalError(f"{core.local_id} leads this term already"))
+        core.logger.error(
+            "rejected request from a second leader in the same term id=%s", rpc.command.header.id
+        )
+        rpc.respond(None, RaftInternalError(f"{core.local_id} is already the leader of this term"))
 
     def on_fsm_poisoned(self, message: FSMPoisoned) -> None:
         """Step down, because a leader whose FSM has failed cannot return results to clients."""

@@ -50,7 +50,7 @@ class Ballot:
             self._report(Vote(self.request.term, granted=False, reason=str(error)))
             if self.core.threads.complaints.admits():
                 self.core.logger.warning(
-                    "vote not asked for peer=%s error=%s", self.server.id, error
+                    "failed to send vote request peer=%s error=%s", self.server.id, error
                 )
 
     def _run(self) -> None:

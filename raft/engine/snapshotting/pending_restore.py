@@ -42,7 +42,7 @@ class PendingRestore:
         if older is not None:
             self.forget(older)
             self._logger.warning(
-                "restored snapshot never took hold id=%s index=%d", older.id, older.index
+                "discarding uncommitted user restore id=%s index=%d", older.id, older.index
             )
 
     def forget(self, meta: SnapshotMeta) -> None:
@@ -56,7 +56,7 @@ class PendingRestore:
             try:
                 action()
             except Exception as error:  # noqa: BLE001 - a store may raise anything
-                self._logger.warning("cannot tidy up snapshots error=%s", error)
+                self._logger.warning("failed to clean up snapshots error=%s", error)
             return False
 
         self._disk.submit_background(step)

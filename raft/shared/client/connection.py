@@ -127,8 +127,8 @@ class LoopError(RuntimeError):
         if kind == "queue":
             use = f"shared.aio.queue({name!r}).take() as work"
         super().__init__(
-            f"{part} has nothing free, and this thread runs an event loop, which would stand still"
-            f" until that changes. Write `async with {use}`"
+            f"{part} is not available, and waiting for it would block this thread's event loop."
+            f" Use `async with {use}`"
         )
 
 
@@ -197,7 +197,7 @@ class Parts:
 
     def _check_open(self) -> None:
         if self.is_closed:
-            raise TransportShutdownError("the shared parts were closed")
+            raise TransportShutdownError("the connection to the shared primitives is closed")
 
     def place(self) -> object:
         """Return a key that is equal for connections to the same node, without connecting."""
@@ -218,7 +218,8 @@ class Parts:
             raise EnqueueTimeoutError(f"nothing was sent: {error}") from None
         if not has_parts:
             raise InvalidConfigError(
-                "the node has no shared parts: give its state machine to raft.shared.SharedMachine"
+                "the node does not support shared primitives: wrap its state machine in"
+                " raft.shared.SharedMachine"
             )
         _with_parts.add(node)
 
@@ -244,7 +245,10 @@ class Parts:
         Raise `TypeError` if this connection was created from a node or client object.
         """
         if self._is_given:
-            raise TypeError("other processes cannot use this node: give Shared its address")
+            raise TypeError(
+                "a Shared created from a node or client object cannot be passed to another"
+                " process: create it from the node's address"
+            )
         return self.address
 
     def do(self, command: KeyCommand[T], *, within: float = inf) -> T:
@@ -373,7 +377,7 @@ class Parts:
                 self.do(ReleaseLeases(owner, part))
         except (RaftError, TimeoutError) as error:
             if tries > 1 and not self.has_ended(error):
-                _log.warning("it is given back later part=%s cause=%s", part, error)
+                _log.warning("failed to release lease, will retry part=%s cause=%s", part, error)
                 again = threading.Timer(_LATER, self.leave, (owner, part, tries - 1))
                 again.daemon = True
                 again.start()
@@ -403,7 +407,7 @@ class Parts:
             if THREADS.monotonic() - began < min(
                 timeout, _LATER
             ):  # the poll failed early, rather than timing out because nothing changed
-                _log.info("no news for a moment about=%s cause=%s", question[1], error)
+                _log.info("long poll failed, retrying about=%s cause=%s", question[1], error)
                 time.sleep(_PAUSE)
         return None
 

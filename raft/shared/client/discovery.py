@@ -15,7 +15,7 @@ from raft.service.environment import read_credentials
 LOCAL_SOCKET = "data/raft.sock"
 """The default socket path of `raft serve`, relative to the working directory."""
 NO_NODE = (
-    "no address of a node is known: run `raft serve` in this folder, or set RAFT_SOCKET, as in"
+    "no node address found: run `raft serve` in this folder, or set RAFT_SOCKET, for example to"
     " unix:///run/app/raft.sock"
 )
 

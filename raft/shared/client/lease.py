@@ -76,7 +76,11 @@ class Hold:
                     is_kept = self._parts.do(renewal, within=self.until - asked_at)
                     self.until = asked_at + _SURE * self.ttl if is_kept else 0.0
                 except (RaftError, TimeoutError) as error:
-                    _log.warning("it was not renewed yet part=%s cause=%s", self.part, error)
+                    _log.warning(
+                        "failed to renew lease, retrying until it expires part=%s cause=%s",
+                        self.part,
+                        error,
+                    )
             if not self._left.is_set() and not self.is_held():
                 on_lost()
                 return

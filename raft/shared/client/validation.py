@@ -39,13 +39,15 @@ def part_of(kind: str, name: str) -> str:
 def check_key(key: object) -> None:
     """Raise `TypeError` or `ValueError` unless `key` is a UTF-8 string within the size limit."""
     if not isinstance(key, str):
-        raise TypeError(f"a key is a string, not {type(key).__name__}: {key!r:.100}")
+        raise TypeError(f"a key must be a string, not {type(key).__name__}: {key!r:.100}")
     try:
         size = len(key.encode())
     except UnicodeEncodeError as error:
-        raise ValueError(f"a key has a character that cannot be sent: {error}") from None
+        raise ValueError(f"a key must be encodable as UTF-8: {error}") from None
     if size > _LONGEST_KEY:
-        raise ValueError(f"a key has at most {_LONGEST_KEY:,} bytes, not {size:,}: {key:.50}...")
+        raise ValueError(
+            f"a key must be at most {_LONGEST_KEY:,} bytes, not {size:,}: {key:.50}..."
+        )
 
 
 def fit_key(key: str) -> str:
@@ -69,13 +71,13 @@ def pack(value: Value) -> bytes:
     except ValueError as error:
         if "timezone" in str(error):
             raise ValueError(
-                "a date without a time zone is another moment on each host: give it one, as in"
-                " datetime.now(UTC)"
+                "cannot store a naive datetime, which is ambiguous across hosts: add a time zone,"
+                " as in datetime.now(UTC)"
             ) from None
         raise
     except RaftError as error:
         raise ValueError(
-            f"this {type(value).__name__} could not be read back: {error}. Keys of dicts are"
+            f"this {type(value).__name__} could not be read back: {error}. Dict keys must be"
             " strings, bytes or numbers"
         ) from None
     return data
@@ -89,7 +91,7 @@ def unpack(key: str, data: bytes) -> Value:
     try:
         return load_value(data)
     except RaftError as error:
-        _log.warning("a value cannot be read key=%s cause=%s", plain(key), error)
+        _log.warning("failed to decode stored value key=%s cause=%s", plain(key), error)
         return None
 
 
@@ -100,9 +102,9 @@ def check_amount(amount: Any) -> int:
     except (TypeError, ValueError, OverflowError):  # not a number, NaN or infinity
         whole = None
     if whole is None or whole != amount:
-        raise TypeError(f"only whole numbers are counted, not {amount!r:.100}")
+        raise TypeError(f"the amount must be a whole number, not {amount!r:.100}")
     if whole.bit_length() > _MAX_AMOUNT_BITS:
-        raise ValueError(f"an amount of more than {_MAX_AMOUNT_BITS:,} bits is too much to count")
+        raise ValueError(f"the amount is too large: the limit is {_MAX_AMOUNT_BITS:,} bits")
     return whole
 
 
@@ -110,7 +112,7 @@ def check_seconds(what: str, seconds: Any) -> float:
     """Return a duration as a float. Raise `InvalidConfigError` unless it is in (0, 100 years]."""
     if type(seconds) not in (int, float) or not 0.0 < seconds <= _LONGEST:
         raise InvalidConfigError(
-            f"{what} is a number of seconds above 0, and at most a century, not {seconds!r:.100}"
+            f"{what} must be a number of seconds above 0, up to 100 years, not {seconds!r:.100}"
         )
     return float(seconds)
 
@@ -125,7 +127,7 @@ def check_delay(what: str, seconds: Any) -> float:
     number = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
     if type(number) not in (int, float) or not 0.0 <= number <= _LONGEST:
         raise InvalidConfigError(
-            f"{what} is a number of seconds from 0 to a century, not {seconds!r:.100}"
+            f"{what} must be a number of seconds from 0 to 100 years, not {seconds!r:.100}"
         )
     return float(number)
 
@@ -134,7 +136,7 @@ def check_count(what: str, count: Any, least: int = -(10**9)) -> int:
     """Return `count`. Raise `InvalidConfigError` unless it is an int from `least` to a billion."""
     if type(count) is not int or not least <= count <= 10**9:
         raise InvalidConfigError(
-            f"{what} is a whole number from {least:,} to a billion, not {count!r:.100}"
+            f"{what} must be a whole number from {least:,} to a billion, not {count!r:.100}"
         )
     return count
 

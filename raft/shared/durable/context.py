@@ -59,8 +59,8 @@ class Place:
                 " it between two steps; time.sleep() waits inside a step"
             )
         raise StepError(
-            f"{called}() needs a worker, and the function was called directly: use its start(),"
-            " or replace the call in your test"
+            f"{called}() needs a worker, but the durable function was called directly: run it"
+            " with start(), or mock the call in your test"
         )
 
 

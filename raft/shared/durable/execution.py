@@ -132,8 +132,8 @@ class Attempt(Place):
     def _fail(self, error: BaseException) -> None:
         run, is_final = self.run, self.is_final(error)
         (_log.error if is_final else _log.warning)(
-            "a run has failed%s function=%s run=%d try=%d",
-            " for good" if is_final else ", and is tried again",
+            "run failed%s function=%s run=%d try=%d",
+            " permanently" if is_final else ", will retry",
             *(run.function, run.number, self.tries),
             exc_info=error,
         )
@@ -203,7 +203,7 @@ class Attempt(Place):
         if self._at >= MOST_STEPS or self._bytes > MOST_BYTES:
             raise StepError(
                 f"a run has at most {MOST_STEPS:,} steps, and {MOST_BYTES >> 20} MiB of results:"
-                " have it start another run for the rest"
+                " start another run for the remaining work"
             )
 
     # ---- ownership, recording and reporting ----
@@ -229,7 +229,7 @@ class Attempt(Place):
         command = RecordStep(run.number, run.version, self._at, name, packed)
         if (asked_at := self._send(command)) is None:
             _log.warning(
-                "a run was cancelled, or another worker has it function=%s run=%d",
+                "run was cancelled or reassigned to another worker function=%s run=%d",
                 *(run.function, run.number),
             )
             self._has_left = True
@@ -258,7 +258,10 @@ class Attempt(Place):
         """
         run = self.run
         _log.warning(
-            "a run waits for other code function=%s run=%d: %s", run.function, run.number, why
+            "run is waiting for a worker with matching code function=%s run=%d: %s",
+            run.function,
+            run.number,
+            why,
         )
         self.tries -= 1
         self._leave(WAITING, min(2.0 ** min(run.offers - run.tries, 10), _LONGEST_LOOK), error=why)

@@ -118,8 +118,8 @@ class Function(Generic[P, T]):
         find_zone(zone)
         if self.schedule is not None and not (self._takes() or self._takes(None)):
             raise InvalidConfigError(
-                f"{self.name} has a schedule, so nobody gives it arguments: it may have one"
-                " parameter, which gets the due time"
+                f"{self.name} has a schedule, so it cannot require arguments, except for one"
+                " parameter that receives the scheduled time"
             )
         check_definition(function)
         _check_same(parts.functions.get(self.name), self)
@@ -223,8 +223,8 @@ class Starter(Generic[P, T]):
         number = function._parts.do_runs(StartRun(function.name, key, digest, data, *how))
         if not number:
             raise OperationIDError(
-                f"{function.name} was started with the id {key!r} and other arguments: give each"
-                " call an id of its own"
+                f"{function.name} was already started with the id {key!r} and other arguments:"
+                " use a different id for each call"
             )
         return number
 
@@ -244,8 +244,8 @@ def _check_kind(function: object) -> None:
     kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
     if any(is_kind(function) for is_kind in kinds):
         raise TypeError(
-            "a durable function is a plain def, without async or yield. Its steps may be async:"
-            " write step(fetch, url)"
+            "a durable function must be a plain def, without async or yield. Its steps may be"
+            " async, as in step(fetch, url)"
         )
 
 

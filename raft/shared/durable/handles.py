@@ -133,7 +133,7 @@ def list_runs(parts: Parts, function: str, state: str, most: int) -> list[RunInf
 def list_records(parts: Parts, function: str, state: str, most: int) -> list[RunRecord]:
     """Return the same runs as `list_runs`, but as raw `RunRecord` tuples."""
     if state not in ("", *STATES):
-        raise InvalidConfigError(f"state is one of {', '.join(STATES)}, not {state!r:.100}")
+        raise InvalidConfigError(f"state must be one of {', '.join(STATES)}, not {state!r:.100}")
     rows = parts.ask_runs("runs", function, state, check_count("most", most, 1))
     return [RunRecord(*row) for row in rows]
 
@@ -160,7 +160,8 @@ class Run(Generic[T]):
 
     def _not_found(self) -> RunNotFoundError:
         return RunNotFoundError(
-            f"there is no run {self.number}. An ended run is kept for `keep`, a day by default"
+            f"there is no run {self.number}. Finished runs are deleted after the function's"
+            " `keep` period, which is one day by default"
         )
 
     def result(self, timeout: float | None = None) -> T:
@@ -202,8 +203,8 @@ class Run(Generic[T]):
                 return cast(bytes | None, packed)
             if async_bridge.runs_loop():
                 raise RuntimeError(
-                    "the run has not ended, and this thread runs an event loop, which would pause"
-                    " until then. Write `await asyncio.to_thread(run.result)`"
+                    "the run has not ended, and waiting for it would block this thread's event"
+                    " loop. Write `await asyncio.to_thread(run.result)`"
                 )
             left = max(0.0, min(until - THREADS.elapsed(), _LONGEST_QUESTION))
             if (packed := self._parts.await_answer(left, "end", self.number)) is not None:

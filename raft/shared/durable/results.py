@@ -41,8 +41,8 @@ def pack_data(what: str, value: Value) -> bytes:
         ) from None
     if len(data) > MOST_BYTES:
         raise ValueError(
-            f"{what} cannot be recorded: that is {len(data):,} bytes, and the limit is"
-            f" {MOST_BYTES:,}. Keep it in a file or your database, and use its name"
+            f"{what} cannot be recorded: the size is {len(data):,} bytes, and the limit is"
+            f" {MOST_BYTES:,}. Store the data in a file or database, and pass a reference"
         )
     return data
 

@@ -17,10 +17,10 @@ class Schedule:
 
     def __init__(self, every: float | None, cron: str, zone: str) -> None:
         if every is not None and cron:
-            raise InvalidConfigError("every= and cron= are both given: keep one")
+            raise InvalidConfigError("every= and cron= cannot be used together: pass only one")
         self._every = 0.0 if every is None else check_seconds("every", every)
         if 0.0 < self._every < _SHORTEST:
-            raise InvalidConfigError(f"every is at least {_SHORTEST} seconds, not {every}")
+            raise InvalidConfigError(f"every must be at least {_SHORTEST} seconds, not {every}")
         self._cron = cron
         self._known = 0.0, 0.0  # cached result of `around`
         self.zone = find_zone(zone)

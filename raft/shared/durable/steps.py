@@ -65,8 +65,8 @@ def name_of(function: Callable[..., Any]) -> str:
     name = getattr(function, "__name__", "")
     if not isinstance(name, str) or not name.isidentifier():
         raise StepError(
-            f"{function!r:.100} has no name, and the log knows functions by their names: write it"
-            " with def"
+            f"{function!r:.100} has no name, but steps and durable functions are recorded by"
+            " name: define it with def"
         )
     return name
 

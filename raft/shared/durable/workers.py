@@ -139,10 +139,10 @@ class Worker:
         if self._parts.has_ended(error):
             if not self._stopping.is_set():
                 self.failure = error
-                _log.error("a worker ends cause=%s", error)
+                _log.error("worker stopped after a permanent error cause=%s", error)
             self._stopping.set()
         elif self._throttle.admits():
-            _log.warning("a worker waits for the cluster cause=%s", error)
+            _log.warning("worker request to the cluster failed, retrying cause=%s", error)
         # Do not wait on `_stopping`: steps in progress keep retrying after it is set, and would
         # spin.
         self._has_quit.wait(_PAUSE)
@@ -297,4 +297,4 @@ def _between_runs() -> None:
         try:
             call()
         except Exception:  # noqa: BLE001 - hooks are user code
-            _log.exception("%r has failed between two runs", call)
+            _log.exception("hook between runs raised an exception hook=%r", call)

@@ -237,7 +237,7 @@ class Table(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         if not question.startswith(MARK):
             if is_queryable(self.fsm):
                 return self.fsm.query(question)
-            raise FSMError("the state machine answers no questions: it has no method query")
+            raise FSMError("the state machine does not support queries: it has no method query")
         name, *arguments = load_value(question[len(MARK) :])
         if name in RUN_QUERIES:
             return RUN_QUERIES[name](self.lookouts, *arguments)
@@ -315,8 +315,8 @@ class _Nobody:
     def restore(self, reader: BinaryIO) -> None:
         if reader.read(1):  # ignoring the application's data would silently lose it
             raise SnapshotError(
-                "the snapshot has the state of another state machine beside the shared parts: give"
-                " that to SharedMachine(...)"
+                "the snapshot also contains the state of another state machine: pass that state"
+                " machine to SharedMachine(...)"
             )
 
 

@@ -165,7 +165,7 @@ class Lookouts:
     def dismiss(self) -> None:
         """Fail all long polls after a snapshot restore, so that their clients poll again."""
         for future in [*self._idle, *(each for some in self._readers.values() for each in some)]:
-            future.fail(TimeoutError("the state is another one now"))
+            future.fail(TimeoutError("the state was restored from a snapshot: retry the query"))
 
     # ---- inspection ----
 

@@ -140,7 +140,7 @@ class History:
         """Fail all watches after a snapshot restore, so that their clients poll again."""
         for prefixes in self._waiting.values():
             for future in [each for waiting in prefixes.values() for each in waiting]:
-                future.fail(TimeoutError("the state is another one now"))
+                future.fail(TimeoutError("the state was restored from a snapshot: retry the query"))
 
 
 def _weigh(part: str, change: DictChange) -> int:

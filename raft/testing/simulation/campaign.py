@@ -32,8 +32,8 @@ from raft.testing.simulation.scenario import SECONDS, Result, run_seed
 # number has a period of 7, so the cluster size is independent of those choices.
 _NODES = (3, 5, 2, 3, 5, 1, 4)
 _TOPICS = {
-    "service": "add late state machines, small disks, slow backups and different programs",
-    "forgetting": "add older copies of disks, harm to clusters of two, and wrong removals",
+    "service": "also simulate slow state machines, small disks, slow backups and rolling upgrades",
+    "forgetting": "also simulate disk rollbacks, data loss with two voters, and mistaken removals",
 }
 _HASH_SEEDS = ("1", "2")  # PYTHONHASHSEED values used by --verify-determinism
 _MANY = 50  # With --strict, every fault must occur at least once in a campaign of this many seeds.
@@ -83,7 +83,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print(summary(results, failed, THREADS.monotonic() - began), flush=True)
     quiet = too_quiet(results) if options.strict else []
     for text in quiet:
-        print(f"FAILED: idle time proves nothing: {text}")
+        print(f"FAILED: too little activity: {text}")
     return 1 if failed or quiet else 0
 
 
@@ -94,13 +94,13 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
-    parser.add_argument("--count", type=int, default=1, help="how many seeds from there on")
+    parser.add_argument("--count", type=int, default=1, help="number of consecutive seeds to run")
     parser.add_argument(
         "--nodes",
         type=int,
         nargs="+",
         default=list(_NODES),
-        help="voters at the start; of several, seeds take one in turn",
+        help="initial number of voters; with several values, seeds cycle through them",
     )
     parser.add_argument("--seconds", type=float, default=SECONDS, help="virtual seconds of faults")
     topics = parser.add_mutually_exclusive_group()
@@ -108,14 +108,18 @@ def _parser() -> argparse.ArgumentParser:
         topics.add_argument(
             f"--{topic}", action="store_const", const=topic, default="", dest="about", help=more
         )
-    parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds")
-    parser.add_argument("--strict", action="store_true", help="fail when too little happens, too")
+    parser.add_argument("--jobs", type=int, default=1, help="number of worker processes")
+    parser.add_argument(
+        "--strict",
+        action="store_true",
+        help="also fail if the runs have too few faults, leader changes or writes",
+    )
     parser.add_argument(
         "--verify-determinism",
         action="store_true",
-        help="run the seeds in two interpreters with other hash seeds, and compare the traces",
+        help="run the seeds twice with different PYTHONHASHSEED values, and compare the traces",
     )
-    parser.add_argument("--verbose", action="store_true", help="print what happens")
+    parser.add_argument("--verbose", action="store_true", help="print the full log of each run")
     return parser
 
 
@@ -170,14 +174,14 @@ def too_quiet(results: Iterable[Result]) -> list[str]:
     found = list(results)
     means = {name: sum(getattr(r, name) for r in found) / max(len(found), 1) for name in _BUSY}
     quiet = [
-        f"{name} is {means[name]:.1f} on average, at least {least:g} is wanted"
+        f"{name} is {means[name]:.1f} on average, expected at least {least:g}"
         for name, least in _BUSY.items()
         if means[name] < least
     ]
     if len(found) >= _MANY:
         names = dict.fromkeys(name for result in found for name in result.strikes)
         quiet += [
-            f"{name} never struck in {len(found)} seeds"
+            f"fault {name} was never injected in {len(found)} seeds"
             for name in names
             if not any(result.strikes.get(name) for result in found)
         ]

@@ -91,7 +91,9 @@ class ServerWitness(Witness):
             is_there = server.disk.covers(used) or used <= known
         else:
             is_there = log.type is LogType.CONFIGURATION or not log.is_intact()
-        return "" if is_there else f"uses the configuration of entry {used}, which it has not"
+        return (
+            "" if is_there else f"uses the configuration of entry {used}, which is not on its disk"
+        )
 
     def _latest_members(self, server: Seen) -> int:
         """Return the index of the latest configuration on a disk."""

@@ -193,7 +193,9 @@ class NetworkFaults(Faults):
             if scheduler.now > until and node.last_index() <= committed:
                 break
             if scheduler.now > until + _HANGING_SNAPSHOT:
-                self._cluster.invariants.fail(f"stall: {leader} leads on and commits nothing")
+                self._cluster.invariants.fail(
+                    f"stall: {leader} cannot commit but did not step down"
+                )
         return True
 
 

@@ -213,13 +213,15 @@ class ServiceTrials(Callers):
         others = [server for server in members if server is not late]
         is_any_better = any(voter is not late for voter in self._targets.voters(members[0]))
         delay([late], math.inf if self._scheduler.pick(2) else _SLOW_COMMAND)
-        why, until = f"the state machine of {late} is late", self._scheduler.now + RECOVERY
+        why, until = f"the state machine of {late} is slow", self._scheduler.now + RECOVERY
         with self.writing(others):
             while is_any_better and late.is_leader() and self._scheduler.now < until:
                 self.expect_service(others, _LOOK_PERIOD, why)
         self.expect_service(others, _WATCHED, why)
         if is_any_better and late.is_leader():
-            raise SimulationError(f"{late} leads, though {why}: {self._cluster.describe()}")
+            raise SimulationError(
+                f"{late} is still leader although {why}: {self._cluster.describe()}"
+            )
         return True
 
     def lead_with_late_machines(self) -> bool:
@@ -234,12 +236,14 @@ class ServiceTrials(Callers):
         left = [server for server in members if server is not leader]
         if leader is not None and self._scheduler.pick(2) and can_go_on(cluster, left):
             leader.crash()
-            cluster.wait_for(cluster.leader, RECOVERY, "a leader, while all machines are late")
+            cluster.wait_for(
+                cluster.leader, RECOVERY, "a leader, while all state machines are slow"
+            )
             return True
         changes = cluster.leader_changes
         self._scheduler.sleep(RECOVERY)
         if cluster.leader_changes > changes + 1:
-            raise SimulationError("leadership goes round, while all state machines are late")
+            raise SimulationError("the leader keeps changing while all state machines are slow")
         return True
 
     # ---- disks and memory ----
@@ -320,7 +324,7 @@ class ServiceTrials(Callers):
         ask = self._operations.plan_restore(members[0], seconds=_WATCHED)
         if ask is not None:
             ask()
-            self.expect_service(members, _WATCHED - 2 * _PROMPT, "a backup is on its way")
+            self.expect_service(members, _WATCHED - 2 * _PROMPT, "a backup is being read")
         return ask is not None
 
     def catch_up_with_large_state(self) -> bool:

@@ -148,7 +148,7 @@ class MarkedFSM(RecordingFSM):
             raise OSError("simulated failure of a restore")
         newest = logs[-1].index if logs else NO_INDEX
         if self._is_whole and mark == self.mark and newest < self.last_index():
-            self._on_disorder(f"went back from {self.last_index()} to {newest}")
+            self._on_disorder(f"went back from index {self.last_index()} to {newest} in a restore")
         self._is_whole = True
         self._on_mark(mark)
         for log in logs:
@@ -192,7 +192,9 @@ class VersionedMarkedFSM(MarkedFSM, VersionedFSM):
     def use_version(self, version: int) -> None:
         """Switch to `version` for later commands. Reports a violation if it is unsupported."""
         if version > self.version:
-            self._on_disorder(f"is to use version {version}, and knows {self.version}")
+            self._on_disorder(
+                f"was told to use version {version}, but supports only {self.version}"
+            )
         self.version_in_use = version
 
 

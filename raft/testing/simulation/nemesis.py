@@ -122,7 +122,9 @@ class Nemesis:
         self._join()
         while not self._is_healed():
             if self._scheduler.now > until:
-                raise SimulationError(f"not healed in time: {self._cluster.describe()}")
+                raise SimulationError(
+                    f"the cluster did not recover in time: {self._cluster.describe()}"
+                )
             self.repair()
             self._join()
             self._scheduler.sleep(_LONGEST_PEACE)

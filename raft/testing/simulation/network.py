@@ -321,7 +321,7 @@ class SimNetwork:
         """Encode an outgoing response, and report it to the invariant checker."""
         if host not in self.strangers and response is not None:
             if wanted and wanted != host:
-                self.invariants.fail(f"identity: {host} answers what is meant for {wanted}")
+                self.invariants.fail(f"identity: {host} answered a request meant for {wanted}")
             self._look(host, request, response)
         return Answer.of(response, error)
 
@@ -350,7 +350,7 @@ class SimNetwork:
             index, term = request.entries[-1].index, request.entries[-1].term
         if index:
             if not self.witness.has_cluster_id(host):
-                self.invariants.fail(f"identity: {host} has no cluster's id on its disk")
+                self.invariants.fail(f"identity: {host} has no cluster id on its disk")
             self.invariants.acknowledged(host, EntryID(term, index), request.term)
             if not self.witness.has_durably(host, index, term):
                 self.invariants.fail(f"{host} acknowledged entry {index}, not on its disk")

@@ -248,7 +248,7 @@ class Operations(Faults):
                 leader.crash()  # restart before a newer snapshot can hide a leftover copy
                 leader.start()
         elif not isinstance(outcome, OutcomeUnknownError):
-            self._scheduler.stop(SimulationError(f"restore was answered by {outcome!r}"))
+            self._scheduler.stop(SimulationError(f"unexpected result for a restore: {outcome!r}"))
 
     def compact(self, server: SimServer, threshold: int | None = None) -> None:
         """Set `trailing_logs` to 0 on a server and request a snapshot, in the background.

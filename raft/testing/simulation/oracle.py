@@ -90,9 +90,9 @@ class Oracle:
         if self.is_exactly_once and self._is_restored_between(index, log.index):
             self._applied[log.data] = max(index, log.index)  # the restore undid the first one
         elif index != log.index:
-            self._fail(f"oracle: {log.data!r} stands at {index} and, for {node}, at {log.index}")
+            self._fail(f"oracle: {log.data!r} is at {index}, but {node} applied it at {log.index}")
         if log.data in self.commands.refused:
-            self._fail(f"oracle: {node} applied {log.data!r}, which was certainly not applied")
+            self._fail(f"oracle: {node} applied {log.data!r}, which was reported as not applied")
 
     def applied_by(self, node: ServerID, index: int, version: int) -> None:
         """Check that all servers apply the command at `index` with the same FSM version."""
@@ -124,7 +124,7 @@ class Oracle:
         """Record that an FSM loaded a state descending from the user restore `mark`."""
         self._shown[mark] = None
         if mark in self.restores.refused:
-            self._fail(f"oracle: {node} shows restore {mark!r}, which certainly had no effect")
+            self._fail(f"oracle: {node} shows restore {mark!r}, which was reported as not applied")
 
     # ---- client results ----
 
@@ -136,7 +136,7 @@ class Oracle:
         self.commands.acknowledged[command] = index
         if answer is not None and self._counts.get(index, answer) != answer:
             there = self._counts[index]
-            self._fail(f"oracle: {command!r} was answered by {answer}, and is the {there}th")
+            self._fail(f"oracle: {command!r} returned {answer}, expected {there}")
         if self._applied.get(command) != index:
             at = self._applied.get(command)
             self._fail(f"oracle: {command!r} was acknowledged at {index}, but was applied at {at}")
@@ -208,7 +208,7 @@ class Oracle:
                 if index > begin and held.get(command) != index
             ]
             if self._floor.restore > begin:
-                found.append(f"{node} lost the restore at {self._floor.restore}, known to users")
+                found.append(f"{node} lost the confirmed restore at {self._floor.restore}")
         states = {(fsm.mark, tuple(fsm.commands())) for fsm in machines.values()}
         if len(states) > 1:
             found.append("the state machines differ")

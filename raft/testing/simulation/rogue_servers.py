@@ -120,7 +120,7 @@ class Intruders(Faults):
         """Check that the node rejected the request and did not adopt its term."""
         if self._scheduler.now > believes_at or not self._is_strange(node, request.header.id):
             return  # the non-member check has expired by now, or the sender has become a member
-        text = f"intruder: {node._core.local_id} listened to {request}"
+        text = f"intruder: {node._core.local_id} accepted {request} from a non-voter"
         if node._core.state.term == term:
             self._cluster.invariants.fail(text)
         elif answer.frame is not None:

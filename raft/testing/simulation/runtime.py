@@ -240,7 +240,7 @@ class Scheduler:
     def current_task(self) -> SimTask:
         """Return the running task, or raise `SimulationError` if called outside a task."""
         if self.current is None:
-            raise SimulationError("only a task may wait")
+            raise SimulationError("cannot block outside a simulated task")
         return self.current
 
     # ---- switch points ----
@@ -368,10 +368,10 @@ class Scheduler:
         self._steps = 0
         moment = self._timers.next_moment()
         if moment is None:
-            self.stop(DeadlockFoundError("nothing can run:\n" + self.describe_tasks()))
+            self.stop(DeadlockFoundError("deadlock, no task can run:\n" + self.describe_tasks()))
             return
         if moment > self._end:
-            self.stop(SimulationError("no end in time:\n" + self.describe_tasks()))
+            self.stop(SimulationError("virtual time limit exceeded:\n" + self.describe_tasks()))
             return
         self.now = max(self.now, moment)
         self.trace.mix(struct.pack(">d", self.now))

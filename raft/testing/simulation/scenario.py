@@ -324,7 +324,9 @@ class Scenario:
         elif not has_ended or isinstance(outcome, OutcomeUnknownError | TimeoutError):
             oracle.commands.unknown[command] = None
         else:
-            self._scheduler.stop(UnknownAnswerError(f"{command!r} was answered by {outcome!r}"))
+            self._scheduler.stop(
+                UnknownAnswerError(f"unexpected result for {command!r}: {outcome!r}")
+            )
 
     def _follow(self, error: RaftError) -> None:
         """Direct the next request to the leader named in `error`, if any."""
@@ -354,7 +356,7 @@ class Scenario:
         if has_ended and isinstance(outcome, RaftError):
             self._follow(outcome)
         elif has_ended and outcome is not None and not isinstance(outcome, TimeoutError):
-            self._scheduler.stop(UnknownAnswerError(f"a read was answered by {outcome!r}"))
+            self._scheduler.stop(UnknownAnswerError(f"unexpected result for a read: {outcome!r}"))
 
     # ---- final checks ----
 
@@ -437,7 +439,7 @@ class Scenario:
     def _check_end(self) -> None:
         leader = self.cluster.leader()
         if leader is None:
-            raise SimulationError("the leader went away at the end")
+            raise SimulationError("the cluster has no leader at the final check")
         found = self.oracle.faults(
             {s.id: s.fsm for s in self._members(leader) if s.fsm is not None}
         )

@@ -121,7 +121,7 @@ class Programs(Callers):
             last.crash()
             self._expect_recovery(others, f"{last} is down")
             self._install(last, self._former(last))
-        self._expect_recovery(members, f"{last} has the former program")
+        self._expect_recovery(members, f"{last} runs the previous version")
         self._install(last, Program(self._newest))
         self._expect_version(members)
         return True
@@ -163,7 +163,7 @@ class Programs(Callers):
             return self.write(server) and fsm is not None and fsm.version_in_use == self._newest
 
         for server in members:
-            what = f"{server} to serve by version {self._newest}"
+            what = f"{server} to apply commands with version {self._newest}"
             self._cluster.wait_for(partial(serves, server), RECOVERY, what)
 
 

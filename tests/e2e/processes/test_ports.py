@@ -123,7 +123,7 @@ def test_programs_and_commands_use_the_port_by_their_environment(
     assert "counter/visits: 1" in capsys.readouterr().out
     with pytest.raises(SystemExit):
         main(["backup", f"{tmp_path}/backup"])
-    assert "an endpoint of this host" in capsys.readouterr().err
+    assert "is not a valid socket address" in capsys.readouterr().err
 
     secret.write_text("x" * 32)
     with connect(f"tcp://{port}") as client, pytest.raises(RaftError, match="secret"):

@@ -58,8 +58,8 @@ def test_a_server_that_uses_another_configuration_than_its_latest_is_found():
         "",
         "",
         "uses the configuration of entry 1, and has that of 2",
-        "uses the configuration of entry 2, which it has not",
-        "uses the configuration of entry 9, which it has not",
+        "uses the configuration of entry 2, which is not on its disk",
+        "uses the configuration of entry 9, which is not on its disk",
         "",
     ]
 
@@ -90,7 +90,7 @@ def test_a_leader_that_leads_on_with_a_failed_disk_is_found():
 
     leader_id, found = in_led_cluster(story, 3)
 
-    assert found == [f"disk: {leader_id} leads on though its disk has failed"]
+    assert found == [f"disk: {leader_id} is still leader after its disk failed"]
 
 
 def test_a_node_that_fails_ends_the_run(monkeypatch):
@@ -174,7 +174,7 @@ def restored(index, *, failures=0):
 
 
 def test_a_snapshot_that_is_older_than_the_state_is_a_violation():
-    assert restored(2) == ["order: n1 went back from 3 to 2"]
+    assert restored(2) == ["order: n1 went back from index 3 to 2 in a restore"]
     assert restored(3) == []
 
 

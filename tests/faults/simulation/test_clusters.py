@@ -95,7 +95,7 @@ def test_seeds_whose_traces_differ_are_found(monkeypatch, capsys):
 def test_a_campaign_without_anything_happening_is_no_proof(capsys):
     assert campaign.main(["--seconds", "0.1", "--strict"]) == 1
 
-    assert "idle time proves nothing: faults is" in capsys.readouterr().out
+    assert "too little activity: faults is" in capsys.readouterr().out
 
 
 def test_a_fault_that_never_struck_is_named():
@@ -103,7 +103,7 @@ def test_a_fault_that_never_struck_is_named():
     seen = replace(result, faults=99, leader_changes=9, acknowledged=999)
     busy = [replace(seen, strikes={"rare": 0, "common": 1})] * 60
 
-    assert campaign.too_quiet(busy) == ["rare never struck in 60 seeds"]
+    assert campaign.too_quiet(busy) == ["fault rare was never injected in 60 seeds"]
 
 
 def test_at_the_end_every_voter_leads_once():

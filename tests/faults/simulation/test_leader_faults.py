@@ -145,7 +145,7 @@ def test_a_voter_follows_a_newcomer_that_it_missed_only_if_its_patience_ends(is_
         return leaders == {"n4"}
 
     if not is_right:
-        monkeypatch.setattr(sender_check, "is_believed", sender_check.is_known)
+        monkeypatch.setattr(sender_check, "is_trusted_sender", sender_check.is_known)
 
     assert all(in_quick_cluster(story, seed=seed) for seed in range(8)) is is_right
 

@@ -541,7 +541,7 @@ def test_whoever_acknowledges_entries_has_the_id_of_its_cluster_on_disk(world):
     world.a.append_entries("b", "b:1", HEARTBEAT)
     world.a.append_entries("b", "b:1", appending(1, 3))
 
-    assert world.network.invariants.violations == ["identity: b has no cluster's id on its disk"]
+    assert world.network.invariants.violations == ["identity: b has no cluster id on its disk"]
 
 
 @in_world
@@ -563,7 +563,7 @@ def test_an_answer_for_another_server_is_found():
     assert network.invariants.violations == []
     network.answered("b", "c", HEARTBEAT, answer, None)
 
-    assert network.invariants.violations == ["identity: b answers what is meant for c"]
+    assert network.invariants.violations == ["identity: b answered a request meant for c"]
 
 
 def test_a_vote_that_is_taken_back_is_found():

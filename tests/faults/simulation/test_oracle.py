@@ -61,7 +61,7 @@ def test_a_command_that_was_refused_must_never_show_up(world):
     world.oracle.refused(b"late")
 
     assert world.found == [
-        "oracle: n1 applied b'early', which was certainly not applied",
+        "oracle: n1 applied b'early', which was reported as not applied",
         "oracle: b'late' was refused, but is at 2",
     ]
 
@@ -70,7 +70,7 @@ def test_a_command_at_two_places_is_found(world):
     world.fsm.apply(command(1, b"a"))
     world.fsm.apply(command(2, b"a"))
 
-    assert world.found == ["oracle: b'a' stands at 1 and, for n1, at 2"]
+    assert world.found == ["oracle: b'a' is at 1, but n1 applied it at 2"]
     assert world.faults() == ["n1 holds a command twice"]
 
 
@@ -159,7 +159,7 @@ def test_a_restore_that_was_acknowledged_and_is_gone_is_found(world):
     world.restore(b"m", index=9, fsm=world.machine("n2"))
     world.oracle.restored(b"m")
 
-    assert world.faults() == ["n1 lost the restore at 9, known to users"]
+    assert world.faults() == ["n1 lost the confirmed restore at 9"]
 
 
 def test_a_restore_that_was_read_and_is_gone_is_found(world):
@@ -174,7 +174,7 @@ def test_a_restore_that_was_read_and_is_gone_is_found(world):
         "oracle: n2 shows a state of restore b'' at 0, but the one at 9 was shown or"
         " acknowledged before"
     ]
-    assert world.oracle.faults({"n2": other}) == ["n2 lost the restore at 9, known to users"]
+    assert world.oracle.faults({"n2": other}) == ["n2 lost the confirmed restore at 9"]
 
 
 def test_a_read_need_not_show_a_restore_that_was_read_meanwhile(world):
@@ -195,7 +195,7 @@ def test_a_restore_that_was_refused_must_never_show(world):
 
     assert world.found == [
         "oracle: restore b'late' was refused, but a state machine showed it",
-        "oracle: n1 shows restore b'early', which certainly had no effect",
+        "oracle: n1 shows restore b'early', which was reported as not applied",
     ]
 
 

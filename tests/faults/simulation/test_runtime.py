@@ -208,7 +208,7 @@ def test_a_run_that_does_not_end_is_ended():
         while True:
             scheduler.sleep(1.0)
 
-    with pytest.raises(SimulationError, match="no end in time"):
+    with pytest.raises(SimulationError, match="virtual time limit exceeded"):
         scheduler.run(world, limit=50.0)
 
 

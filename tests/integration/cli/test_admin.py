@@ -224,16 +224,16 @@ def test_a_replacement_goes_on_where_an_interrupted_one_has_ended(
     begun.result(ANSWER)
     assert refused
     assert said == [
-        f"{new.id} gets the log. Then it gets a vote",
-        f"{new.id} has a vote. Now {old.id} is removed",
-        f"{new.id} has the place of {old.id}: now stop {old.id}, and its web server",
+        f"{new.id} is catching up before it becomes a voter",
+        f"{new.id} is a voter. Removing {old.id}",
+        f"{new.id} has replaced {old.id}: now stop {old.id}, and its web server",
     ]
     members = leader.node.get_configuration().result(1)
     assert members.has_vote(new.id)
     assert members.server(old.id) is None
     assert operator.run("replace", old.id, new.id, new.address).splitlines() == said[2:]
     operator.run("replace", new.id, "n8", new.address, status=FAILED)
-    assert "remove it first, and add n8 then" in operator.errors
+    assert "remove it first, then add n8" in operator.errors
     operator.run("replace", "n9", "n8", "n8:1", status=FAILED)
     assert "n9 is not a voter" in operator.errors
 
@@ -255,7 +255,7 @@ def test_people_see_how_far_a_new_server_is(
 
     operator.run("add", new.id, new.address)
 
-    assert words[0].startswith("  lacks ")
+    assert words[0].partition(" (")[0].endswith(" entries behind")
 
 
 def test_the_last_majority_cannot_be_removed(cluster: Cluster, operator: Operator) -> None:
@@ -287,7 +287,7 @@ def test_a_server_moves_and_must_answer_at_its_new_address(
     monkeypatch.setattr("raft.cli.admin._ANSWER_SECONDS", 0.5)
 
     operator.run("move", moved.id, "elsewhere:1", "--yes", status=FAILED)
-    assert f"{moved.id} has the address elsewhere:1 now, and does not answer" in operator.errors
+    assert f"{moved.id} was moved to elsewhere:1, but does not respond" in operator.errors
 
     assert operator.run("move", moved.id, moved.address) == f"{moved.id} is at {moved.address}\n"
     operator.run("move", "n9", "n9:1", status=FAILED)
@@ -468,7 +468,7 @@ def test_the_state_of_another_cluster_comes_only_if_that_is_meant(
     assert f"of cluster {its_id}, up to entry" in operator.errors
     assert f"of cluster {cluster.leader().node.cluster_id()}, up to" in operator.errors
     assert cluster.assert_same_state() == before
-    assert "It takes the place of" in operator.run("restore", backup, "--yes")
+    assert "It replaces" in operator.run("restore", backup, "--yes")
     assert cluster.assert_same_state() == [b"test-0"]
 
 
@@ -484,7 +484,7 @@ def test_a_wrong_restore_is_taken_back(
     assert cluster.assert_same_state() != before
 
     (kept,) = tmp_path.glob("before-*.raft")
-    assert f"what was there is in {kept}" in said
+    assert f"the previous state is in {kept}" in said
     operator.run("restore", str(kept))
     assert cluster.assert_same_state() == before
 
@@ -498,9 +498,9 @@ def test_what_cannot_be_kept_is_replaced_only_if_that_is_meant(
     monkeypatch.setattr(RaftClient, "save_backup", Mock(side_effect=full))
 
     operator.run("restore", backup, status=FAILED)
-    assert "what is there cannot be kept: " in operator.errors
+    assert "cannot save the current state: " in operator.errors
 
-    assert "what was there is not kept: " in operator.run("restore", backup, "--yes")
+    assert "the previous state was not saved: " in operator.run("restore", backup, "--yes")
 
 
 def test_a_backup_is_looked_at_without_a_cluster(
@@ -513,7 +513,7 @@ def test_a_backup_is_looked_at_without_a_cluster(
     assert main(["inspect", path, "--json"]) == DONE
 
     text, _, data = capsys.readouterr().out.partition("\n")
-    assert text.startswith(f"a whole backup: {meta.size} bytes of cluster {meta.cluster_id}, up to")
+    assert text.startswith(f"backup is intact: {meta.size} bytes of cluster {meta.cluster_id}, up")
     assert json.loads(data)["index"] == meta.index
 
 
@@ -538,11 +538,11 @@ def test_a_removed_server_says_that_its_backup_may_be_old(
         operator = Operator(f"unix://{tmp_path}/removed.sock", capsys)
 
         text = operator.run("backup", f"{tmp_path}/old.raft", status=NO_LEADER)
-        assert "No leader is known here, so the cluster may have more" in text
+        assert "No leader is known here, so the backup may be stale" in text
         assert (tmp_path / "old.raft").exists()
 
         operator.run("remove", cluster.leader().id, status=FAILED)
-        assert "No leader is known here: `raft doctor` says why" in operator.errors
+        assert "No leader is known here: run `raft doctor` to find the cause" in operator.errors
 
 
 @pytest.mark.parametrize(
@@ -621,9 +621,9 @@ def test_what_is_typed_and_would_not_be_used_is_an_error(
     for arguments, told in [
         (["config", "set", "priority=1", "priority=2"], "priority is given as 1 and as 2"),
         ([*other, "config", "set", "priority=1"], "give one --socket"),
-        (["shared", "--free", "lock/a", "lock/b"], "lock/b is too much"),
+        (["shared", "--free", "lock/a", "lock/b"], "lock/b was also given"),
         (["inspect", __file__, "--log"], "a backup has no log"),
-        (["inspect", ".", "--log", "--quiet"], "give one of them"),
+        (["inspect", ".", "--log", "--quiet"], "mutually exclusive"),
     ]:
         with pytest.raises(SystemExit, match="2"):
             main(["--socket", operator.address, *arguments])
@@ -654,9 +654,9 @@ HEAP = 64 << 20  # what glibc reserves for each further heap; the part in use co
 THREADS_THAT_ALLOCATE = """
 import sys, threading
 from itertools import pairwise
-from raft.cli.serve import _use_one_heap
+from raft.cli.serve import _limit_malloc_arenas
 if sys.argv[1] == "one":
-    _use_one_heap()
+    _limit_malloc_arenas()
 gate = threading.Barrier(9)
 def allocate():
     data = bytes(100_000)

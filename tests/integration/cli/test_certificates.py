@@ -161,7 +161,7 @@ def test_any_id_can_have_a_certificate(folder):
     ("arguments", "told"),
     [
         (["create", "{folder}"], "has an authority already: use another folder"),
-        (["issue", "{folder}/no", "n1"], "begin with `create`"),
+        (["issue", "{folder}/no", "n1"], "run `create` first"),
         (["revoke", "{folder}", "n9"], "no certificate was issued for n9"),
         (["issue", "{folder}", "a\nb"], "cannot be printed"),
     ],

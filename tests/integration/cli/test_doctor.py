@@ -148,7 +148,7 @@ def switch_a_replaced_machine_on(hosts: Hosts) -> str:
     hosts.start("n3")
     hosts.at_leader(lambda leader: leader.add_voter("n3", hosts.members["n3"], catch_up=True))
     hosts.start("old", "n3", members=before)
-    return f"A machine at {before['n3']} takes itself for n3"
+    return f"A machine at {before['n3']} claims to be n3"
 
 
 def move_one(hosts: Hosts) -> str:

@@ -202,7 +202,7 @@ def test_inspect_refuses_the_folder_of_a_node_that_runs(
     assert main(["inspect", str(tmp_path)]) == 1
 
     running, wrong = capsys.readouterr().err.splitlines()
-    assert running.startswith(f"raft: a node runs over {tmp_path / 'n1'}: stop its service")
+    assert running.startswith(f"raft: a running node is using {tmp_path / 'n1'}: stop its service")
     assert "has no raft.db: give the folder that open_node was given" in wrong
 
 
@@ -329,7 +329,7 @@ def test_a_lone_server_at_a_new_address_says_how_the_cluster_learns_it(
 
     with start(tmp_path, "n1", members) as node, Endpoint(node, f"unix://{tmp_path}/s"):
         node.call(b"b", ANSWER)
-        assert f"Say `raft move n1 {members['n1']}`" in node.explain()[0]
+        assert f"Run `raft move n1 {members['n1']}`" in node.explain()[0]
 
         assert main(["move", "n1", members["n1"], "--socket", f"unix://{tmp_path}/s"]) == 0
         assert "raft move" not in " ".join(node.explain())
@@ -399,7 +399,7 @@ def say(*_):
     logging.getLogger("raft").warning("cause=%s", "x\\x1b[2J")
     sys.exit()
 
-main.look_into = serve_command._load = say
+main.inspect_data_directory = serve_command._load_node = say
 main.main(sys.argv[1:])
 """
 

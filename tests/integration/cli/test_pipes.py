@@ -67,7 +67,7 @@ def test_a_backup_goes_through_the_pipes_of_a_shell(cluster: Cluster) -> None:
 
     assert cluster.assert_same_state() == [b"command-0", b"command-1"]
     (kept,) = Path.cwd().glob("before-*.raft")
-    assert f"what was there is in {kept}" in said
+    assert f"the previous state is in {kept}" in said
 
 
 @pytest.mark.parametrize("name", ["-", "/dev/fd/1", "link"])
@@ -93,7 +93,7 @@ def test_a_file_that_is_opened_for_appending_gets_a_whole_backup(
 
     assert is_whole(Path("new").read_bytes())
     assert main(["inspect", inherit(os.open("new", os.O_RDONLY))]) == 0
-    assert "a whole backup: " in capsys.readouterr().out
+    assert "backup is intact: " in capsys.readouterr().out
 
 
 def test_a_named_pipe_takes_a_backup_and_gives_one(cluster: Cluster) -> None:
@@ -142,7 +142,11 @@ def test_a_backup_that_nobody_reads_has_failed(
 
 @pytest.mark.parametrize(
     ("data", "told"),
-    [(b"", "nothing comes in"), (b"\x1f\x8b\x08", "unpack it"), (b"PK\3\4", "not a valid backup")],
+    [
+        (b"", "the input is empty"),
+        (b"\x1f\x8b\x08", "unpack it"),
+        (b"PK\3\4", "not a valid backup"),
+    ],
 )
 def test_what_is_no_whole_backup_restores_nothing(
     cluster: Cluster, inherit: Inherit, capsys: pytest.CaptureFixture[str], data: bytes, told: str

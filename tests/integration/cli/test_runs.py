@@ -69,7 +69,7 @@ def test_an_operator_sees_why_a_run_is_not_further_and_cancels_it(shared, raft):
         step(str, order)
         wait_for("approved")
 
-    assert raft("runs")[1] == "There is no run, and no worker.\n"
+    assert raft("runs")[1] == "No runs and no workers.\n"
     run = sell.using(id="order 17").start("\x1b[2J")
     with shared.work():
         until(lambda: run.look().state == "waiting", ANSWER)
@@ -183,7 +183,7 @@ def test_the_run_of_a_killed_worker_is_free_long_before_its_lease_ends(
 
 @pytest.mark.parametrize(
     ("name", "advice"),
-    [("ap", "ap cannot be imported"), ("json", "no durable function"), ("app:sell", "of a Shared")],
+    [("ap", "ap cannot be imported"), ("json", "no durable function"), ("app:sell", "of Shared")],
 )
 def test_a_wrong_application_is_named(work, name, advice):
     worker = work(name)

@@ -55,7 +55,7 @@ def test_an_operator_sees_who_has_a_lock_and_frees_it(run: Run, address: str) ->
     assert [row["token"] for row in found["held"]] == [lock.token]
     assert found["jobs"]["clean"]["due"] == 1.8e9
 
-    assert "lock/report is free: 1 had it" in run("shared", "--free", "lock/report")[1]
+    assert "lock/report is free: 1 holder(s)" in run("shared", "--free", "lock/report")[1]
     while lock.is_held():
         time.sleep(0.01)
     assert run("shared", "dict/flags")[1] == "dark\\n: True\n"
@@ -79,7 +79,7 @@ def test_a_command_runs_under_a_lock_and_its_status_counts(run: Run, address: st
     assert run("lock", "report", "--", sys.executable, "-c", program)[:2] == (3, "True\n")
     with Shared(address).lock("report"):
         status, _, errors = run("lock", "report", "--wait", "0", "--", "true")
-        assert (status, "others have report" in errors) == (75, True)
+        assert (status, "could not acquire report" in errors) == (75, True)
         assert run("lock", "report", "--wait", "0", "--quiet", "--", "true") == (75, "", "")
     assert run("lock", "report", "--", "no-such-command")[0] == 127
     assert run("lock", "report", "--places", "2", "--", "sh", "-c", "kill -TERM $$")[0] == 143

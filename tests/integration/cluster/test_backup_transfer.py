@@ -53,7 +53,7 @@ def test_only_some_copies_are_open_at_a_time(client: RaftClient, tmp_path: Path)
         client.restore_backup(f"{tmp_path}/backup")
     client._change("open_state")
 
-    with pytest.raises(NotAppliedError, match="2 backups and restores are under way"):
+    with pytest.raises(NotAppliedError, match="2 backups and restores are in progress"):
         client.save_backup(f"{tmp_path}/backup")
     client._change("read_state", number, 0)
     assert client.save_backup(f"{tmp_path}/backup") > 0

@@ -128,7 +128,7 @@ def test_a_server_without_a_leader_says_that_it_cannot_be_read() -> None:
         error = alone.node.read_barrier(timeout=0.1 * SCALE).exception(ANSWER)
 
         assert isinstance(error, NotLeaderError)
-        assert "no leader can be asked" in str(error)
+        assert "failed to get a read index" in str(error)
 
 
 def at_once(work: Callable[[int], None], count: int) -> None:

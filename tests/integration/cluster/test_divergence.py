@@ -97,7 +97,7 @@ def test_who_is_down_is_silent_and_of_two_both_differ(caplog: pytest.LogCaptureF
         found = leader.node.compare_replicas(0.5 * SCALE)
 
         assert (set(found.different), found.silent) == ({leader.id, other.id}, (down.id,))
-    assert caplog.text.count("find out whose state is right before you remove any") == 2
+    assert caplog.text.count("find out which state is correct before you remove any") == 2
 
 
 def test_an_operator_compares_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

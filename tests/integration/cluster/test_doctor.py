@@ -119,7 +119,7 @@ def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
         "restart it with an empty data directory."
     )
     assert says(leader, "mistaken.*was expected").endswith("Correct the address.")
-    assert f"say `raft remove {empty}`" in says(leader, f"{empty} has lost")
+    assert f"run `raft remove {empty}`" in says(leader, f"{empty} has lost")
     assert says(leader, "If one more server fails, no command works.")
     assert doctor(leader)[0] == TROUBLE
 
@@ -254,7 +254,7 @@ class PoorFSM(RecordingFSM):
 
 
 def test_a_state_machine_that_waits(doctor: Doctor, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.engine.diagnostics.explain._LONG_APPLY", 0.1)
+    monkeypatch.setattr("raft.engine.diagnostics.explain._STUCK_APPLY_SECONDS", 0.1)
     with Cluster(1, make_fsm=PoorFSM) as cluster:
         node = cluster.leader().node
         before = node.barrier()
@@ -264,7 +264,8 @@ def test_a_state_machine_that_waits(doctor: Doctor, monkeypatch: pytest.MonkeyPa
             node.apply(b"wait")
 
             says(
-                node, f"has been busy for .* with entry {before.index() + 1} and what came with it"
+                node,
+                f"has been busy for .* with entry {before.index() + 1} and the rest of its batch",
             )
             doctor(node)
         finally:
@@ -290,7 +291,7 @@ def test_a_state_machine_whose_snapshots_fail(doctor: Doctor) -> None:
         status, said = doctor(leader.node)
 
         assert status == TROUBLE
-        assert "The last snapshot of this server failed: the FSM took no snapshot: " in said
+        assert "The last snapshot of this server failed: FSM.snapshot raised " in said
         leader.fsm.is_corrected = True
         leader.node.snapshot().result(ANSWER)
         assert leader.node.explain() == []
@@ -304,7 +305,7 @@ def test_a_state_machine_that_halts_its_node() -> None:
 
         (said,) = node.explain()
 
-        assert said.startswith("This node has ended: FSM.apply raised OSError(28, ")
+        assert said.startswith("This node has stopped: FSM.apply raised OSError(28, ")
 
 
 # ---- what several nodes say ----
@@ -325,7 +326,7 @@ def test_nodes_that_contradict_each_other() -> None:
     (clusters,) = compare([view("n1"), view("n2", cluster="d")])
     (timeouts,) = compare([view("n1", timeouts=(1.0, 1.0)), view("n2", timeouts=(0.2, 0.5))])
 
-    assert split.startswith("n2 and n1 both believe to lead. n1 has the later term.")
+    assert split.startswith("n2 and n1 both claim to lead. n1 has the later term.")
     assert link.startswith("n2 runs, but n1 does not reach it at n2:1.")
     assert clock.startswith("The clock of n1 is 60 s ahead of that of n2.")
     assert clusters.startswith("n1 and n2 belong to different clusters.")

@@ -472,7 +472,7 @@ def test_a_file_that_was_removed_is_made_anew(
         with RaftClient(address) as late:
             assert late.call(b"a", ANSWER) == 2
         assert early.call(b"a", ANSWER) == 3
-    assert "the socket file was removed, and is made anew" in caplog.text
+    assert "recreated the socket file after it was removed" in caplog.text
     assert not os.path.exists(path)
 
 
@@ -502,7 +502,7 @@ def test_other_files_are_not_touched(follower: Member, address: str) -> None:
     path = Path(address.removeprefix("unix://"))
     path.write_text("mine")
 
-    with pytest.raises(InvalidConfigError, match="is another file"):
+    with pytest.raises(InvalidConfigError, match="exists and is not a socket"):
         Endpoint(follower.node, address)
 
     assert path.read_text() == "mine"
@@ -711,7 +711,7 @@ def test_nobody_waits_for_a_thread_that_has_failed(
     with Endpoint(follower.node, address), RaftClient(address) as client:
         with pytest.raises((EnqueueTimeoutError, ResultTimeoutError)):
             client.query(b"a", 0.2)
-        wait_for(lambda: "clients are not served any more" in caplog.text, what="the record")
+        wait_for(lambda: "no longer serving clients" in caplog.text, what="the record")
 
 
 def test_a_number_counts_for_one_request(client: RaftClient, address: str) -> None:
@@ -839,7 +839,7 @@ def test_a_socket_that_another_user_has_made_is_not_believed(tmp_path: Path) -> 
             assert impostor.stdout.readline() == b"ready\n"
             with (
                 RaftClient(f"unix://{path}") as client,
-                pytest.raises(EnqueueTimeoutError, match="user 65534 has made"),
+                pytest.raises(EnqueueTimeoutError, match="another user .uid 65534"),
             ):
                 client.call(b"secret", 0.1)
         finally:

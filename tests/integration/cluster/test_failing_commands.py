@@ -83,13 +83,13 @@ def test_a_node_that_halts_says_why_and_at_its_second_stop_that_the_command_look
         assert isinstance(failure, FSMFailedError)
         assert failure.index == future.index()
         assert str(failure) in str(error)
-        assert "looks guilty" not in str(failure)
+        assert "probably the entry itself" not in str(failure)
         flush(ANSWER)
         assert str(failure) in caplog.text
         cluster.wait_for(lambda: ("raft.halted", ()) in sink.intervals()[-1].counters)
         again = cluster.restart(leader)
         cluster.wait_for(lambda: again.node.state() is RaftState.SHUTDOWN)
-        assert "looks guilty" in str(again.node.failure)
+        assert "probably the entry itself" in str(again.node.failure)
 
 
 def test_the_way_out_of_a_halt_works() -> None:

@@ -178,7 +178,7 @@ def test_members_have_an_address_each(tmp_path: Path) -> None:
     cases: tuple[tuple[Any, str], ...] = (
         ({"n1": "127.0.0.1:7001", "n2": "127.0.0.1:7001"}, "n1 and n2 at the same 127.0.0.1:7001"),
         ({"n1": 7001}, "the address of n1 must be a string, not int"),
-        (["n1"], "members has the address of each server, not"),
+        (["n1"], "members must map server ids to addresses, not"),
     )
     for members, said in cases:
         with pytest.raises(InvalidConfigError, match=said):

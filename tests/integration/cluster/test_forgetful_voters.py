@@ -67,7 +67,7 @@ def test_a_leader_does_not_commit_or_read_by_a_voter_that_forgot(
         assert seen.get(timeout=ANSWER).data.server_id == forgetful.id
         assert leader.node.stats()["replaced_voters"] == forgetful.id
         flush(ANSWER)
-        assert "voter has another data directory than before" in caplog.text
+        assert "voter's data directory was replaced" in caplog.text
         assert any(("raft.voter.replaced", ()) in each.counters for each in sink.intervals())
         apply_count(leader, 1, b"by-two")
 

@@ -86,13 +86,15 @@ def test_an_operator_sees_the_cluster_and_changes_it(
 ) -> None:
     leader, other = cluster.leader(), cluster.followers()[0]
     page = log_in(visitor)
-    assert re.search(rf"<h1>The cluster is up.*{leader.id} has led for \d+ s", page, re.DOTALL)
-    assert "This node has no shared parts" in page
-    assert "This node has no shared parts" in visitor.get("/runs").text
+    assert re.search(
+        rf"<h1>The cluster is up.*{leader.id} has been leader for \d+ s", page, re.DOTALL
+    )
+    assert "This node does not run" in page
+    assert "This node does not run" in visitor.get("/runs").text
 
     page = press(visitor, "transfer", id=other.id)
 
-    assert f"{other.id} leads." in page
+    assert f"{other.id} is now the leader." in page
     assert f"{leader.id} hands leadership to {other.id} (term " in page
     assert cluster.leader() is other
     assert "Nothing was changed: " in press(visitor, "remove", id="n9")
@@ -108,14 +110,14 @@ def test_the_page_of_any_host_shows_and_changes_all(cluster: Cluster, tmp_path: 
     ):
         visitor = make_page(client, token=TOKEN).test_client()
         page = log_in(visitor)
-        assert f'aria-label="Take vote: {other.id}"' in page
-        assert page.count("keeps up") == 2
+        assert f'aria-label="Demote: {other.id}"' in page
+        assert page.count("up to date") == 2
 
-        assert f"{other.id} has no vote." in press(visitor, "demote", id=other.id)
+        assert f"{other.id} is now a non-voter." in press(visitor, "demote", id=other.id)
 
         cluster.stop(other)  # only the leader notices
         cluster.wait_for(lambda: f"{leader.id} reports: {other.id} " in visitor.get("/").text)
-        assert "Give vote" not in visitor.get("/").text
+        assert "Promote" not in visitor.get("/").text
 
 
 def test_a_host_that_cannot_ask_the_leader_offers_no_change(
@@ -126,7 +128,7 @@ def test_a_host_that_cannot_ask_the_leader_offers_no_change(
         page = log_in(make_page(client, token=TOKEN).test_client())
 
     assert "<h1>The cluster is up" in page
-    assert "The leader cannot be asked from here" in page
+    assert "This host cannot query the leader" in page
     assert re.findall('action="/do/(.*?)"', page) == ["snapshot"]
 
 
@@ -134,14 +136,14 @@ def test_a_node_that_is_away_is_reported_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("raft.contrib.web.cluster", "raft.contrib.web.actions"):
-        monkeypatch.setattr(f"{module}.PATIENCE", 0.05)
+        monkeypatch.setattr(f"{module}.QUERY_TIMEOUT", 0.05)
     with RaftClient(f"unix://{tmp_path}/raft.sock") as client:
         visitor = make_page(client, token=TOKEN).test_client()
         assert str(tmp_path) not in visitor.get("/").text
 
-        assert "<h1>The node of this host does not answer." in log_in(visitor)
+        assert "<h1>The local node is not responding." in log_in(visitor)
         assert visitor.get("/runs").status_code == 503
-        assert "Nothing was changed: the node of this host" in press(visitor, "snapshot")
+        assert "Nothing was changed: the local node" in press(visitor, "snapshot")
 
 
 def test_a_server_without_a_vote_gets_one(
@@ -149,12 +151,12 @@ def test_a_server_without_a_vote_gets_one(
 ) -> None:
     new = cluster.add()
     client.add_nonvoter(new.id, new.address)
-    assert f'aria-label="Give vote: {new.id}"' in log_in(visitor)
+    assert f'aria-label="Promote: {new.id}"' in log_in(visitor)
 
     page = press(visitor, "add", id=new.id, address=new.address)
 
-    assert f"{new.id} has a vote." in page
-    assert f'aria-label="Take vote: {new.id}"' in page
+    assert f"{new.id} is now a voter." in page
+    assert f'aria-label="Demote: {new.id}"' in page
 
 
 def test_a_server_that_the_majority_needs_cannot_be_removed(
@@ -170,19 +172,19 @@ def test_a_server_that_the_majority_needs_cannot_be_removed(
     assert f"Nothing was changed: without {healthy.id} no command would work" in page
     assert sorted(re.findall(r'<button([^>]*) aria-label="(\w+ ?\w*: .*?)"', page)) == [
         ("", f"Make leader: {healthy.id}"),
+        (' class="destroys"', f"Demote: {lost.id}"),
         (' class="destroys"', f"Remove: {lost.id}"),
-        (' class="destroys"', f"Take vote: {lost.id}"),
     ]
 
 
 @pytest.mark.parametrize(
     ("token", "origin", "who"),
     [
-        ("", HOST, "a stranger"),
-        ("wrong", HOST, "a stranger"),
-        (TOKEN, "http://elsewhere", "a request"),
-        (TOKEN, "", "a request"),
-        (TOKEN, "http://[", "a request"),
+        ("", HOST, "unauthenticated request"),
+        ("wrong", HOST, "unauthenticated request"),
+        (TOKEN, "http://elsewhere", "cross-site request"),
+        (TOKEN, "", "cross-site request"),
+        (TOKEN, "http://[", "cross-site request"),
     ],
 )
 def test_nobody_else_changes_anything(
@@ -211,7 +213,7 @@ def assert_refused(
         data = {"id": "n1", "address": "n1:1"}
         answer = visitor.post(f"/do/{action}", data=data, headers={"Origin": origin})
         assert answer.status_code == 403
-    assert caplog.text.count(f"refused {who} path=/do/{next(iter(ACTIONS))} ") == 1
+    assert caplog.text.count(f"rejected {who} path=/do/{next(iter(ACTIONS))} ") == 1
 
 
 def test_it_works_behind_a_proxy_that_names_itself_as_the_host(
@@ -232,7 +234,7 @@ def test_it_works_behind_a_proxy_that_names_itself_as_the_host(
 
 
 def test_a_visit_ends_when_the_operator_wants(visitor: FlaskClient) -> None:
-    assert "leads" in log_in(visitor)
+    assert "is the leader" in log_in(visitor)
 
     visitor.post("/logout", headers={"Origin": HOST})
 
@@ -254,7 +256,7 @@ def test_a_copy_of_the_cookie_ends_with_the_visit(visitor: FlaskClient, logins: 
 
     assert thief.get("/").status_code == 401
     assert colleague.get("/").status_code == 200
-    assert "leads" in log_in(visitor)
+    assert "is the leader" in log_in(visitor)
 
 
 @pytest.mark.parametrize("said", [b"", b"GET /readyz HT"], ids=["silent", "half a request"])
@@ -292,7 +294,7 @@ def test_a_cookie_over_https_never_goes_over_plain_http(visitor: FlaskClient) ->
 def test_strangers_get_nothing_to_guess_by_and_send_nothing_large(visitor: FlaskClient) -> None:
     wrong = visitor.post("/login", data={"token": "wrong"}, headers={"Origin": HOST})
     assert "Set-Cookie" not in wrong.headers
-    assert "This is not the token." in visitor.get(wrong.headers["Location"]).text
+    assert "Incorrect token." in visitor.get(wrong.headers["Location"]).text
 
     large = visitor.post("/login", data={"token": "x" * MOST_BYTES}, headers={"Origin": HOST})
     assert large.status_code == 413
@@ -309,22 +311,22 @@ def test_a_new_token_ends_all_visits(
     later.set_cookie("raft_page", cookie.value)
 
     assert later.get("/").status_code == 401
-    assert_refused(later, HOST, "a stranger", caplog)
+    assert_refused(later, HOST, "unauthenticated request", caplog)
 
 
 def test_a_stranger_writes_no_lines_into_the_log(
     visitor: FlaskClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    visitor.get("/x%0Aoperator asks for action=remove")
+    visitor.get("/x%0Aoperator requested action=remove")
 
-    assert "path=/x\\noperator asks" in caplog.text
+    assert "path=/x\\noperator requested" in caplog.text
 
 
 def test_strangers_see_whether_the_node_can_serve_and_no_more(
     visitor: FlaskClient, cluster: Cluster
 ) -> None:
     assert [visitor.get(path).text for path in ("/livez", "/readyz")] == ["ok\n", "ok\n"]
-    assert "leads" not in visitor.get("/").text
+    assert "is the leader" not in visitor.get("/").text
 
     cluster.disconnect(cluster.leader())
 
@@ -439,7 +441,9 @@ def test_an_operator_needs_no_mouse(client: RaftClient, cluster: Cluster, browse
 
         browser.is_sure = True
         browser.press("Enter")
-        browser.wait_for(f"{focus}.textContent == '{other.id} leads.'")  # it is read aloud
+        browser.wait_for(
+            f"{focus}.textContent == '{other.id} is now the leader.'"
+        )  # it is read aloud
         assert cluster.leader() is other
 
 
@@ -462,7 +466,7 @@ def test_a_screen_reader_hears_once_what_is_wrong(
 
     client.close()
     open_page.run("update()")
-    assert open_page.run("find('news').textContent").startswith("The node of this host does not")
+    assert open_page.run("find('news').textContent").startswith("The local node is not responding")
     assert open_page.run("document.querySelector('#live button')") is None
 
     open_page.ask("Network.enable")

@@ -56,8 +56,9 @@ def runs(shared: Shared) -> Iterator[Runs]:
 
 @pytest.fixture
 def visitor(client: RaftClient, monkeypatch: pytest.MonkeyPatch) -> FlaskClient:
-    monkeypatch.setattr("raft.contrib.web.primitives.PATIENCE", ANSWER)  # the machine may be busy
-    monkeypatch.setattr("raft.contrib.web.cluster.PATIENCE", ANSWER)
+    # The machine may be busy.
+    monkeypatch.setattr("raft.contrib.web.primitives.QUERY_TIMEOUT", ANSWER)
+    monkeypatch.setattr("raft.contrib.web.cluster.QUERY_TIMEOUT", ANSWER)
     return operator(client)
 
 
@@ -107,7 +108,7 @@ def test_the_page_says_that_it_is_up_then_what_an_application_has_then_the_serve
     assert re.search(
         r"The cluster is up.* 1 run has failed\. .*Locks .* order report \S+ process \d+ .*"
         r"Functions .* mail 0 0 1 0 0 1 sell 0 0 3 1 1 1 Queues .* exports 3 1 \d+ s "
-        r"Sizes .* dict/prices 3 .* Servers n1 has led",
+        r"Sizes .* dict/prices 3 .* Servers n1 has been leader",
         text,
     ), text
 
@@ -118,9 +119,13 @@ def test_each_run_says_why_it_is_not_further_and_offers_what_can_work(
     listed = read(visitor, "/runs")
     for name, why, offered in (
         ("finish", "", []),
-        ("wait", "Waits for the answer “approved”. The wait times out in 7 days.", ["Cancel run!"]),
-        ("sleep", "Sleeps. It wakes in 3 h.", ["Cancel run!"]),
-        ("delay", "end of its delay. It starts in 10 min.", ["Start now", "Cancel run!"]),
+        (
+            "wait",
+            "Waiting for the answer “approved”. The wait times out in 7 days.",
+            ["Cancel run!"],
+        ),
+        ("sleep", "Sleeping. It wakes in 3 h.", ["Cancel run!"]),
+        ("delay", "its start delay. It starts in 10 min.", ["Start now", "Cancel run!"]),
         ("retry", " min. Last error: ConnectionError: the", ["Try now", "Cancel run!"]),
         ("fail", "refuses the address of order 20", ["Repeat", "Discard and repeat!"]),
     ):
@@ -139,16 +144,16 @@ def test_a_ready_run_says_what_it_lacks(visitor: FlaskClient, shared: Shared) ->
     single = shared.durable(lambda: go_on.wait(ANSWER), name="single", most=1)
     other = shared.durable(lambda: None, name="other")
     first, second = single.start(), single.start()
-    assert "No worker knows this function" in read(visitor, first)
+    assert "No worker is running this function" in read(visitor, first)
     assert "The cluster is up, but needs attention." in read(visitor, "/")
 
     with shared.work(1), ExitStack() as ending:
         ending.callback(go_on.set)
         wait_for(lambda: first.look().state == "running")
 
-        assert re.search(r"Executes step 1 on \S+ process \d+, in try 1\.", read(visitor, first))
+        assert re.search(r"Executing step 1 on \S+ process \d+, attempt 1\.", read(visitor, first))
         assert "at most 1 run may execute at a time" in read(visitor, second)
-        assert "Waits for a free thread" in read(visitor, other.start())
+        assert "Waiting for a free thread" in read(visitor, other.start())
         assert re.search(r"Workers .* process \d+ 1$", read(visitor, "/runs", function="single"))
 
 
@@ -160,9 +165,9 @@ def test_a_run_leads_to_its_child_and_names_the_code_that_it_waits_for(
     shared.durable(lambda order, cents: 2, name="child")
 
     with shared.work(1):
-        wait_for(lambda: "Waits for the result of run" in read(visitor, parent))
+        wait_for(lambda: "Waiting for the result of run" in read(visitor, parent))
         run = child.run("a")
-        wait_for(lambda: "Waits for a worker with other code: the arg" in read(visitor, run))
+        wait_for(lambda: "Waiting for a worker with matching code: the arg" in read(visitor, run))
 
     assert f'href="/runs/{run.number}"' in visitor.get(f"/runs/{parent.number}").text
 
@@ -178,7 +183,7 @@ def test_runs_are_listed_by_function_and_state_and_found_by_id(
     assert sorted(ids(function="sell", state="waiting")) == ["18", "19", "21"]
     assert (ids(state="failed"), ids(function="mail")) == (["20"], [])
     for query in ({"function": "sell", "find": "order 19"}, {"find": runs["sleep"].number}):
-        assert "Sleeps." in read(visitor, "/runs", **query).partition("sell : order 19")[2]
+        assert "Sleeping." in read(visitor, "/runs", **query).partition("sell : order 19")[2]
     assert "sell : order 18" in read(visitor, "/runs", find=" order 18")
     for wanted in ("order 99", "17", "9" * 30, "9" * 5000):
         assert "No run has the id or number" in read(visitor, "/runs", find=wanted)
@@ -195,9 +200,9 @@ def test_an_operator_cancels_and_repeats_a_run(visitor: FlaskClient, shared: Sha
     assert "Nothing was changed: run" in press(visitor, waiting, "Cancel run")
 
     failed = visitor.get(f"/runs/{run.number}").text
-    assert "takes a number" in press(visitor, failed, "Repeat", after="-1")
+    assert "must be a number" in press(visitor, failed, "Repeat", after="-1")
     assert "Nothing was changed: there is no run 17" in press(visitor, failed, "Repeat", id="17")
-    assert f"Run {run.number} goes on." in press(visitor, failed, "Repeat")
+    assert f"Resumed run {run.number}." in press(visitor, failed, "Repeat")
     assert (run.look().state, len(run.look().steps)) == ("ready", 1)
 
     run.cancel()
@@ -216,12 +221,12 @@ def test_a_lock_is_taken_from_the_owner_that_was_shown_and_from_no_other(
     page = visitor.get("/locks").text
     assert buttons(page) == ["Free!"]
 
-    assert re.match("Freed lock/report.* Nobody has a lock", press(visitor, page, "Free"))
+    assert re.match("Freed lock/report.* No locks are held", press(visitor, page, "Free"))
 
     with shared.lock("report", wait=0):
-        assert "that owner no longer has lock/report" in press(visitor, page, "Free")
+        assert "that owner no longer holds lock/report" in press(visitor, page, "Free")
         assert "lock/report" in shared.sizes()["keys"]
-    assert "'dict/prices' is no lock" in press(visitor, page, "Free", id="dict/prices")
+    assert "'dict/prices' is not a lock" in press(visitor, page, "Free", id="dict/prices")
 
 
 def test_jobs_are_shown(visitor: FlaskClient, shared: Shared) -> None:
@@ -233,9 +238,10 @@ def test_jobs_are_shown(visitor: FlaskClient, shared: Shared) -> None:
 def test_lists_have_an_end(
     visitor: FlaskClient, shared: Shared, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("raft.contrib.web.primitives", "raft.contrib.web.runs"):
-        monkeypatch.setattr(f"{module}._FEW", 2)
-        monkeypatch.setattr(f"{module}._MOST", 3)
+    monkeypatch.setattr("raft.contrib.web.primitives._MAX_OVERVIEW_ROWS", 2)
+    monkeypatch.setattr("raft.contrib.web.primitives._MAX_TABLE_ROWS", 3)
+    monkeypatch.setattr("raft.contrib.web.runs._DEFAULT_RUN_LIMIT", 2)
+    monkeypatch.setattr("raft.contrib.web.runs._MAX_RUN_LIMIT", 3)
     for name in "abcde":
         hold(shared, f"lock/lock {name}")
         shared.queue(name).put(1)
@@ -245,13 +251,13 @@ def test_lists_have_an_end(
     run.cancel()
 
     text = read(visitor, "/")
-    for said in ("2 of 6", "3 of 5", "the longest of 5 queues", "the largest of 5 parts"):
-        assert f"These are {said}." in text
+    for said in ("2 of 6", "3 of 5", "the longest of 5 queues", "the largest of 5 primitives"):
+        assert f"Showing {said}." in text
     assert "a semaphore (semaphore)" in text
-    assert "These are the first 3." in read(visitor, "/locks")
+    assert "Showing the first 3." in read(visitor, "/locks")
     assert re.findall(r"lock \w", read(visitor, "/locks", name="lock e")) == ["lock e"]
-    assert "Of 5 runs, these 2 changed" in read(visitor, "/runs")
-    assert "Of 5 runs, these 3 changed" in read(visitor, "/runs", most=10**9)
+    assert "the 2 most recently updated of 5 runs" in read(visitor, "/runs")
+    assert "the 3 most recently updated of 5 runs" in read(visitor, "/runs", most=10**9)
 
 
 def test_what_an_application_writes_stays_text(visitor: FlaskClient, shared: Shared) -> None:
@@ -325,19 +331,19 @@ def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(tmp_pa
             refusal = press(visitor, before, "Cancel run")
 
             assert time.monotonic() - began < 8.0  # one call of a client waits for ten seconds
-    assert all("The cluster is down" in page and "may be old" in page for page in pages)
+    assert all("The cluster is down" in page and "may be out of date" in page for page in pages)
     assert [buttons(page) for page in pages] == [["Take a snapshot here"], [], []]
-    assert "Id of a new server" not in pages[0]
+    assert "New server id" not in pages[0]
     assert "report" in words(pages[1])
-    assert "There is no leader, so no step begins." in pages[2]
-    assert refusal.startswith("Nothing was changed: no leader is known here")
+    assert "There is no leader, so no step can start." in pages[2]
+    assert refusal.startswith("Nothing was changed: the local node knows of no leader")
 
 
 def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
     cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("raft.contrib.web.primitives", "raft.contrib.web.cluster"):
-        monkeypatch.setattr(f"{module}.PATIENCE", 0.1)
+        monkeypatch.setattr(f"{module}.QUERY_TIMEOUT", 0.1)
     has_begun, go_on = threading.Event(), threading.Event()
     monkeypatch.setattr(
         "raft.shared.fsm.machine._Nobody.apply", lambda *_: has_begun.set() or go_on.wait(ANSWER)
@@ -349,7 +355,7 @@ def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
 
     go_on.set()
     assert "The cluster has a leader, but a write takes more than a second." in text
-    assert re.search("The shared parts cannot be read: .* Servers n1", text)
+    assert re.search("The shared state cannot be read: .* Servers n1", text)
 
 
 def test_a_node_of_an_earlier_release_shows_what_it_can(
@@ -360,8 +366,8 @@ def test_a_node_of_an_earlier_release_shows_what_it_can(
     for question in ("owners", "queues", "dues", "workers"):
         monkeypatch.delitem(KEY_QUERIES, question)
 
-    assert re.search("too old to say who has a lock.* mails 1 \u2013 \u2013 ", read(visitor, "/"))
-    assert "end of its delay. Start now" in read(visitor, run)
+    assert re.search("too old to list lock owners.* mails 1 \u2013 \u2013 ", read(visitor, "/"))
+    assert "its start delay. Start now" in read(visitor, run)
     assert "Workers" in read(visitor, "/runs", function="sell")
 
 

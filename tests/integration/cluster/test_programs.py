@@ -276,7 +276,7 @@ def test_a_lone_server_does_not_start_with_a_program_that_is_too_old():
         call(cluster.leader())
         backup(cluster["n1"])
 
-        with pytest.raises(TooOldError, match="Start the program that has written it"):
+        with pytest.raises(TooOldError, match="Run the application version that wrote this data"):
             deploy(cluster, cluster["n1"], old)
 
         deploy(cluster, cluster["n1"], new)
@@ -358,7 +358,7 @@ def test_parts_that_are_in_use_go_on_beside_a_voter_without_them():
 
 def test_a_leader_of_an_early_release_gets_no_first_command_of_the_parts(monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(Program, "said", lambda _: ())
+        patch.setattr(Program, "header_versions", lambda _: ())
         cluster = cluster_of(old)
     with cluster:
         leader, member = cluster.leader(), cluster.followers()[0]

@@ -54,7 +54,9 @@ def restart_patiently(monkeypatch: pytest.MonkeyPatch) -> Restart:
     """Restarts a member so that it stays a follower while the test looks at it."""
 
     def restart(cluster: Cluster, member: Member) -> Member:
-        monkeypatch.setattr(Follower, "_is_alone", lambda _: False)  # the only voter would not wait
+        monkeypatch.setattr(
+            Follower, "_is_sole_voter", lambda _: False
+        )  # the only voter would not wait
         member.config.heartbeat_timeout = member.config.election_timeout = 60.0 * SCALE
         return cluster.restart(member)
 

@@ -171,7 +171,7 @@ def test_a_snapshot_whose_place_is_gone_when_it_is_there_changes_nothing(
     cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if "entries" in cause:
-        monkeypatch.setattr(user_restore, "_ROOM", 3)
+        monkeypatch.setattr(user_restore, "_RESERVED_INDEXES", 3)
     with snapshot_of_five() as (cluster, leader, meta, data):
         reader = HeldReader(data)
         wait = restoring(leader, meta, reader)
@@ -321,7 +321,7 @@ def test_what_follows_a_snapshot_that_could_not_be_taken_back_outlives_a_restart
         apply_count(cluster.leader(), 5)
         term = member.node.current_term()
         meta, data = take_snapshot(member)
-        with pytest.raises(StorageFailedError, match="take hold after a restart"):
+        with pytest.raises(StorageFailedError, match="take effect after a restart"):
             member.node.restore(replace(meta, index=1000), io.BytesIO(data), ANSWER)
         cluster.wait_for(lambda: member.node.current_term() > term)
         apply_count(cluster.leader(), 3, b"later")

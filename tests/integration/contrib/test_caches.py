@@ -154,7 +154,7 @@ def test_a_negative_timeout_ends_a_key_at_once(node: Raft) -> None:
 
 
 def test_parts_of_a_number_are_not_counted(node: Raft) -> None:
-    with pytest.raises(TypeError, match=r"only whole numbers are counted, not 0\.5"):
+    with pytest.raises(TypeError, match=r"the amount must be a whole number, not 0\.5"):
         RaftCache(node).inc("a", 0.5)
 
 
@@ -178,7 +178,7 @@ def test_a_silent_cache_may_count_as_empty(
     assert (cache.get("a"), cache.has("a"), cache.get_many("a", "b")) == (None, False, [None] * 2)
     assert (cache.set("a", 1), cache.set_many({"a": 1}), cache.add("a", 1)) == (False, [], False)
     assert (cache.inc("a"), cache.delete("a"), cache.clear()) == (None, False, False)
-    assert caplog.text.count("a cache counts as empty") == 1
+    assert caplog.text.count("cache unavailable, treating it as empty") == 1
 
 
 def test_a_node_is_asked_again_after_a_while(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -186,7 +186,7 @@ def test_a_node_is_asked_again_after_a_while(address: str, monkeypatch: pytest.M
     cache.set("a", 1)
     known = cache_base._known[address, cache_base.WAIT]
     known.silent_until = time.monotonic() + 60.0
-    with pytest.raises(TimeoutError, match="a moment ago"):
+    with pytest.raises(TimeoutError, match="timed out recently"):
         cache.get("a")
 
     known.silent_until = time.monotonic()

@@ -215,7 +215,7 @@ call_command("check")
 def test_django_names_caches_that_share_a_place() -> None:
     done = subprocess.run([sys.executable, "-c", _CHECK], capture_output=True, text=True, timeout=9)
 
-    assert "'default' changes or clears, 'same' loses" in done.stderr
-    assert "'pages' changes or clears, 'parts' loses" in done.stderr
+    assert "'default' and 'same' can overwrite or clear" in done.stderr
+    assert "'pages' and 'parts' can overwrite or clear" in done.stderr
     assert '"OPTIONS": {"NAME": "parts"}' in done.stderr
     assert done.stderr.count("W003") == 2

@@ -591,11 +591,11 @@ async def fetch():
         (lambda: 1, {}, "has no name"),
         (fetch, {}, "plain def"),
         ("sell", {}, "give options by name"),
-        (step_key, {"tries": 0}, "tries is a whole number from 1"),
+        (step_key, {"tries": 0}, "tries must be a whole number from 1"),
         (step_key, {"cron": "61 * * * *"}, "Bad minute.*30 2"),
         (step_key, {"cron": "0 0 30 2 *"}, "30 2"),
         (step_key, {"every": 1, "zone": "Berlin"}, "no time zone 'Berlin'"),
-        (step_key, {"every": 1, "cron": "* * * * *"}, "keep one"),
+        (step_key, {"every": 1, "cron": "* * * * *"}, "pass only one"),
         (until_it, {"every": 1}, "one parameter"),
     ],
 )
@@ -611,7 +611,7 @@ def test_a_wrong_definition_is_refused_where_it_is_typed(function, options, advi
         (lambda sell: sell.start(object()), "arguments of sell cannot be recorded"),
         (lambda sell: sell.start("x" * 70_000), "limit is 65,536"),
         (lambda sell: sell.using(id=None), "id of a run must be a string"),
-        (lambda sell: sell.using(delay=-1), "delay is a number of seconds"),
+        (lambda sell: sell.using(delay=-1), "delay must be a number of seconds"),
     ],
 )
 def test_a_wrong_start_is_refused_before_anything_is_sent(call, advice):

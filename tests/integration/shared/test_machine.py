@@ -182,7 +182,7 @@ def test_parts_can_be_added_to_a_state_machine_and_not_lose_one() -> None:
     table.restore(io.BufferedReader(io.BytesIO(state)))  # type: ignore[arg-type]
     assert table.fsm.commands() == [b"own"]  # type: ignore[attr-defined]
 
-    with pytest.raises(SnapshotError, match="give that to SharedMachine"):
+    with pytest.raises(SnapshotError, match="pass that state machine to SharedMachine"):
         Table().restore(io.BufferedReader(io.BytesIO(state)))  # type: ignore[arg-type]
     with pytest.raises(SnapshotError, match="ends within a table"):
         Table().restore(io.BufferedReader(io.BytesIO(packed(Table())[:20])))  # type: ignore[arg-type]
@@ -263,7 +263,7 @@ def test_the_names_of_deleted_keys_count_in_the_history(
 
 
 def test_a_question_that_nobody_answers_fails_as_it_does_without_the_parts() -> None:
-    with pytest.raises(FSMError, match="answers no questions"):
+    with pytest.raises(FSMError, match="does not support queries"):
         Table().query(b"own")
 
 

@@ -165,9 +165,9 @@ def test_any_whole_number_is_counted_exactly(hosts, amount):
 def test_an_amount_that_would_be_cut_or_unreadable_is_refused(hosts):
     counter = hosts[0].counter("bytes")
     for amount in (0.5, Decimal("1.5"), float("nan"), float("inf"), "2", None):
-        with pytest.raises(TypeError, match="only whole numbers"):
+        with pytest.raises(TypeError, match="must be a whole number"):
             counter.add(amount)
-    with pytest.raises(ValueError, match="too much"):
+    with pytest.raises(ValueError, match="too large"):
         counter.add(1 << 200_000)
 
     assert counter.get() == 0
@@ -175,7 +175,7 @@ def test_an_amount_that_would_be_cut_or_unreadable_is_refused(hosts):
 
 @pytest.mark.parametrize("ttl", [0, -1, float("nan"), 1e12, "3"])
 def test_a_time_to_live_that_cannot_be_is_refused(hosts: list[Shared], ttl: float) -> None:
-    with pytest.raises(InvalidConfigError, match="ttl is a number of seconds above 0"):
+    with pytest.raises(InvalidConfigError, match="ttl must be a number of seconds above 0"):
         hosts[0].dict("codes").set("x", 1, ttl=ttl)
     with pytest.raises(InvalidConfigError, match="ttl"):
         hosts[0].lock("x", ttl=ttl)
@@ -227,7 +227,7 @@ def test_who_waits_has_the_lock_soon_after_the_owner_has_left(hosts: list[Shared
     with hosts[0].lock("soon"):
         waiting = threading.Thread(target=wait)
         waiting.start()
-        with pytest.raises(LockTakenError, match=r"others have held lock/soon for 0\.2 s"):
+        with pytest.raises(LockTakenError, match=r"could not acquire lock/soon within 0\.2 s"):
             hosts[2].lock("soon", wait=0.2).__enter__()
     left_at = time.monotonic()
     waiting.join()

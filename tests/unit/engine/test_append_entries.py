@@ -316,8 +316,8 @@ def test_a_leader_with_another_past_is_not_followed_again_nor_elected():
     node.ask(append(2, (3, 2), commit=9))
     node = node.restarted()
 
-    assert "another past" in str(node.ask(append(3)).error)
-    assert "another past" in str(node.ask(append(3, (9, 2))).error)
+    assert "conflicts with entries committed" in str(node.ask(append(3)).error)
+    assert "conflicts with entries committed" in str(node.ask(append(3, (9, 2))).error)
     assert not node.ask(vote(3, last=EntryID(2, 9))).response.granted
     assert node.ask(vote(3, "n3", EntryID(1, 4))).response.granted
 

@@ -281,7 +281,7 @@ def test_a_vote_record_that_fell_back_halts():
     node = node_with(1, hard_state=HardState(5, "n2", "n2:1"))
     HardState(4).save(node.store)
 
-    with pytest.raises(RaftInternalError, match="fell back"):
+    with pytest.raises(RaftInternalError, match="stored term has decreased"):
         wait_for_writes(node.core)
 
 

@@ -65,7 +65,7 @@ def test_a_server_without_a_cluster_and_one_that_was_removed_say_so() -> None:
         "This server belongs to no cluster yet. Bootstrap it, or have a leader add it."
     ]
     assert explain(node_with(servers("n2", "n3"))) == [
-        "n1 is not a member. If it was removed on purpose, stop it. If not, say `raft add n1 n1:1`"
+        "n1 is not a member. If it was removed on purpose, stop it. If not, run `raft add n1 n1:1`"
         " on the host of a member."
     ]
 
@@ -87,7 +87,7 @@ def test_a_certificate_that_ends_soon_is_to_be_replaced(monkeypatch: pytest.Monk
     monkeypatch.setattr("raft.engine.diagnostics.explain.certificate_seconds", lambda _: 259200.0)
 
     assert explain(core) == [
-        "The certificate of this server ends in 3 days. Issue another one, copy it here, and"
+        "The certificate of this server expires in 3 days. Issue another one, copy it here, and"
         " reload or restart this service."
     ]
 
@@ -100,7 +100,7 @@ def test_a_list_of_revoked_certificates_that_has_ended_is_to_be_renewed(
 
     (said,) = explain(core)
 
-    assert said.startswith("This server's list of revoked certificates has ended.")
+    assert said.startswith("This server's list of revoked certificates has expired.")
 
 
 def test_a_server_that_the_leader_does_not_reach_is_told_so() -> None:
@@ -139,10 +139,10 @@ def test_a_server_that_has_moved_is_not_to_be_started() -> None:
 
     moved, down, back, gone = explain(core)[2:]
 
-    assert moved.endswith("If it has moved there, say `raft move n2 10.1.0.2:1`.")
+    assert moved.endswith("If it has moved there, run `raft move n2 10.1.0.2:1`.")
     assert down.endswith("Nothing listens there: start its service.")
     assert "start it at the old addresses again" in back
-    assert "lost for good, with its disks or with its addresses" in gone
+    assert "permanently lost its disks or its addresses" in gone
 
 
 def test_a_server_that_was_never_added_is_named() -> None:
@@ -150,7 +150,7 @@ def test_a_server_that_was_never_added_is_named() -> None:
     core.given = {"n1": "n1:1", "n2": "n2:1", "n3": "n3:1"}
     core.state.set_configuration(core.membership.latest, 1)
 
-    assert explain(core) == ["MEMBERS names n3, which is not a member: say `raft add n3 n3:1`."]
+    assert explain(core) == ["MEMBERS names n3, which is not a member: run `raft add n3 n3:1`."]
 
     core.state.set_configuration(core.membership.latest, 2)  # it may have been removed
 
@@ -165,7 +165,7 @@ def test_a_host_that_takes_its_own_name_for_another_address() -> None:
 
     said = explain(core)[0]
 
-    assert said.startswith("This host takes shop1:7000 for 127.0.1.1:7000, which no other host")
+    assert said.startswith("This host resolves shop1:7000 to 127.0.1.1:7000, which no other host")
 
 
 def test_a_server_that_the_cluster_has_at_another_address_tells_the_leader_too() -> None:
@@ -175,7 +175,7 @@ def test_a_server_that_the_cluster_has_at_another_address_tells_the_leader_too()
 
     assert explain(core) == [own_troubles(core)]
     assert (
-        "The cluster has n1 at n1:1, and MEMBERS at n1:2. Say `raft move n1 n1:2`"
+        "The cluster has n1 at n1:1, and MEMBERS at n1:2. Run `raft move n1 n1:2`"
         in own_troubles(core)
     )
 
@@ -214,8 +214,8 @@ def test_a_machine_that_was_replaced_is_named_and_not_the_member(
     assert refusal.endswith("The cluster has n3 at n3:1: if that is another machine, stop this one")
     assert core.incarnations.replaced() == []
     assert explain(core) == is_named * [
-        "A machine at 10.0.0.3:1 takes itself for n3, which answers at n3:1. Stop the service"
-        " there, and empty its folder."
+        "A machine at 10.0.0.3:1 claims to be n3, which responds at n3:1. Stop the service"
+        " there, and empty its data directory."
     ]
 
 
@@ -223,7 +223,7 @@ def test_a_server_is_told_that_its_own_certificate_is_refused() -> None:
     tail = ": it speaks another protocol, TLS is on at one end only or"
     said = advise(f"lost (connection lost: sslv3 alert certificate expired){tail}")
 
-    assert said.startswith("lost (connection lost: sslv3 alert certificate expired). So the cert")
+    assert said.startswith("lost (connection lost: sslv3 alert certificate expired). The cert")
 
 
 def test_a_leader_names_the_peers_that_are_in_trouble() -> None:
@@ -233,10 +233,10 @@ def test_a_leader_names_the_peers_that_are_in_trouble() -> None:
     core = leader_with(n2=refusing, n3=silent, n4=late, n5={}, n6={}, n7={})
 
     assert explain(core) == [
-        "n2 does not take the log: version 4 is spoken. Upgrade.",
+        "n2 does not accept log entries: version 4 is spoken. Upgrade.",
         "n3 has been missing for 2 h: [Errno 111] Connection refused. Nothing listens there. Run"
         " `raft doctor` on that host.",
-        "n4 lacks 5,000 entries, and gets them now (pipelining).",
+        "n4 is 5,000 entries behind, and catching up (pipelining).",
     ]
 
 
@@ -244,8 +244,8 @@ def test_a_leader_says_when_no_other_server_may_fail() -> None:
     core = leader_with(n2={}, n3={"counts": False})
 
     assert explain(core) == [
-        "n3 has lost its data, or a part, so its vote does not count. If its disk is only not"
-        " mounted, stop its service, and mount the disk. Else say `raft remove n3`, and"
+        "n3 has lost some or all of its data, so its vote does not count. If its disk is just"
+        " unmounted, stop its service and mount it. Otherwise run `raft remove n3`, and"
         " then `raft add n3 n3:1`.",
         "If one more server fails, no command works.",
     ]
@@ -257,7 +257,7 @@ def test_a_leader_says_when_no_other_server_may_fail() -> None:
         (
             7,
             " of n2 differs from that of the others",
-            "Then remove n2, and add it again with an empty folder.",
+            "Then remove n2, and add it again with an empty data directory.",
         ),
         (
             6,
@@ -273,8 +273,7 @@ def test_a_leader_names_the_servers_whose_state_differs(
     core.header = dataclasses.replace(core.header, digest=(7, b"same"))
 
     assert explain(core) == [
-        f"The state{which}, as last compared. Find the command that does not do the same on every"
-        " server.",
+        f"The state{which}, as last compared. Find the command that is not deterministic.",
         advice,
     ]
 
@@ -345,14 +344,14 @@ STILL_READY = (halt, wear_out_disk, hold_interpreter, lead_in_vain, hand_over, d
         (stall_write, "A write to this server's disk takes longer than 10 s."),
         (fill_disk, "This server's disk is nearly full. As leader it refuses commands. Make room."),
         (wear_out_disk, "This server's disk is slow: the last writes took 0.31 s each."),
-        (halt, "The state machine of this server has ended it at entry 7, and may do so again."),
+        (halt, "The state machine halted this server at entry 7, and may do so again."),
         (hang, "The state machine of this server has been busy for 61 s with entry 1 and"),
         (poison, "The state machine of this server could not restore a snapshot: ValueError('unk"),
-        (hold_interpreter, "This process stood still for 2.0 s, 0 s ago: the interpreter was held"),
+        (hold_interpreter, "This process was paused for 2.0 s, 0 s ago: the interpreter was held"),
         (lead_in_vain, "n1 has led 2 times in a row and committed nothing, though heartbeats"),
         (hand_over, "Leadership is being handed to n2. Commands are refused until that ends."),
         (damage_log, "This server's log is damaged. It does not lead until"),
-        (slow_down, "The state machine of this server is 20,000 entries late"),
+        (slow_down, "The state machine of this server is 20,000 entries behind"),
     ],
 )
 def test_a_server_says_what_is_wrong_with_itself(spoil: Callable[[Core], None], said: str) -> None:

@@ -344,7 +344,7 @@ def test_a_capture_that_fails_is_only_that_callers_problem():
 
     error = failed.error(0)
     assert isinstance(error, SnapshotError)
-    assert str(error) == "the FSM took no snapshot: ValueError('busy')"
+    assert str(error) == "FSM.snapshot raised ValueError('busy')"
     assert (node.core.state.applied_index, node.crashes) == (4, [])
 
 

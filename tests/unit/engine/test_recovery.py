@@ -397,7 +397,7 @@ def test_what_is_recovered_without_a_snapshot_that_is_gone_misses_nothing_afterw
 
     site.recover()
 
-    assert "going on without a lost snapshot term=2 index=9" in caplog.text
+    assert "continuing without a lost snapshot term=2 index=9" in caplog.text
     assert site.node().core.damage.is_whole()
 
 

@@ -61,7 +61,7 @@ def test_a_leader_among_go_servers_changes_its_own_settings_and_says_so():
 
     refusals = change_all(node.core, {"trailing_logs": 7})
 
-    why = "the transport cannot take settings to other servers"
+    why = "the transport cannot send settings to other servers"
     assert refusals == {"n2": why, "n3": why}
     assert node.core.config.trailing_logs == 7
 

@@ -588,7 +588,7 @@ def test_a_peer_that_denies_again_and_again_is_waited_out_longer_each_time(caplo
         bench.answer_pipeline(yes())
 
     assert waits == pytest.approx([0.01, 0.02, 0.04, 0.08, 0.16, 0.32], abs=0.002)
-    assert caplog.text.count("refuses acknowledged entries") == 1
+    assert caplog.text.count("peer rejected entries that it had acknowledged") == 1
 
 
 def test_a_match_never_falls_for_an_answer_that_comes_late():
@@ -811,8 +811,8 @@ def test_a_snapshot_that_a_peer_does_not_take_is_said(caplog):
     bench = compacted(1, 1, 1, upto=3)
     bench.answer(bench.snapshot, installed(success=False))
 
-    assert "did not take the snapshot" in bench.peer.status().last_error
-    assert "did not take the snapshot" in caplog.text
+    assert "peer rejected the snapshot" in bench.peer.status().last_error
+    assert "peer rejected the snapshot" in caplog.text
 
 
 # ---- who sends ----

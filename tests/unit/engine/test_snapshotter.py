@@ -316,7 +316,7 @@ def test_a_view_that_cannot_be_released_fails_no_snapshot_that_stands(caplog):
 
     assert future.result(0) == bench.node.snapshots.list()[0].id
     assert bench.indexes() == [4]
-    assert "could not be released" in caplog.text
+    assert "failed to release FSM snapshot" in caplog.text
 
 
 @pytest.mark.parametrize("view", [None, object()])

@@ -253,7 +253,7 @@ def test_a_snapshot_that_is_gone_is_missed_where_the_log_is_empty(store, runtime
     assert node.stored() == []
 
     if not older:
-        with pytest.raises(SnapshotError, match=r"term 1 at 8 is gone.*directory is where it was"):
+        with pytest.raises(SnapshotError, match=r"term 1 at 8 is gone.*directory has not moved"):
             node.restarted()
         return
     take_snapshot(snapshots, 3, 1)

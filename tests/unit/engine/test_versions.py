@@ -205,7 +205,7 @@ def test_a_snapshot_has_only_what_the_state_uses():
 
 @pytest.mark.parametrize("line", [b"", b"version 1\n", b"version 1 " + b"9" * 5000 + b"\n"])
 def test_a_damaged_line_of_versions_is_an_error(line):
-    with pytest.raises(SnapshotError, match="line of versions"):
+    with pytest.raises(SnapshotError, match="version header"):
         read_versions(io.BufferedReader(io.BytesIO(VERSIONS_MARK + line)))
 
 

@@ -68,4 +68,4 @@ def test_no_wake_of_an_application_ends_a_leadership(kind, wrap, caplog):
 
     assert node.apply(b"second").result(0) == 2
     assert node.core.state.role is RaftState.LEADER
-    assert caplog.text.count("nobody wakes it") == (kind is not OwnWake)
+    assert caplog.text.count("timers are disabled") == (kind is not OwnWake)

@@ -50,7 +50,7 @@ def forwarded_refusal(core: Core, request: ForwardRequest, upgrades: Upgrades) -
             too_large, f"the command is larger than max_command_bytes ({limit}) of {core.local_id}"
         )
     if not sizes:
-        return Refusal("no command came")
+        return Refusal("the forward request contains no commands")
     faults = [
         core.program.fault_of(data) or upgrades.refusal(request.header, call_id, data)
         for call_id, data in request.commands
@@ -58,7 +58,7 @@ def forwarded_refusal(core: Core, request: ForwardRequest, upgrades: Upgrades) -
     if reason := next(filter(None, faults), ""):
         return _because_of([fault == reason for fault in faults], reason)
     if not core.budget.acquire(sum(sizes), Deadline(core.runtime, 0.0)):
-        return Refusal(f"too many bytes are unanswered at {core.local_id}")
+        return Refusal(f"pending commands on {core.local_id} exceed max_pending_bytes")
     return None
 
 

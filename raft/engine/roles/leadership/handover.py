@@ -63,9 +63,9 @@ class SetClock:
         if wrong < _MOST_WRONG or now < self._next_at or is_busy:
             return ""
         if not core.membership.latest.has_other_voter(core.local_id):
-            return "its clock was set"
+            return "its wall clock jumped"
         self._next_at = now + core.config.election_timeout * _CLOCK_RETRY_TIMEOUTS
-        self._transfers.hand_over("own clock was set")
+        self._transfers.hand_over("local wall clock jumped")
         return ""
 
 
@@ -114,7 +114,7 @@ class FullDisk:
             return
         if self._transfers.is_any_well():
             self._may_hand_over_at = self._later()
-            reason = "own disk is full" if core.disk.is_full else "own state machine is late"
+            reason = "own disk is full" if core.disk.is_full else "own state machine lags"
             self._transfers.hand_over(reason)
 
 
@@ -143,7 +143,7 @@ class LostSnapshot:
         if message.term != self._term or now < self._next_at:
             return
         self._next_at = now + core.config.election_timeout * _SNAPSHOT_RETRY_TIMEOUTS
-        core.logger.error("no snapshot that a peer needs can be read, taking another one")
+        core.logger.error("cannot read the snapshot that a peer needs, taking a new one")
         core.snapshotter.take_now(self._taken)
 
     def _taken(self, error: BaseException | None) -> None:
@@ -154,9 +154,9 @@ class LostSnapshot:
         if error is None:
             self._peers.probe_again()
             return
-        self._core.logger.error("snapshot failed, too error=%s", error)
+        self._core.logger.error("failed to take a replacement snapshot error=%s", error)
         if self._restores.refusal() is None:  # a user restore takes precedence over a transfer
-            self._transfers.hand_over("no snapshot can be sent or taken here")
+            self._transfers.hand_over("cannot read or take a snapshot for a peer")
 
 
 class Preference:

@@ -95,7 +95,9 @@ class Changes:
             except Exception as error:
                 # The node is about to halt, possibly while handling a different message. This
                 # change is no longer queued, so nothing else would fail its future.
-                message.fail(ShutdownOutcomeUnknownError(f"the node failed on this: {error!r}"))
+                message.fail(
+                    ShutdownOutcomeUnknownError(f"the node failed during this change: {error!r}")
+                )
                 raise
 
     def _may_go_on(self) -> bool:
@@ -133,7 +135,7 @@ class Changes:
             return ""
         return (
             f"without {leaver} no command would work, because {', '.join(sorted(silent))} of"
-            f" {', '.join(sorted(left))} cannot be counted on. Mend or remove those first"
+            f" {', '.join(sorted(left))} cannot count toward a quorum. Fix or remove those first"
         )
 
     def _next(self) -> ChangeConfiguration:
@@ -296,6 +298,6 @@ class Changes:
         entry.message.fail(
             CatchUpError(
                 f"{server_id} {reason} (last error: {last_error}): it got no vote, and stays as a"
-                " non-voter. Add it again once that is mended, or remove it"
+                " non-voter. Fix the cause and add it again, or remove it"
             )
         )

@@ -155,7 +155,7 @@ class Peers:
             return
         if pause := core.elections.deposers.note(server_id, _PAUSE * core.config.heartbeat_timeout):
             core.logger.warning(
-                "a server without a vote has newer terms again and again, not believing them for"
+                "non-voter repeatedly deposed the leader, ignoring its newer terms for"
                 " seconds=%.1f peer=%s",
                 pause,
                 server_id,
@@ -187,7 +187,7 @@ class Peers:
             if index > core.disputes.get(peer.id, NO_INDEX):
                 core.disputes[peer.id] = index
                 core.logger.error(
-                    "a command was answered by an exception on one server alone: the state machines"
+                    "a command raised an exception on only one server: the state machines"
                     " are of different versions index=%d peer=%s",
                     index,
                     peer.id,

@@ -56,7 +56,7 @@ class Due:
             except Exception:
                 self._machines.remove(machine)
                 self._core.logger.exception(
-                    "%s.wake failed: nobody wakes it until another term begins",
+                    "%s.wake failed, its timers are disabled until the next term",
                     type(machine).__name__,
                 )
         return min(found, key=lambda wanted: wanted.at, default=None)

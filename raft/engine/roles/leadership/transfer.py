@@ -65,9 +65,9 @@ def choose_target(
 
 
 class _Phase(Enum):
-    CATCHING_UP = "the target does not have the whole log yet"
-    ASKING = "TimeoutNow is on its way"
-    WAITING = "the target campaigns"
+    CATCHING_UP = "the target has not caught up with the log"
+    ASKING = "the target has not responded to TimeoutNow"
+    WAITING = "the target has not won its election"
 
 
 @dataclass(slots=True)
@@ -128,7 +128,7 @@ class Transfers:
         )
         if target.id in self._peers.voters.strangers:
             raise LeadershipTransferError(
-                f"{target.id} has lost data, so nobody would elect it: remove it, and add it again"
+                f"{target.id} has lost data and cannot be elected: remove it and add it again"
             )
         last_index = core.raft_log.last_index()
         self._current = _Transfer(message, target, last_index, self._in_time())
@@ -153,7 +153,7 @@ class Transfers:
         try:
             self.begin(TransferLeadership("", "", Future()))
         except LeadershipTransferError as error:
-            log.warning("%s, and nobody can lead instead error=%s", reason, error)
+            log.warning("%s, but no other voter can take over leadership error=%s", reason, error)
         else:
             log.warning("%s, handing leadership over", reason)
 

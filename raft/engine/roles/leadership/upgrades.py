@@ -26,7 +26,7 @@ from raft.types import LogType, ServerID
 
 # The start index of a new cluster's first leader, which follows the bootstrap configuration entry.
 _FIRST = 2
-_ADVICE = "start it with the program of the other servers, or remove it"
+_ADVICE = "upgrade it to the version that the other servers run, or remove it"
 
 
 class Upgrades:
@@ -139,7 +139,9 @@ class Upgrades:
             self.on_tick()
             command = b"" if parts is None else parts.behind_restore(token, self._due.now())
             if command and (who := self.refusal(core.header, b"", command)):
-                core.logger.warning("tokens of locks may fall after this restore cause=%s", who)
+                core.logger.warning(
+                    "lock fencing tokens may decrease after this restore cause=%s", who
+                )
             elif command:
                 self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
 

@@ -115,7 +115,7 @@ class UserRestores:
             theirs.size,
             unsettled=True,
         )
-        core.logger.info("restoring snapshot given by hand index=%d size=%d", meta.index, meta.size)
+        core.logger.info("starting user restore index=%d size=%d", meta.index, meta.size)
         current = _Restore(message, meta, core.runtime.event(), core.runtime.monotonic())
         core.threads.spawn("restore", lambda: self._copy(current))
         self._current = current
@@ -144,8 +144,8 @@ class UserRestores:
                     snapshots.remove(left.id)
         except Exception as exc:  # noqa: BLE001 - a store is foreign code
             return StorageFailedError(
-                f"the snapshot given could not be used: {error!r}; it may be there all the same"
-                f" and take hold after a restart: {exc!r}"
+                f"the restore failed: {error!r}; its snapshot could not be removed"
+                f" and may take effect after a restart: {exc!r}"
             )
         return error
 
@@ -163,7 +163,7 @@ class UserRestores:
                 current,
                 error
                 if isinstance(error, RaftError)
-                else SnapshotError(f"the snapshot given could not be stored: {error!r}"),
+                else SnapshotError(f"the supplied snapshot could not be stored: {error!r}"),
             )
             return True
         if refusal := self._outrun(meta) or self._give_way():
@@ -205,7 +205,7 @@ class UserRestores:
             return
         self._current = None
         restore.message.fail(error)
-        self._core.logger.warning("snapshot given by hand is not used error=%s", error)
+        self._core.logger.warning("user restore failed error=%s", error)
 
     def _tried(self, restore: _Restore, error: RaftError | None) -> None:
         """Report the snapshot's test load to the main thread. Runs on the FSM thread."""

@@ -31,7 +31,7 @@ def _find_functions() -> None:
 class Command(BaseCommand):
     """A management command that forwards its arguments to the `raft` CLI."""
 
-    help = "Run the node of this application, look at it, and change the members."
+    help = "Run this application's Raft node, inspect it, and manage cluster membership."
     requires_system_checks = ()
 
     def run_from_argv(self, argv: list[str]) -> None:
@@ -42,4 +42,4 @@ class Command(BaseCommand):
 
     def handle(self, *_: Any, **__: Any) -> None:
         """Raise `CommandError`: `call_command` is not supported, and code should use `client()`."""
-        raise CommandError("use raft.contrib.django.client() in programs")
+        raise CommandError("call_command() is not supported: use raft.contrib.django.client()")
