@@ -33,7 +33,7 @@ from benchmarks.systems import (
 )
 from examples.kv.tour import free_address
 
-_STOP_SECONDS = 20.0
+_STOP_TIMEOUT = 20.0
 
 
 class Load(NamedTuple):
@@ -43,8 +43,8 @@ class Load(NamedTuple):
     separate process. `busy/8` adds a CPU-bound thread to the leader's process.
     """
 
-    do: str
-    number: int
+    mode: str
+    concurrency: int
     operation: str = "apply"
     place: str = ""
 
@@ -58,9 +58,9 @@ class Load(NamedTuple):
         return cls("callers", int(count), operation or "apply", place)
 
     def __str__(self) -> str:
-        kind = "outstanding" if self.do == "outstanding" else f"callers, {self.operation}"
+        kind = "outstanding" if self.mode == "outstanding" else f"callers, {self.operation}"
         places = {"": "", "busy": ", beside a thread that computes"}
-        return f"{self.number:,} {kind}{places.get(self.place, f', at a {self.place}')}"
+        return f"{self.concurrency:,} {kind}{places.get(self.place, f', at a {self.place}')}"
 
 
 class Result(NamedTuple):
@@ -106,7 +106,7 @@ class Node:
     def stop(self) -> None:
         """Ask the subprocess to exit, and kill it if it does not exit in time."""
         try:
-            self.child.communicate(timeout=_STOP_SECONDS)  # closes its standard input
+            self.child.communicate(timeout=_STOP_TIMEOUT)  # closes its standard input
         except subprocess.TimeoutExpired:
             self.child.kill()
             self.child.communicate()
@@ -116,14 +116,14 @@ def measure(
     system: System, loads: Sequence[Load], seconds: float, size: int, folder: Path, count: int = 3
 ) -> dict[Load, Result]:
     """Start a cluster of `count` nodes, run each workload that it supports, and stop it."""
-    loads = [load for load in loads if system.can(load.operation, load.place)]
+    loads = [load for load in loads if system.supports(load.operation, load.place)]
     addresses = {f"n{i}": free_address() for i in range(count)}
-    told = (*system.command, "--addresses", json.dumps(addresses))
+    command = (*system.command, "--addresses", json.dumps(addresses))
     if any(load.operation == "lease" for load in loads):
-        told = (*told, "--lease-reads")
-    nodes = {i: Node(*told, "--node", i, "--folder", str(folder / i)) for i in addresses}
+        command = (*command, "--lease-reads")
+    nodes = {i: Node(*command, "--node", i, "--folder", str(folder / i)) for i in addresses}
     places = {}
-    found = {}
+    results = {}
     try:
         leader = nodes[min(nodes)].ask(do="leader")
         places[""] = places["busy"] = nodes[leader]
@@ -138,8 +138,8 @@ def measure(
                 nodes[leader].ask(do="compute")
             before = {i: node.ask(do="usage") for i, node in nodes.items()}
             answer = places[load.place].ask(
-                do=load.do,
-                count=load.number,
+                do=load.mode,
+                count=load.concurrency,
                 operation=load.operation,
                 seconds=seconds,
                 bytes=size,
@@ -152,7 +152,7 @@ def measure(
             number = answer["rate"] * seconds
             cpu = {i: (after[i]["cpu"] - before[i]["cpu"]) / number * 1e6 for i in nodes}
             switches = (after[leader]["switches"] - before[leader]["switches"]) / number
-            found[load] = Result(
+            results[load] = Result(
                 answer["rate"],
                 answer["p50"],
                 answer["p99"],
@@ -165,7 +165,7 @@ def measure(
         for node in {*nodes.values(), *places.values()}:
             node.stop()
         shutil.rmtree(folder)
-    return found
+    return results
 
 
 def measure_fsync(folder: Path, count: int = 200) -> float:
@@ -185,26 +185,26 @@ def measure_fsync(folder: Path, count: int = 200) -> float:
 Rounds = dict[str, list[dict[Load, Result]]]  # system name -> results of each round
 
 
-def show(rounds: Rounds, loads: Sequence[Load]) -> None:
+def print_tables(rounds: Rounds, loads: Sequence[Load]) -> None:
     """Print one table per workload, with a row for each system that supports it."""
     for load in loads:
-        able = {name: results for name, results in rounds.items() if load in results[0]}
-        if not able:
+        supported = {name: results for name, results in rounds.items() if load in results[0]}
+        if not supported:
             continue
-        reference = able.get(REFERENCE) or next(iter(able.values()))
+        reference = supported.get(REFERENCE) or next(iter(supported.values()))
         print(f"\n{load}")
         header = f"{'':40} {'ops/s':>9} {'ratio':>6} {'(spread)':>13} {'p50 ms':>8} {'p99':>8}"
         print(f"{header} {'p99.9':>8} {'CPU us/op':>10} {'leader':>8} {'switches':>8}")
-        for name, results in able.items():
-            middle = Result(*map(statistics.median, zip(*(r[load] for r in results), strict=True)))
+        for name, results in supported.items():
+            median = Result(*map(statistics.median, zip(*(r[load] for r in results), strict=True)))
             ratios = sorted(
                 r[load].rate / base[load].rate for r, base in zip(results, reference, strict=True)
             )
             print(
-                f"{name:40} {middle.rate:>9,.0f} {statistics.median(ratios):>6.2f}"
-                f" {f'({ratios[0]:.2f}-{ratios[-1]:.2f})':>13} {middle.p50:>8.2f}"
-                f" {middle.p99:>8.2f} {middle.p999:>8.2f} {middle.cpu:>10.0f}"
-                f" {middle.leader_cpu:>8.0f} {middle.switches:>8.1f}"
+                f"{name:40} {median.rate:>9,.0f} {statistics.median(ratios):>6.2f}"
+                f" {f'({ratios[0]:.2f}-{ratios[-1]:.2f})':>13} {median.p50:>8.2f}"
+                f" {median.p99:>8.2f} {median.p999:>8.2f} {median.cpu:>10.0f}"
+                f" {median.leader_cpu:>8.0f} {median.switches:>8.1f}"
             )
 
 
@@ -248,7 +248,9 @@ def main() -> None:
             if options.switch_interval and name.startswith("ours"):
                 command = (*command, "--switch-interval", str(options.switch_interval))
             systems.append(System(name, command))
-        systems = [s for s in systems if any(s.can(load.operation, load.place) for load in loads)]
+        systems = [
+            s for s in systems if any(s.supports(load.operation, load.place) for load in loads)
+        ]
         rounds: Rounds = {system.name: [] for system in systems}
         fsyncs = [measure_fsync(folder)]
         for number in range(options.rounds):
@@ -263,7 +265,7 @@ def main() -> None:
         if options.sync_delay:
             spread += f", and {options.sync_delay:g} ms more in the servers"
         print(f"write and fdatasync of 4 KiB: p50 {spread}; commands of {options.bytes} bytes")
-        show(rounds, loads)
+        print_tables(rounds, loads)
         if options.json is not None:
             write_json(options.json, rounds)
     finally:

@@ -22,14 +22,14 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from benchmarks.neighbours import PATIENCE, SERVERS, VALUE, Operations, connect, serving
+from benchmarks.neighbours import SERVERS, TIMEOUT, VALUE, Operations, connect, serving
 from raft.client import RaftClient
 from raft.shared import Shared
 from tests.e2e.processes.hosts import ROOT, leader_of, start_hosts
 
-WORKERS = "4 x 16 threads"
+DEFAULT_LOAD = "4 x 16 threads"
 LOADS = {  # name -> (processes, clients per process, threads per client)
-    WORKERS: (4, 1, 16),
+    DEFAULT_LOAD: (4, 1, 16),
     "200 connections": (4, 50, 1),
     "300 connections": (4, 75, 1),
     "1,000 connections": (4, 250, 1),
@@ -40,9 +40,9 @@ LOADS = {  # name -> (processes, clients per process, threads per client)
 OPERATIONS = ("count", "set", "read", "local read")
 
 
-def use_shared(client: RaftClient) -> Operations:
+def shared_operations(client: RaftClient) -> Operations:
     """Return the `raft.shared` operations to benchmark, by name."""
-    shared = Shared(client, timeout=PATIENCE)
+    shared = Shared(client, timeout=TIMEOUT)
     values, copies = shared.dict("d"), shared.dict("d", is_consistent=False)
     counter = shared.counter("c")
     return {
@@ -53,13 +53,13 @@ def use_shared(client: RaftClient) -> Operations:
     }
 
 
-def be_process(address: str, clients: int, threads: int, operation: str, seconds: float) -> None:
+def run_worker(address: str, clients: int, threads: int, operation: str, seconds: float) -> None:
     """Run one load-generating subprocess, and print its request count, latencies and errors.
 
     The process prints "ready" once every thread has completed a warm-up request, and starts
     measuring when it reads a line from stdin.
     """
-    found: list[float] = []
+    latencies: list[float] = []
     errors: list[str] = []
     ready = threading.Barrier(clients * threads + 1)
 
@@ -77,13 +77,13 @@ def be_process(address: str, clients: int, threads: int, operation: str, seconds
         except Exception as error:  # noqa: BLE001 - errors are counted and reported
             errors.append(repr(error))
             ready.abort()
-        found.extend(mine)
+        latencies.extend(mine)
 
     for number in range(clients):
         client = RaftClient(address) if address.startswith("unix:") else None
         for each in range(threads):
             key = f"{operation}-{number}-{each}"
-            make = partial(use_shared, client) if client else partial(connect, address)
+            make = partial(shared_operations, client) if client else partial(connect, address)
             threading.Thread(target=work, args=[make, key]).start()
     try:
         ready.wait()
@@ -95,8 +95,8 @@ def be_process(address: str, clients: int, threads: int, operation: str, seconds
     for thread in threading.enumerate():
         if thread is not threading.main_thread() and not thread.daemon:
             thread.join()
-    middle, late = statistics.quantiles(found, n=100)[49::49] if len(found) > 1 else (0.0, 0.0)
-    print(len(found), middle, late, len(errors), *errors[:1], flush=True)
+    p50, p99 = statistics.quantiles(latencies, n=100)[49::49] if len(latencies) > 1 else (0.0, 0.0)
+    print(len(latencies), p50, p99, len(errors), *errors[:1], flush=True)
 
 
 def measure(address: str, load: str, operation: str, seconds: float) -> str:
@@ -125,10 +125,10 @@ def measure(address: str, load: str, operation: str, seconds: float) -> str:
         results.append(output.read().split(maxsplit=4))
         worker.wait()
     rate = sum(int(each[0]) for each in results) / seconds
-    middle, late = (1000 * max(float(each[at]) for each in results) for at in (1, 2))
+    p50, p99 = (1000 * max(float(each[at]) for each in results) for at in (1, 2))
     errors = sum(int(each[3]) for each in results)
-    why = next((each[4].strip() for each in results if len(each) > 4), "")
-    return f"{rate:7.0f} req/s, {middle:6.1f} ms, 99 %: {late:6.1f} ms, {errors} errors {why}"
+    first_error = next((each[4].strip() for each in results if len(each) > 4), "")
+    return f"{rate:7.0f} req/s, {p50:6.1f} ms, 99 %: {p99:6.1f} ms, {errors} errors {first_error}"
 
 
 def main() -> None:
@@ -141,7 +141,7 @@ def main() -> None:
     options = parser.parse_args()
     if options.be:
         address, clients, threads, operation = options.be
-        be_process(address, int(clients), int(threads), operation, options.seconds)
+        run_worker(address, int(clients), int(threads), operation, options.seconds)
         return
     folder = Path(tempfile.mkdtemp(prefix="raft-bench-"))
     hosts = start_hosts(folder)
@@ -151,17 +151,17 @@ def main() -> None:
         print(f"{name:14} {load:20} {operation:10} {line}", flush=True)
 
     try:
-        Shared(hosts[0].address, timeout=PATIENCE).counter("c").add()
+        Shared(hosts[0].address, timeout=TIMEOUT).counter("c").add()
         address = (leader_of(hosts) or hosts[0]).address
         wanted = [name for name in SERVERS if name.partition(",")[0] in options.beside.split(",")]
         for number in range(options.rounds):
             for operation in OPERATIONS:
-                show("ours, 3 nodes", address, WORKERS, operation)
+                show("ours, 3 nodes", address, DEFAULT_LOAD, operation)
             for name in wanted:
                 with serving(name, folder / f"{name.partition(',')[0]}-{number}") as other:
                     for operation in OPERATIONS:
                         if operation in connect(other):
-                            show(name, other, WORKERS, operation)
+                            show(name, other, DEFAULT_LOAD, operation)
             for load in list(LOADS)[1:]:
                 show("ours, 3 nodes", address, load, "count")
     finally:

@@ -30,22 +30,22 @@ LOADS: tuple[dict[str, Any], ...] = (
     {"do": "callers", "count": 64, "bytes": 100},
     {"do": "outstanding", "count": 1024, "bytes": 100},
 )
-_SECONDS = 1.5  # duration of each workload
-_TIMES = 5  # repetitions of each workload
-_PIECE = 10.0  # seconds per latency sample around log compaction
-_PATIENCE = 600.0  # maximum seconds to wait for compaction
+_LOAD_SECONDS = 1.5  # duration of each workload
+_REPETITIONS = 5  # repetitions of each workload
+_SAMPLE_SECONDS = 10.0  # seconds per latency sample around log compaction
+_COMPACTION_TIMEOUT = 600.0  # maximum seconds to wait for compaction
 
 
-def show_speed(cluster: Cluster) -> None:
+def print_throughput(cluster: Cluster) -> None:
     """Print each workload's median throughput, and the leader's memory use and database size."""
     name = cluster.leader()
     node = cluster.nodes[name]
     entries = node.ask(do="applied")
     rates = []
     for load in LOADS:
-        found = [node.ask(**load, seconds=_SECONDS)["rate"] for _ in range(_TIMES)]
+        found = [node.ask(**load, seconds=_LOAD_SECONDS)["rate"] for _ in range(_REPETITIONS)]
         rates.append(statistics.median(found))
-    resident = Sample.of(node.child.pid).resident
+    resident = Sample.from_pid(node.child.pid).resident
     file = (cluster.folder / name / "raft.db").stat().st_size / 1e6
     print(
         f"{entries:>10,} entries: "
@@ -55,13 +55,19 @@ def show_speed(cluster: Cluster) -> None:
     )
 
 
-def cut(cluster: Cluster) -> None:
+def measure_compaction(cluster: Cluster) -> None:
     """Compact the leader's log, and print the write latency before, during and after."""
     leader = cluster.leader()
     client = Node(
         sys.executable, "-m", "benchmarks.client", f"unix://{cluster.folder / leader / SOCKET}"
     )
-    load = {"do": "callers", "count": 8, "seconds": _PIECE, "bytes": 100, "operation": "call"}
+    load = {
+        "do": "callers",
+        "count": 8,
+        "seconds": _SAMPLE_SECONDS,
+        "bytes": 100,
+        "operation": "call",
+    }
     try:
         print("8 callers, ms:        p50      p99    p99.9  longest")
         for what in ("before", "during", "afterwards"):
@@ -69,7 +75,7 @@ def cut(cluster: Cluster) -> None:
             if what == "during":
                 cutting.start()
             began = time.monotonic()
-            while time.monotonic() - began < _PATIENCE:
+            while time.monotonic() - began < _COMPACTION_TIMEOUT:
                 found = client.ask(**load)
                 numbers = "".join(f"{found[n]:9.1f}" for n in ("p50", "p99", "p999", "longest"))
                 print(f"  {what:13} {numbers}", flush=True)
@@ -92,11 +98,11 @@ def main() -> None:
         size = 10_000
         while size < options.entries:
             cluster.fill(size)
-            show_speed(cluster)
+            print_throughput(cluster)
             size *= 10
         cluster.fill(options.entries)
-        show_speed(cluster)
-        cut(cluster)
+        print_throughput(cluster)
+        measure_compaction(cluster)
     finally:
         cluster.stop()
         shutil.rmtree(folder)

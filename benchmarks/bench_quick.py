@@ -30,8 +30,8 @@ LOADS = {
     "o1024": f"{REFERENCE}, 512 a message",
 }
 _ROUNDS = 5
-_SECONDS = 1.0
-_SLOWER = 0.75
+_LOAD_SECONDS = 1.0
+_REGRESSION_THRESHOLD = 0.75
 
 
 def ratios() -> dict[str, float]:
@@ -45,7 +45,7 @@ def ratios() -> dict[str, float]:
             for system in systems if number % 2 else reversed(systems):
                 texts = [t for t, other in LOADS.items() if system.name in ("ours", other)]
                 loads = [Load.parse(text) for text in texts]
-                results = measure(system, loads, _SECONDS, 100, folder / "cluster")
+                results = measure(system, loads, _LOAD_SECONDS, 100, folder / "cluster")
                 for text, load in zip(texts, loads, strict=True):
                     rates[system.name, text] = results[load].rate
             for text, other in LOADS.items():
@@ -64,7 +64,7 @@ def main() -> int:
     recorded = json.loads(RATIOS.read_text()) if RATIOS.exists() else {}
     slower = 0
     for text, ratio in found.items():
-        is_slower = ratio < _SLOWER * recorded.get(text, 0.0)
+        is_slower = ratio < _REGRESSION_THRESHOLD * recorded.get(text, 0.0)
         slower += is_slower
         before = recorded.get(text, "nothing")
         print(

@@ -24,10 +24,10 @@ from examples.kv.tour import free_address
 from raft.testing.cluster import wait_for
 
 SYSTEMS = ("ours", "hashicorp/raft, boltdb")
-KILLS = 4  # how many times the leader is killed per round
-PATIENCE = 120.0  # seconds to wait for the cluster to recover
-_ABSENCE = 15.0  # seconds for which a follower stays down while writes continue
-_BATCH = 1.0  # seconds of writing between checks of the log length
+LEADER_KILLS = 4  # how many times the leader is killed per round
+TIMEOUT = 120.0  # seconds to wait for the cluster to recover
+_FOLLOWER_DOWNTIME = 15.0  # seconds for which a follower stays down while writes continue
+_FILL_STEP_SECONDS = 1.0  # seconds of writing between checks of the log length
 
 
 class Cluster:
@@ -49,9 +49,9 @@ class Cluster:
 
     def start(self, name: str, *options: str) -> None:
         """Start a node's process, reusing any existing data in its data directory."""
-        told = ("--addresses", json.dumps(self.addresses), "--node", name)
+        identity = ("--addresses", json.dumps(self.addresses), "--node", name)
         where = ("--folder", str(self.folder / name))
-        self.nodes[name] = Node(*self.commands[name], *told, *where, *options)
+        self.nodes[name] = Node(*self.commands[name], *identity, *where, *options)
 
     def add(self, name: str, command: tuple[str, ...], *options: str) -> None:
         """Start a process that does not belong to the cluster yet."""
@@ -66,7 +66,7 @@ class Cluster:
 
     def leader(self) -> str:
         """Wait until a node accepts a write, and return that node's name."""
-        return str(wait_for(self._write, PATIENCE, "a leader that takes a write"))
+        return str(wait_for(self._write, TIMEOUT, "a leader that takes a write"))
 
     def _write(self) -> str:
         """Try a write on each node. Return the name of the first to accept it, or "" if none."""
@@ -79,7 +79,7 @@ class Cluster:
 
     def change(self, **order: str) -> str:
         """Retry a membership change on the leader. Return the last error, or "" on success."""
-        until, refusal = time.monotonic() + PATIENCE, "no time"
+        until, refusal = time.monotonic() + TIMEOUT, "no time"
         while time.monotonic() < until and refusal:
             refusal = str(self.nodes[self.leader()].ask(**order))
         return refusal
@@ -92,13 +92,13 @@ class Cluster:
         """Wait until the named node reaches the leader's current applied index."""
         upto = self.nodes[self.leader()].ask(do="applied")
         node = self.nodes[name]
-        wait_for(lambda: node.ask(do="applied") >= upto, PATIENCE, f"{name} to catch up")
+        wait_for(lambda: node.ask(do="applied") >= upto, TIMEOUT, f"{name} to catch up")
 
     def fill(self, entries: int) -> None:
         """Write commands until the leader's applied index reaches `entries`."""
         leader = self.nodes[self.leader()]
         while leader.ask(do="applied") < entries:
-            leader.ask(do="outstanding", count=1024, seconds=_BATCH, bytes=100)
+            leader.ask(do="outstanding", count=1024, seconds=_FILL_STEP_SECONDS, bytes=100)
 
     def stop(self) -> None:
         """Stop all node processes."""
@@ -116,13 +116,13 @@ def timed(action: Callable[[], object]) -> float:
 def measure(cluster: Cluster, entries: int) -> dict[str, list[float]]:
     """Run each failure scenario, and return the recovery times in seconds, by scenario."""
     waits = []
-    for _ in range(KILLS):
+    for _ in range(LEADER_KILLS):
         leader = cluster.leader()
         cluster.kill(leader)
         waits.append(timed(cluster.leader))
         cluster.start(leader)
         cluster.catch_up(leader)
-    found = {"kill -9 of the leader, until the next write": waits}
+    timings = {"kill -9 of the leader, until the next write": waits}
 
     def restart(name: str) -> float:
         cluster.start(name)
@@ -130,20 +130,22 @@ def measure(cluster: Cluster, entries: int) -> dict[str, list[float]]:
 
     name = cluster.follower()
     cluster.kill(name)
-    cluster.nodes[cluster.leader()].ask(do="callers", count=8, seconds=_ABSENCE, bytes=100)
-    found[f"return of a follower after {_ABSENCE:.0f} s of writes"] = [restart(name)]
+    cluster.nodes[cluster.leader()].ask(
+        do="callers", count=8, seconds=_FOLLOWER_DOWNTIME, bytes=100
+    )
+    timings[f"return of a follower after {_FOLLOWER_DOWNTIME:.0f} s of writes"] = [restart(name)]
     cluster.fill(entries)
     name = cluster.follower()
     cluster.kill(name)
-    found[f"restart of a follower with {entries:,} entries"] = [restart(name)]
+    timings[f"restart of a follower with {entries:,} entries"] = [restart(name)]
     cluster.nodes[name].ask(do="snapshot")
     cluster.kill(name)
-    found["restart of a follower from its snapshot"] = [restart(name)]
+    timings["restart of a follower from its snapshot"] = [restart(name)]
     cluster.nodes[cluster.leader()].ask(do="snapshot")
     cluster.kill(name)
     shutil.rmtree(cluster.folder / name)
-    found["start of an empty follower, which gets the snapshot"] = [restart(name)]
-    return found
+    timings["start of an empty follower, which gets the snapshot"] = [restart(name)]
+    return timings
 
 
 def main() -> None:
@@ -179,8 +181,10 @@ def main() -> None:
     for what, by_system in found.items():
         print(f"\n{what}, seconds")
         for name, seconds in by_system.items():
-            middle, least, most = statistics.median(seconds), min(seconds), max(seconds)
-            print(f"  {name:40} {middle:6.2f}  ({least:.2f} to {most:.2f}, {len(seconds)} times)")
+            median, fastest, slowest = statistics.median(seconds), min(seconds), max(seconds)
+            print(
+                f"  {name:40} {median:6.2f}  ({fastest:.2f} to {slowest:.2f}, {len(seconds)} times)"
+            )
 
 
 if __name__ == "__main__":

@@ -29,8 +29,8 @@ from benchmarks.systems import describe_python
 from raft.client import RaftClient
 from raft.encoding.values import dump_value
 from raft.shared import Shared, step
-from raft.shared.fsm.commands import MARK, RUNS_MARK
-from raft.shared.fsm.machine import Table
+from raft.shared.fsm.commands import RUNS_PREFIX, V1_PREFIX
+from raft.shared.fsm.machine import SharedFSM
 from raft.types import Log, LogType
 from tests.e2e.processes.crew import Crew, check, until
 from tests.e2e.processes.hosts import leader_of
@@ -50,7 +50,7 @@ def task(steps: int) -> None:
 shared.durable(task)
 
 
-def _seconds(crew: Crew) -> float:
+def _total_cpu_seconds(crew: Crew) -> float:
     """Return the total CPU time of all nodes, all workers and this process, in seconds."""
     ticks = 0
     for process in [each.process for each in crew.hosts] + [
@@ -69,7 +69,7 @@ class Cost(NamedTuple):
     seconds: float
 
 
-def on_hosts(crew: Crew, rounds: int) -> list[str]:
+def measure_cluster(crew: Crew, rounds: int) -> list[str]:
     """Print the median rate and cost of each case. The cases alternate within each round."""
     leader = until(partial(leader_of, crew.hosts))
     parts = crew.shared(next(host for host in crew.hosts if host is not leader))
@@ -80,9 +80,9 @@ def on_hosts(crew: Crew, rounds: int) -> list[str]:
     held.result(30)
 
     def measure(count: int, work: Callable[[int], None]) -> Cost:
-        before = int(client.stats()["commit_index"]), _seconds(crew), time.monotonic()
+        before = int(client.stats()["commit_index"]), _total_cpu_seconds(crew), time.monotonic()
         work(count)
-        after = int(client.stats()["commit_index"]), _seconds(crew), time.monotonic()
+        after = int(client.stats()["commit_index"]), _total_cpu_seconds(crew), time.monotonic()
         return Cost(*((b - a) / count for a, b in zip(before, after, strict=True)))
 
     def signal_workers(number: signal.Signals) -> None:
@@ -127,9 +127,9 @@ class Machine:
     """A standalone state machine, preloaded with `sleepers` sleeping runs of three steps each."""
 
     def __init__(self, sleepers: int) -> None:
-        self.table, self.index = Table(), 0
+        self.table, self.index = SharedFSM(), 0
         self.table.use(3)
-        self.do("work", -1, "here", {"task": 0}, 10**6 * SECOND, 0, [])
+        self.apply_command("work", -1, "here", {"task": 0}, 10**6 * SECOND, 0, [])
         for _ in range(sleepers):
             self.run(3, "waiting", "sleep")
 
@@ -139,25 +139,27 @@ class Machine:
         stamp = 1_700_000_000 * SECOND + 1000 * self.index
         return self.table.apply(Log(self.index, 1, LogType.COMMAND, data, b"", stamp))
 
-    def do(self, *command: Any) -> Any:
+    def apply_command(self, *command: Any) -> Any:
         """Encode and apply a durable-function command."""
-        return self.apply(RUNS_MARK + dump_value(command))
+        return self.apply(RUNS_PREFIX + dump_value(command))
 
     def run(self, steps: int = 0, state: str = "done", alarm: str = "") -> None:
         """Apply the commands of one run: start it, record its steps, and report `state`."""
-        number = self.do("start", "task", "", b"", dump_value([[17, 900], {}]), 0, 0, 0, 0)
-        self.do("next", -1, None)
-        token = self.table.items.version
+        number = self.apply_command(
+            "start", "task", "", b"", dump_value([[17, 900], {}]), 0, 0, 0, 0
+        )
+        self.apply_command("next", -1, None)
+        token = self.table.keyspace.version
         for position in range(steps):
-            self.do("note", number, token, position, "charge", b"\x82\x00\x65pi_17")
-        self.do("report", number, token, state, 86400 * SECOND, 0, "", alarm, b"", "")
+            self.apply_command("note", number, token, position, "charge", b"\x82\x00\x65pi_17")
+        self.apply_command("report", number, token, state, 86400 * SECOND, 0, "", alarm, b"", "")
 
     def write(self) -> None:
         """Set a key."""
-        self.apply(MARK + dump_value(["set", "dict/d", {"a": b"\1"}, None, None]))
+        self.apply(V1_PREFIX + dump_value(["set", "dict/d", {"a": b"\1"}, None, None]))
 
 
-def beside_sleepers(sleepers: int) -> None:
+def measure_with_sleeping_runs(sleepers: int) -> None:
     """Print how much `sleepers` sleeping runs increase the CPU time of a run and of a write."""
     empty, full = Machine(0), Machine(sleepers)
     gc.collect()
@@ -177,14 +179,14 @@ def beside_sleepers(sleepers: int) -> None:
 def main(rounds: int = 5) -> int:
     """Run the cluster and state machine benchmarks, and return the exit status."""
     print(describe_python())
-    status = check("bench-runs", partial(on_hosts, rounds=rounds))
+    status = check("bench-runs", partial(measure_cluster, rounds=rounds))
     tracemalloc.start()
     kept = Machine(2000)
     print(f"a sleeping run of three steps: {tracemalloc.get_traced_memory()[0] // 2000} bytes")
     tracemalloc.stop()
     del kept
     for sleepers in (10_000, 100_000):
-        beside_sleepers(sleepers)
+        measure_with_sleeping_runs(sleepers)
     return status
 
 

@@ -25,8 +25,8 @@ import cbor2
 
 from benchmarks.systems import describe_python
 
-_TICK = 0.001  # seconds
-_KEYS_PER_PIECE = 1000
+_TICK_INTERVAL = 0.001  # seconds
+_KEYS_PER_CHUNK = 1000
 
 
 def measure(call: Callable[[], object]) -> tuple[float, float]:
@@ -36,7 +36,7 @@ def measure(call: Callable[[], object]) -> tuple[float, float]:
     def tick() -> None:
         nonlocal longest, last
         while not done.is_set():
-            done.wait(_TICK)
+            done.wait(_TICK_INTERVAL)
             now = time.perf_counter()
             longest, last = max(longest, now - last), now
 
@@ -51,10 +51,10 @@ def measure(call: Callable[[], object]) -> tuple[float, float]:
     return duration, longest
 
 
-def pieces(state: dict[str, str]) -> Iterator[dict[str, str]]:
+def chunks(state: dict[str, str]) -> Iterator[dict[str, str]]:
     """Yield the state as small dicts."""
     items = iter(state.items())
-    while piece := dict(islice(items, _KEYS_PER_PIECE)):
+    while piece := dict(islice(items, _KEYS_PER_CHUNK)):
         yield piece
 
 
@@ -66,7 +66,7 @@ def calls(
     return {
         "json.dumps(state)": lambda: json.dumps(state),
         "json.dump(state, file)": lambda: json.dump(state, text_file),
-        "json.dumps in pieces of 1,000 keys": lambda: [json.dumps(p) for p in pieces(state)],
+        "json.dumps in pieces of 1,000 keys": lambda: [json.dumps(p) for p in chunks(state)],
         "pickle.dumps(state)": lambda: pickle.dumps(state),
         "pickle.dump(state, file)": lambda: pickle.dump(state, binary_file),
         "cbor2.dumps(state)": lambda: cbor2.dumps(state),

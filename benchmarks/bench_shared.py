@@ -27,18 +27,18 @@ from raft.client import RaftClient
 from raft.encoding.values import dump_value
 from raft.folder import open_node
 from raft.shared import Shared, SharedMachine
-from raft.shared.fsm.commands import MARK
+from raft.shared.fsm.commands import V1_PREFIX
 from tests.e2e.processes.hosts import ROOT, leader_of, start_hosts
 
 PROCESSES, WATCHERS = 16, 1000
-SETTLE = 20.0  # seconds for all watcher processes to start on a two-core machine
-TURN = 10  # writes per phase; phases alternate between running and paused watchers
-PAUSE = 0.5  # seconds between writes, so that watchers finish handling the previous one
+STARTUP_DELAY = 20.0  # seconds for all watcher processes to start on a two-core machine
+WRITES_PER_PHASE = 10  # writes per phase; phases alternate between running and paused watchers
+WRITE_INTERVAL = 0.5  # seconds between writes, so that watchers finish handling the previous one
 VALUE = "x" * 100
-QUANTILES = ("  median       ", "  10th pctile  ")
+QUANTILE_LABELS = ("  median       ", "  10th pctile  ")
 
 
-class Nothing:
+class NoopFSM:
     """A no-op state machine that handles the baseline `call` commands."""
 
     def apply(self, log: Log) -> int:
@@ -56,7 +56,7 @@ class Nothing:
 def make_node() -> Raft:
     """Start this host's node. `raft serve` calls this factory."""
     members = dict(each.split("=") for each in os.environ["MEMBERS"].split(","))
-    machine = SharedMachine(Nothing())
+    machine = SharedMachine(NoopFSM())
     return open_node(os.environ["FOLDER"], machine, os.environ["HOST"], members)
 
 
@@ -73,7 +73,7 @@ def watch(address: str, first: int, count: int, prefix: str) -> None:
     threading.Event().wait()
 
 
-def milliseconds(write: Callable[[], object]) -> float:
+def time_ms(write: Callable[[], object]) -> float:
     """Call `write`, and return its duration in milliseconds."""
     began = time.perf_counter()
     write()
@@ -95,29 +95,32 @@ def start_watchers(address: str, prefix: str) -> list[subprocess.Popen[bytes]]:
     ]
 
 
-def beside_a_call(address: str, count: int) -> None:
+def compare_set_with_call(address: str, count: int) -> None:
     """Print the latency of `set` relative to a plain `call`, alternating between the two."""
     prices, client = Shared(address, timeout=60.0).dict("prices"), RaftClient(address)
     command = dump_value(["set", "dict/prices", {"tea": dump_value(VALUE)}, None, None])
-    command = b"-" * len(MARK) + command
+    command = b"-" * len(V1_PREFIX) + command
     calls, sets = [], []
     for number in range(2 * count):
         if number % 4 in (0, 3):  # call, set, set, call
-            calls.append(milliseconds(lambda: client.call(command)))
+            calls.append(time_ms(lambda: client.call(command)))
         else:
-            sets.append(milliseconds(lambda: prices.set("tea", VALUE)))
-    for what, call, its in zip(QUANTILES, quantiles(calls), quantiles(sets), strict=True):
-        print(f"{what}: call {call:.2f} ms, set {its:.2f} ms: {its / call:.3f} times", flush=True)
+            sets.append(time_ms(lambda: prices.set("tea", VALUE)))
+    for what, call, set_ms in zip(QUANTILE_LABELS, quantiles(calls), quantiles(sets), strict=True):
+        print(
+            f"{what}: call {call:.2f} ms, set {set_ms:.2f} ms: {set_ms / call:.3f} times",
+            flush=True,
+        )
 
 
-def beside_watchers(address: str, count: int, prefix: str) -> None:
+def measure_watcher_overhead(address: str, count: int, prefix: str) -> None:
     """Print the latency of `set` with the watcher processes running and with them paused."""
     watched = Shared(address, timeout=60.0).dict("watched")
     processes = start_watchers(address, prefix)
     found: dict[signal.Signals, list[float]] = {signal.SIGSTOP: [], signal.SIGCONT: []}
     try:
-        time.sleep(SETTLE)
-        for number in range(-1, count // TURN):
+        time.sleep(STARTUP_DELAY)
+        for number in range(-1, count // WRITES_PER_PHASE):
             for state, times in found.items():
                 for process in processes:
                     process.send_signal(state)
@@ -126,15 +129,15 @@ def beside_watchers(address: str, count: int, prefix: str) -> None:
                 for _ in range(3):
                     watched.update({f"k{number:04}": VALUE for number in range(WATCHERS)})
                     time.sleep(1.0)
-                for _ in range(TURN if number >= 0 else 0):
-                    time.sleep(PAUSE)
-                    times.append(milliseconds(lambda: watched.set("k0000", VALUE)))
+                for _ in range(WRITES_PER_PHASE if number >= 0 else 0):
+                    time.sleep(WRITE_INTERVAL)
+                    times.append(time_ms(lambda: watched.set("k0000", VALUE)))
     finally:
         for process in processes:
             process.kill()
             process.wait()
     print(f"{WATCHERS} watchers of {'the same key' if prefix else 'a key each'}")
-    for what, without, beside in zip(QUANTILES, *map(quantiles, found.values()), strict=True):
+    for what, without, beside in zip(QUANTILE_LABELS, *map(quantiles, found.values()), strict=True):
         print(
             f"{what}: set {beside:.2f} ms, without them {without:.2f} ms:"
             f" {beside - without:+.2f} ms",
@@ -157,9 +160,9 @@ def main() -> None:
         # Wait until a leader is elected.
         Shared(hosts[0].address, timeout=60.0).counter("begin").add()
         address = (leader_of(hosts) or hosts[0]).address
-        beside_a_call(address, options.count)
+        compare_set_with_call(address, options.count)
         for prefix in ("", "k0000"):
-            beside_watchers(address, options.count // 5, prefix)
+            measure_watcher_overhead(address, options.count // 5, prefix)
     finally:
         for host in hosts:
             host.kill()

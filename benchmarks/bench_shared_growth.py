@@ -14,42 +14,42 @@ from collections.abc import Callable
 from typing import Any
 
 from raft.encoding.values import dump_value
-from raft.interfaces import take_view
-from raft.shared.fsm.commands import MARK
-from raft.shared.fsm.machine import Table
+from raft.interfaces import take_fsm_snapshot
+from raft.shared.fsm.commands import V1_PREFIX
+from raft.shared.fsm.machine import SharedFSM
 from raft.types import Log, LogType
 
-TIMES = 20  # repetitions over which a fast command's cost is averaged
+REPETITIONS = 20  # repetitions over which a fast command's cost is averaged
 
 
 class Machine:
     """Drives the shared state machine directly with synthetic log entries."""
 
     def __init__(self) -> None:
-        self.table, self.index, self.now = Table(), 0, 1_700_000_000 * 10**9
+        self.table, self.index, self.now = SharedFSM(), 0, 1_700_000_000 * 10**9
 
-    def do(self, *command: Any, client: int = 0, after: float = 0.0) -> Any:
+    def apply(self, *command: Any, client: int = 0, after: float = 0.0) -> Any:
         """Advance the log clock by `after` seconds, and apply a command from `client`."""
         self.index, self.now = self.index + 1, self.now + round(after * 1e9) + 1000
-        session, data = b"once/n1/%d-aa/1/1" % client, MARK + dump_value(list(command))
+        session, data = b"once/n1/%d-aa/1/1" % client, V1_PREFIX + dump_value(list(command))
         return self.table.apply(Log(self.index, 1, LogType.COMMAND, data, session, self.now))
 
-    def ask(self, *question: Any) -> Any:
+    def query(self, *question: Any) -> Any:
         """Run a read-only query against the state machine."""
-        return self.table.query(MARK + dump_value(list(question)))
+        return self.table.query(V1_PREFIX + dump_value(list(question)))
 
     def fill(self, count: int, ttl: float | None = None) -> None:
         """Store `count` keys in a shared dict."""
         for first in range(0, count, 1000):
             some = {f"k{n:07}": b"x" for n in range(first, min(count, first + 1000))}
-            self.do("set", "dict/d", some, ttl, None)
+            self.apply("set", "dict/d", some, ttl, None)
 
     def cost(self, *command: Any, **more: Any) -> float:
         """Return the mean CPU time of a repeatable command, in milliseconds."""
-        return spent(lambda _: self.do(*command, **more), TIMES)
+        return mean_cpu_ms(lambda _: self.apply(*command, **more), REPETITIONS)
 
 
-def spent(work: Callable[[int], object], times: int = 1) -> float:
+def mean_cpu_ms(work: Callable[[int], object], times: int = 1) -> float:
     """Call `work` repeatedly, and return the mean CPU time per call in milliseconds."""
     began = time.process_time()
     for number in range(times):
@@ -66,83 +66,85 @@ def set_key(machine: Machine, count: int) -> float:
 def list_prefix(machine: Machine, count: int) -> float:
     """List ten keys by prefix in a dict of N keys."""
     machine.fill(count)
-    machine.ask("list", "dict/d", "k000003", "", 10)
-    return spent(lambda _: machine.ask("list", "dict/d", "k000003", "", 10), TIMES)
+    machine.query("list", "dict/d", "k000003", "", 10)
+    return mean_cpu_ms(lambda _: machine.query("list", "dict/d", "k000003", "", 10), REPETITIONS)
 
 
 def fill_queue(machine: Machine, count: int) -> None:
     """Put `count` items in a queue, and lease a tenth of them."""
     for _ in range(count):
-        machine.do("put", "queue/q", b"\x01")
+        machine.apply("put", "queue/q", b"\x01")
     for number in range(count // 10):
-        machine.do("take", "queue/q", b"o%d" % number, 600.0, 0, client=number)
+        machine.apply("take", "queue/q", b"o%d" % number, 600.0, 0, client=number)
 
 
 def take_item(machine: Machine, count: int) -> float:
     """Take an item from a queue of N items."""
     fill_queue(machine, count)
-    machine.do("take", "queue/q", b"x", 600.0, 0)
+    machine.apply("take", "queue/q", b"x", 600.0, 0)
     return machine.cost("take", "queue/q", b"y", 600.0, 0)
 
 
-def put_back(machine: Machine, count: int) -> float:
+def requeue_item(machine: Machine, count: int) -> float:
     """Return a leased item to a queue of N items."""
     fill_queue(machine, count)
-    return spent(lambda n: machine.do("leave", b"o%d" % n, "queue/q"), TIMES)
+    return mean_cpu_ms(lambda n: machine.apply("leave", b"o%d" % n, "queue/q"), REPETITIONS)
 
 
-def end_client(machine: Machine, count: int) -> float:
+def close_session(machine: Machine, count: int) -> float:
     """Close a client's session while N clients hold locks."""
     for number in range(count):
-        machine.do("take", f"lock/{number}", b"o%d" % number, 600.0, 1, client=number)
-    return spent(lambda n: machine.do("leave", b"n1/%d-aa" % n), TIMES)
+        machine.apply("take", f"lock/{number}", b"o%d" % number, 600.0, 1, client=number)
+    return mean_cpu_ms(lambda n: machine.apply("leave", b"n1/%d-aa" % n), REPETITIONS)
 
 
-def change_beside_watchers(machine: Machine, count: int) -> float:
+def set_key_with_watchers(machine: Machine, count: int) -> float:
     """Set a key while N watchers wait on other keys."""
     machine.fill(10)
-    version = machine.table.items.version
-    asked = [machine.ask("watch", "dict/d", f"w{n}", version) for n in range(count)]
+    version = machine.table.keyspace.version
+    asked = [machine.query("watch", "dict/d", f"w{n}", version) for n in range(count)]
     cost = machine.cost("set", "dict/d", {"other": b"1"}, None, None)
     for future in asked:
         future.respond(None)
     return cost
 
 
-def exceed(machine: Machine, count: int) -> float:
+def overflow_cache(machine: Machine, count: int) -> float:
     """Overflow a cache of N keys, which evicts 1,000 of them."""
     machine.fill(count)
-    return spent(lambda _: machine.do("set", "dict/d", {"n": b"1"}, None, None, count, 1000))
+    return mean_cpu_ms(
+        lambda _: machine.apply("set", "dict/d", {"n": b"1"}, None, None, count, 1000)
+    )
 
 
 def clear(machine: Machine, count: int) -> float:
     """Delete all N keys of a dict: the cost is expected to grow with N."""
     machine.fill(count)
-    return spent(lambda _: machine.do("delete", "dict/d", None, None))
+    return mean_cpu_ms(lambda _: machine.apply("delete", "dict/d", None, None))
 
 
 def expire(machine: Machine, count: int) -> float:
     """Expire N keys at the same time: the cost is expected to grow with N."""
     machine.fill(count, 5.0)
-    return spent(lambda _: machine.do("delete", "", [], None, after=10.0))
+    return mean_cpu_ms(lambda _: machine.apply("delete", "", [], None, after=10.0))
 
 
 def begin_snapshot(machine: Machine, count: int) -> float:
     """Begin a snapshot of N keys: this blocks commands, and is expected to grow with N."""
     machine.fill(count)
-    return spent(lambda _: machine.table.snapshot())
+    return mean_cpu_ms(lambda _: machine.table.snapshot())
 
 
-def hold_interpreter(machine: Machine, count: int) -> float:
+def longest_snapshot_stall(machine: Machine, count: int) -> float:
     """Write a snapshot of N 1 MB values: returns the longest gap between sink writes."""
     for number in range(count):
-        machine.do("set", "dict/d", {str(number): bytes(1_000_000)}, None, None)
-    sink = _Sink()
-    take_view(machine.table).persist(sink)  # type: ignore[arg-type]
+        machine.apply("set", "dict/d", {str(number): bytes(1_000_000)}, None, None)
+    sink = _TimingSink()
+    take_fsm_snapshot(machine.table).persist(sink)  # type: ignore[arg-type]
     return 1000 * sink.longest
 
 
-class _Sink(io.BytesIO):
+class _TimingSink(io.BytesIO):
     def __init__(self) -> None:
         self.longest, self._last = 0.0, time.perf_counter()
 
@@ -154,22 +156,22 @@ class _Sink(io.BytesIO):
 
 def renew(machine: Machine, count: int) -> float:
     """Renew a key N times: returns the number of stored expiry records, not milliseconds."""
-    machine.do("set", "dict/d", {"first": b"1"}, 60.0, None)
+    machine.apply("set", "dict/d", {"first": b"1"}, 60.0, None)
     for _ in range(count):
-        machine.do("set", "dict/d", {"k": b"1"}, 3600.0, None)
-    return float(len(machine.table.items.ends))
+        machine.apply("set", "dict/d", {"k": b"1"}, 3600.0, None)
+    return float(len(machine.table.keyspace.expiry_heap))
 
 
-MEASURES: tuple[tuple[Callable[[Machine, int], float], int], ...] = (
+MEASUREMENTS: tuple[tuple[Callable[[Machine, int], float], int], ...] = (
     (set_key, 10_000),
     (list_prefix, 10_000),
     (take_item, 5_000),
-    (put_back, 5_000),
-    (end_client, 1_000),
-    (change_beside_watchers, 100),
-    (exceed, 10_000),
+    (requeue_item, 5_000),
+    (close_session, 1_000),
+    (set_key_with_watchers, 100),
+    (overflow_cache, 10_000),
     (renew, 10_000),
-    (hold_interpreter, 20),
+    (longest_snapshot_stall, 20),
     (clear, 10_000),
     (expire, 10_000),
     (begin_snapshot, 10_000),
@@ -178,7 +180,7 @@ MEASURES: tuple[tuple[Callable[[Machine, int], float], int], ...] = (
 
 def main() -> None:
     """Print one row for each measurement."""
-    for measure, few in MEASURES:
+    for measure, few in MEASUREMENTS:
         one, ten = (min(measure(Machine(), count) for _ in range(3)) for count in (few, 10 * few))
         text = (measure.__doc__ or "").partition(":")[0].rstrip(".")
         print(f"{few:>6,} {one:10.3f}   {10 * few:>7,} {ten:10.3f}   {text}", flush=True)

@@ -18,7 +18,7 @@ from raft.shared import Shared
 from tests.e2e.processes.hosts import PATIENCE, Host
 
 LOADS = ((1, 100), (100_000, 100), (10_000, 10_000))  # (number of keys, bytes per value)
-_BATCH = 500_000  # approximate bytes per update command
+_BATCH_BYTES = 500_000  # approximate bytes per update command
 
 
 def measure(folder: Path, keys: int, size: int) -> str:
@@ -29,7 +29,7 @@ def measure(folder: Path, keys: int, size: int) -> str:
             RaftClient(host.address) as client,
             closing(Shared(client, timeout=PATIENCE)) as shared,
         ):
-            values, step = shared.dict("values"), _BATCH // (size + 100)
+            values, step = shared.dict("values"), _BATCH_BYTES // (size + 100)
             for first in range(0, keys, step):
                 numbers = range(first, min(keys, first + step))
                 values.update({f"key {number}": os.urandom(size) for number in numbers})

@@ -25,7 +25,7 @@ from benchmarks.bench_recovery import Cluster
 from benchmarks.systems import prepare
 
 MINUTE = 60.0  # seconds
-PAUSE = 0.02  # seconds between two writes, outside the bursts
+WRITE_INTERVAL = 0.02  # seconds between two writes, outside the bursts
 BURSTS = (  # the workloads that the leader runs each minute
     {"do": "callers", "count": 64, "seconds": 3.0, "bytes": 100},
     {"do": "callers", "count": 8, "seconds": 1.0, "bytes": 16_384},
@@ -33,7 +33,7 @@ BURSTS = (  # the workloads that the leader runs each minute
     {"do": "callers", "count": 16, "seconds": 0.5, "bytes": 1, "operation": "barrier"},
     {"do": "callers", "count": 16, "seconds": 0.5, "bytes": 1, "operation": "verify_leader"},
 )
-FORWARDED = {"do": "callers", "count": 16, "seconds": 1.0, "bytes": 100, "operation": "call"}
+FORWARDED_BURST = {"do": "callers", "count": 16, "seconds": 1.0, "bytes": 100, "operation": "call"}
 
 
 class Sample(NamedTuple):
@@ -45,7 +45,7 @@ class Sample(NamedTuple):
     descriptors: int
 
     @classmethod
-    def of(cls, process: int) -> Sample:
+    def from_pid(cls, process: int) -> Sample:
         """Read a process's resource usage from /proc."""
         place = Path(f"/proc/{process}")
         lines = dict(line.split(":", 1) for line in (place / "status").read_text().splitlines())
@@ -82,7 +82,7 @@ def soak(cluster: Cluster, command: tuple[str, ...], minutes: int) -> dict[str, 
     """Run the soak test, and return per-minute resource samples of the permanent nodes."""
     samples: dict[str, list[Sample]] = {name: [] for name in cluster.nodes}
     for node in cluster.nodes.values():
-        node.ask(do="begin", pause=PAUSE)
+        node.ask(do="begin", pause=WRITE_INTERVAL)
     began = time.monotonic()
     pause = threading.Event()
     steps = itertools.cycle(events(cluster, command))
@@ -91,10 +91,10 @@ def soak(cluster: Cluster, command: tuple[str, ...], minutes: int) -> dict[str, 
         leader = cluster.leader()
         for burst in BURSTS:
             cluster.nodes[leader].ask(**burst)
-        cluster.nodes[min(samples.keys() - {leader})].ask(**FORWARDED)
+        cluster.nodes[min(samples.keys() - {leader})].ask(**FORWARDED_BURST)
         pause.wait(max(0.0, began + minute * MINUTE - time.monotonic()))
         for name, found in samples.items():
-            found.append(Sample.of(cluster.nodes[name].child.pid))
+            found.append(Sample.from_pid(cluster.nodes[name].child.pid))
         sizes = "  ".join(
             f"{name} {found[-1].resident:6.1f} MB ({found[-1].mapped:.0f} of files)"
             f" {found[-1].threads:3} threads"

@@ -30,25 +30,25 @@ def _entry(index: int) -> Log:
     return Log(index, 1, data=b"data").sealed()
 
 
-def _nine_entries(store: Store) -> None:
+def _store_nine_entries(store: Store) -> None:
     store.store_logs([_entry(index) for index in range(1, 10)])
 
 
 def first_index(store: Store) -> Operation:
     """Benchmark `first_index` on a log of nine entries."""
-    _nine_entries(store)
+    _store_nine_entries(store)
     return store.first_index
 
 
 def last_index(store: Store) -> Operation:
     """Benchmark `last_index` on a log of nine entries."""
-    _nine_entries(store)
+    _store_nine_entries(store)
     return store.last_index
 
 
 def get_log(store: Store) -> Operation:
     """Benchmark reading the middle entry of a log of nine entries."""
-    _nine_entries(store)
+    _store_nine_entries(store)
     return lambda: store.get_log(5)
 
 

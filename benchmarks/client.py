@@ -8,20 +8,20 @@ from __future__ import annotations
 import sys
 from functools import partial
 
-from benchmarks.member import PATIENCE, take_orders
+from benchmarks.member import TIMEOUT, serve_requests
 from raft.client import RaftClient
 
 
 def main() -> None:
     """Connect to the socket given on the command line, and handle requests until stdin closes."""
     with RaftClient(sys.argv[1]) as client:
-        take_orders(
+        serve_requests(
             lambda: client.leader_with_id()[1],
             {
-                "call": lambda command: client.call(command, PATIENCE),
-                "query": lambda question: client.query(question, PATIENCE),
+                "call": lambda command: client.call(command, TIMEOUT),
+                "query": lambda question: client.query(question, TIMEOUT),
             },
-            lambda command: partial(client.call, command, PATIENCE),
+            lambda command: partial(client.call, command, TIMEOUT),
         )
 
 

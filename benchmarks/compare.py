@@ -3,8 +3,8 @@
     python -m benchmarks.compare
     python -m benchmarks.compare --systems ours,redis --rounds 1
 
-The results are in docs/performance.md. Requires Linux. Systems that are not installed are reported and
-skipped.
+The results are in docs/performance.md. Requires Linux. Systems that are not installed are reported
+and skipped.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from benchmarks.systems import MissingError, describe_python
 from tests.e2e.processes.hosts import PATIENCE
 
 WRITES = 100
-LAG = 0.02  # seconds for which a follower is paused
-SETTLE = 1.0  # seconds for a client to connect and to queue for a lock
+FOLLOWER_PAUSE = 0.02  # seconds for which a follower is paused
+CONNECT_DELAY = 1.0  # seconds for a client to connect and to queue for a lock
 
 
 class Client:
@@ -43,7 +43,7 @@ class Client:
         self.process = service.spawn(*program, service.lock, address, name, str(service.ttl))
         self.expect("start")
 
-    def reports(self, seconds: float) -> bool:
+    def wait_for_line(self, seconds: float) -> bool:
         """Return True if the client prints a status line within `seconds`.
 
         The client prints a line when it starts, when it acquires the lock, and when it loses it.
@@ -59,7 +59,7 @@ class Client:
 
     def expect(self, what: str) -> None:
         """Wait for the client's next status line, and raise `TimeoutError` if none arrives."""
-        if not self.reports(PATIENCE):
+        if not self.wait_for_line(PATIENCE):
             raise TimeoutError(f"a client did not {what}")
 
 
@@ -68,7 +68,7 @@ def count_syncs(service: Service) -> int:
     if shutil.which("strace") is None:
         raise MissingError("strace is not installed")
     service.write()
-    pids = [pid for server in service.servers for pid in _family(server.pid)]
+    pids = [pid for server in service.servers for pid in _process_tree(server.pid)]
     trace = service.folder / "trace"
     calls = "trace=fsync,fdatasync,msync,sync_file_range,syncfs,sync"
     command = ["strace", "-f", "-e", calls, "-o", str(trace), *(f"-p{pid}" for pid in pids)]
@@ -87,12 +87,12 @@ def count_syncs(service: Service) -> int:
     return len(re.findall(r"sync\w*\(", trace.read_text()))
 
 
-def _family(pid: int) -> list[int]:
+def _process_tree(pid: int) -> list[int]:
     try:
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     except FileNotFoundError:
         return []
-    return [pid, *(each for child in children for each in _family(int(child)))]
+    return [pid, *(each for child in children for each in _process_tree(int(child)))]
 
 
 def count_stale_reads(service: Service, reads: int = WRITES) -> int:
@@ -100,7 +100,7 @@ def count_stale_reads(service: Service, reads: int = WRITES) -> int:
     follower, stale = service.servers[1], 0
     for _ in range(reads):
         follower.send_signal(signal.SIGSTOP)
-        resume = threading.Timer(LAG, follower.send_signal, [signal.SIGCONT])
+        resume = threading.Timer(FOLLOWER_PAUSE, follower.send_signal, [signal.SIGCONT])
         resume.start()
         service.write()
         stale += service.read() < service.written
@@ -108,16 +108,16 @@ def count_stale_reads(service: Service, reads: int = WRITES) -> int:
     return stale
 
 
-def time_takeover(service: Service, fate: signal.Signals) -> float:
+def time_takeover(service: Service, signum: signal.Signals) -> float:
     """Signal a lock's owner, and return the seconds until a waiting client acquires the lock."""
     name, (first, second) = uuid.uuid4().hex, service.clients()
     owner = Client(service, first, name)
     owner.expect("get a free lock")
     waiter = Client(service, second, name)
-    if waiter.reports(SETTLE):
+    if waiter.wait_for_line(CONNECT_DELAY):
         raise RuntimeError("two owners without a failure")
     began = time.monotonic()
-    owner.process.send_signal(fate)
+    owner.process.send_signal(signum)
     waiter.expect("get the lock of a lost owner")
     seconds = time.monotonic() - began
     owner.process.kill()
@@ -129,19 +129,19 @@ def lose_server(service: Service, watch: float) -> str:
     """Fail the server that granted a lock, and report whether a second client acquires the lock."""
     name, (first, second) = uuid.uuid4().hex, service.prepare_loss()
     owner = Client(service, first, name)
-    if not owner.reports(service.ttl):
+    if not owner.wait_for_line(service.ttl):
         return "no: the lock was not granted"
     waiter = Client(service, second, name)
-    if waiter.reports(SETTLE):
+    if waiter.wait_for_line(CONNECT_DELAY):
         raise RuntimeError("two owners without a failure")
     service.lose_server()
-    if waiter.reports(watch):
-        if owner.reports(0):
+    if waiter.wait_for_line(watch):
+        if owner.wait_for_line(0):
             return "yes, after the owner had noticed"
         began = time.monotonic()
         owner.expect("notice that it has lost the lock")
         return f"yes: two owners for {time.monotonic() - began:.1f} s"
-    has_given_up = owner.reports(0)
+    has_given_up = owner.wait_for_line(0)
     owner.process.kill()
     waiter.expect(
         "get the lock after the owner was killed"

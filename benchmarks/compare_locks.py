@@ -17,7 +17,7 @@ from pathlib import Path
 
 from raft.shared import Shared
 
-POLL = 0.1  # seconds between attempts, matching the default of redis-py's lock
+POLL_INTERVAL = 0.1  # seconds between attempts, matching the default of redis-py's lock
 Renew = Callable[[], object]
 """A function that renews a lock, or only checks it if the client renews in the background.
 
@@ -38,7 +38,7 @@ def _redis(address: str, name: str, ttl: float, *, replicas: int = 0) -> Renew:
         try:
             lock.acquire()
         except redis.ReadOnlyError:  # a replica that is not promoted yet
-            time.sleep(POLL)
+            time.sleep(POLL_INTERVAL)
             continue
         if not replicas or client.wait(replicas, 1000) >= replicas:
             renew: Renew = lock.reacquire
@@ -54,7 +54,7 @@ def _postgres(address: str, name: str, ttl: float) -> Renew:
             connection.execute(f"SET idle_session_timeout = {ttl * 1000:.0f}")
             connection.execute("SELECT pg_advisory_lock(hashtext(%s))", [name])
         except psycopg.OperationalError:  # the server is restarting
-            time.sleep(POLL)
+            time.sleep(POLL_INTERVAL)
         else:
             return partial(connection.execute, "SELECT 1")
 
@@ -85,10 +85,10 @@ def _pysyncobj(address: str, name: str, ttl: float) -> Renew:
                 return lambda: node.locks[0].isAcquired(name)
         except failure:  # no leader
             pass
-        time.sleep(POLL)
+        time.sleep(POLL_INTERVAL)
 
 
-TAKE: dict[str, Callable[[str, str, float], Renew]] = {
+ACQUIRE_FUNCTIONS: dict[str, Callable[[str, str, float], Renew]] = {
     "ours": _ours,
     "redis": _redis,
     "redis-wait": partial(_redis, replicas=1),
@@ -112,7 +112,7 @@ def main() -> None:
     if kind in _PACKAGES:  # import now, so that the import is not timed as part of the takeover
         importlib.import_module(_PACKAGES[kind])
     print("waiting", flush=True)
-    renew = TAKE[kind](address, name, float(ttl))
+    renew = ACQUIRE_FUNCTIONS[kind](address, name, float(ttl))
     print("taken", flush=True)
     try:
         while renew() is not False:

@@ -37,7 +37,7 @@ def retry(ask: Callable[[], T | None]) -> T:
             time.sleep(0.2)
 
 
-def need(package: str) -> Any:
+def require_package(package: str) -> Any:
     """Import an optional package, or raise `MissingError` if it is not installed."""
     try:
         return importlib.import_module(package)
@@ -103,12 +103,12 @@ class Service(ABC):
         self.cleanup.callback(process.kill)
         return process
 
-    def _put_first(self, leader: int) -> None:
+    def _move_leader_to_front(self, leader: int) -> None:
         self.servers.insert(0, self.servers.pop(leader))
         self.addresses.insert(0, self.addresses.pop(leader))
 
 
-class Ours(Service):
+class RaftService(Service):
     """This library: three `raft serve` processes, with clients on their Unix sockets."""
 
     lock = "ours"
@@ -120,7 +120,7 @@ class Ours(Service):
             self.cleanup.callback(host.kill)
         self.servers = [host.process for host in hosts]
         self.addresses = [host.address for host in hosts]
-        self._put_first(hosts.index(retry(lambda: leader_of(hosts))))
+        self._move_leader_to_front(hosts.index(retry(lambda: leader_of(hosts))))
         self._leader, self._follower = (
             self.cleanup.enter_context(closing(Shared(address))).dict(
                 "compare", is_consistent=self.is_consistent
@@ -136,7 +136,7 @@ class Ours(Service):
         return int(self._follower.get("n") or 0)
 
 
-class LocalOurs(Ours):
+class LocalReadRaftService(RaftService):
     """This library with local reads. The lock trials are skipped, because locking is unaffected."""
 
     lock = ""

@@ -15,7 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import neighbours, systems
-from benchmarks.compare_service import LocalOurs, Ours, Service, need, retry, version_of
+from benchmarks.compare_service import (
+    LocalReadRaftService,
+    RaftService,
+    Service,
+    require_package,
+    retry,
+    version_of,
+)
 from benchmarks.systems import MissingError
 from examples.kv.tour import free_address
 from tests.e2e.processes.hosts import PATIENCE
@@ -28,7 +35,7 @@ class Redis(Service):
     options: tuple[str, ...] = ()
 
     def start(self) -> str:
-        version, redis = version_of("redis-server"), need("redis")
+        version, redis = version_of("redis-server"), require_package("redis")
         follow: list[str] = []
         for name in ("primary", "replica"):
             (self.folder / name).mkdir()
@@ -68,7 +75,7 @@ class Redis(Service):
         self._replica.replicaof("NO", "ONE")
 
 
-class CarefulRedis(Redis):
+class DurableRedis(Redis):
     """Redis with `appendfsync always`, and with `WAIT` after each write."""
 
     lock = "redis-wait"
@@ -84,7 +91,7 @@ class Postgres(Service):
     lock = "postgres"
 
     def start(self) -> str:
-        psycopg = need("psycopg")
+        psycopg = require_package("psycopg")
         try:
             [self._command], address = neighbours.SERVERS["postgres"](self.folder)
         except (FileNotFoundError, LookupError) as error:
@@ -134,7 +141,9 @@ class Etcd(Service):
             self.servers.append(self.spawn(*command))
             url = command[command.index("--listen-client-urls") + 1]
             self.addresses.append(url.removeprefix("http://"))
-        self._put_first(retry(lambda: [self._leads(n) for n in range(3)].index(True)))
+        self._move_leader_to_front(
+            retry(lambda: [self._is_leader(n) for n in range(3)].index(True))
+        )
         return f"etcd {version}"
 
     def store(self, number: int) -> object:
@@ -143,7 +152,7 @@ class Etcd(Service):
     def read(self) -> int:
         return int(base64.b64decode(self._post(1, "kv/range", key="n")["kvs"][0]["value"]))
 
-    def _leads(self, server: int) -> bool:
+    def _is_leader(self, server: int) -> bool:
         status = self._post(server, "maintenance/status")
         return bool(status["leader"] == status["header"]["member_id"])
 
@@ -163,7 +172,7 @@ class ZooKeeper(Service):
     lock = "zookeeper"
 
     def start(self) -> str:
-        kazoo = need("kazoo.client")
+        kazoo = require_package("kazoo.client")
         jar = os.environ.get("ZOOKEEPER_CLASSPATH", "/usr/share/java/zookeeper.jar")
         if not ("ZOOKEEPER_CLASSPATH" in os.environ or Path(jar).exists()):
             raise MissingError(f"there is no {jar}, and ZOOKEEPER_CLASSPATH is not set")
@@ -180,14 +189,16 @@ class ZooKeeper(Service):
             (data / "zoo.cfg").write_text("\n".join([*settings, f"dataDir={data}"]))
             main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
             self.servers.append(self.spawn("java", "-Xmx256m", "-cp", jar, main, f"{data}/zoo.cfg"))
-        self._put_first(retry(lambda: [self._says(n, "Mode") for n in range(3)].index("leader")))
+        self._move_leader_to_front(
+            retry(lambda: [self._status_field(n, "Mode") for n in range(3)].index("leader"))
+        )
         self._leader, self._follower = map(kazoo.KazooClient, self.addresses[:2])
         for client in (self._leader, self._follower):
             client.start(PATIENCE)
             self.cleanup.callback(client.stop)
         self._leader.create("/n", b"0")
-        version = self._says(0, "version")
-        return f"ZooKeeper {version}, kazoo {need('kazoo.version').__version__}"
+        version = self._status_field(0, "version")
+        return f"ZooKeeper {version}, kazoo {require_package('kazoo.version').__version__}"
 
     def store(self, number: int) -> object:
         return self._leader.set("/n", b"%d" % number)
@@ -195,7 +206,7 @@ class ZooKeeper(Service):
     def read(self) -> int:
         return int(self._follower.get("/n")[0])
 
-    def _says(self, server: int, field: str) -> str:
+    def _status_field(self, server: int, field: str) -> str:
         host, port = self.addresses[server].split(":")
         with socket.create_connection((host, int(port)), 5) as link, link.makefile() as answer:
             link.sendall(b"srvr")
@@ -212,7 +223,7 @@ class SyncedZooKeeper(ZooKeeper):
         return super().read()
 
 
-class Library(Service):
+class RaftLibrary(Service):
     """A Raft library, run as three `make bench` nodes whose state machines count commands."""
 
     def _start(self, name: str, *options: str) -> None:
@@ -222,17 +233,17 @@ class Library(Service):
             place = ["--node", node, "--addresses", json.dumps(members), "--folder", node]
             self.servers.append(self.spawn(*command, *place, *options))
         self.addresses = list(members.values())
-        self._put_first(list(members).index(self._order(0, "leader")))
+        self._move_leader_to_front(list(members).index(self._request(0, "leader")))
 
     def store(self, number: int) -> object:
-        if (answer := self._order(0, "write")) != "acknowledged":
+        if (answer := self._request(0, "write")) != "acknowledged":
             raise ConnectionError(answer)
         return answer
 
     def read(self) -> int:
-        return int(self._order(1, "count"))
+        return int(self._request(1, "count"))
 
-    def _order(self, server: int, what: str) -> Any:
+    def _request(self, server: int, what: str) -> Any:
         process = self.servers[server]
         assert process.stdin is not None
         assert process.stdout is not None
@@ -240,20 +251,20 @@ class Library(Service):
         return json.loads(process.stdout.readline())
 
 
-class PySyncObj(Library):
+class PySyncObj(RaftLibrary):
     """PySyncObj with a journal file. Its lock clients are non-voting nodes."""
 
     lock = "pysyncobj"
 
     def start(self) -> str:
         self._start("PySyncObj, never synced", f"--ttl={self.ttl}")
-        return f"PySyncObj {need('pysyncobj.version').VERSION}"
+        return f"PySyncObj {require_package('pysyncobj.version').VERSION}"
 
     def clients(self) -> Sequence[str]:
         return [",".join(self.addresses)] * 2
 
 
-class Hashicorp(Library):
+class Hashicorp(RaftLibrary):
     """hashicorp/raft with raft-boltdb. It provides no lock, so the lock trials are skipped."""
 
     def start(self) -> str:
@@ -263,10 +274,10 @@ class Hashicorp(Library):
 
 
 SERVICES: dict[str, type[Service]] = {
-    "ours": Ours,
-    "ours-local": LocalOurs,
+    "ours": RaftService,
+    "ours-local": LocalReadRaftService,
     "redis": Redis,
-    "redis-careful": CarefulRedis,
+    "redis-careful": DurableRedis,
     "postgres": Postgres,
     "etcd": Etcd,
     "zookeeper": ZooKeeper,

@@ -33,16 +33,16 @@ from raft.transport import TCPTransport
 from raft.transport.hashicorp import HashicorpTransport
 from raftsqlite import SQLiteStore
 
-PATIENCE = 30.0  # seconds to wait for any one operation
+TIMEOUT = 30.0  # seconds to wait for any one operation
 SOCKET = "raft.sock"  # the socket in a node's data directory that `benchmarks.client` uses
-_PIECE = 1 << 20  # bytes per snapshot read or write
-_PAUSE = 0.002  # default seconds between the writes of `Writer`
+_CHUNK_SIZE = 1 << 20  # bytes per snapshot read or write
+_WRITE_INTERVAL = 0.002  # default seconds between the writes of `Writer`
 
 Operation = Callable[[bytes], Any]
 """A function that performs one operation, and blocks until it completes."""
-Begin = Callable[[bytes], Callable[[], Any]]
+Submit = Callable[[bytes], Callable[[], Any]]
 """A function that submits one operation, and returns a callable that waits for its result."""
-Orders = dict[str, Callable[[dict[str, Any]], Any]]
+Handlers = dict[str, Callable[[dict[str, Any]], Any]]
 """Request handlers by name. Each handler receives the decoded JSON request."""
 
 
@@ -72,8 +72,8 @@ class CountingFSM:
     def persist(self, sink: SnapshotSink) -> None:
         """Write the count to `sink`, followed by the padding."""
         sink.write(b"%-20d" % self.count)
-        for _ in range(0, self._padding, _PIECE):
-            sink.write(bytes(_PIECE))
+        for _ in range(0, self._padding, _CHUNK_SIZE):
+            sink.write(bytes(_CHUNK_SIZE))
 
     def release(self) -> None:
         """Do nothing, because the snapshot holds no resources."""
@@ -81,11 +81,11 @@ class CountingFSM:
     def restore(self, reader: SnapshotReader) -> None:
         """Load the count from a snapshot, and discard the padding."""
         self.count = int(reader.read(20))
-        while reader.read(_PIECE):
+        while reader.read(_CHUNK_SIZE):
             pass
 
 
-def arguments() -> argparse.ArgumentParser:
+def make_parser() -> argparse.ArgumentParser:
     """Return a parser for the command-line options that all benchmark nodes share."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--node", required=True)
@@ -97,10 +97,10 @@ def arguments() -> argparse.ArgumentParser:
 
 
 def main(
-    kind_of_store: type[SQLiteStore] = SQLiteStore, more: Callable[[Raft], Orders] = lambda _: {}
+    kind_of_store: type[SQLiteStore] = SQLiteStore, more: Callable[[Raft], Handlers] = lambda _: {}
 ) -> None:
     """Run one node until stdin closes. `more` returns additional request handlers."""
-    parser = arguments()
+    parser = make_parser()
     parser.add_argument("--one-core", action="store_true")
     parser.add_argument(
         "--segment-log", action="store_true", help="use SegmentLog instead of SQLite"
@@ -147,37 +147,37 @@ def main(
             if options.node == first and not options.joins:
                 node.bootstrap_cluster(configuration).result(5)
             operations: dict[str, Operation] = {
-                "apply": lambda command: node.apply(command, PATIENCE).result(PATIENCE),
-                "call": lambda command: node.call(command, PATIENCE),
-                "verify_leader": lambda _: node.verify_leader().result(PATIENCE),
-                "barrier": lambda _: node.read_barrier().result(PATIENCE),
-                "lease": lambda _: node.read_barrier(lease=True).result(PATIENCE),
+                "apply": lambda command: node.apply(command, TIMEOUT).result(TIMEOUT),
+                "call": lambda command: node.call(command, TIMEOUT),
+                "verify_leader": lambda _: node.verify_leader().result(TIMEOUT),
+                "barrier": lambda _: node.read_barrier().result(TIMEOUT),
+                "lease": lambda _: node.read_barrier(lease=True).result(TIMEOUT),
             }
-            take_orders(
-                lambda: node.wait_for_leader(PATIENCE)[1],
+            serve_requests(
+                lambda: node.wait_for_leader(TIMEOUT)[1],
                 operations,
-                lambda command: partial(node.apply(command, PATIENCE).result, PATIENCE),
-                _others(node, fsm) | more(node),
+                lambda command: partial(node.apply(command, TIMEOUT).result, TIMEOUT),
+                _control_handlers(node, fsm) | more(node),
             )
 
 
-class Computation:
+class BusyThread:
     """A CPU-bound application thread that competes with the node for the GIL."""
 
     def __init__(self) -> None:
-        self._is_over = threading.Event()
+        self._stopped = threading.Event()
 
     def begin(self) -> None:
         """Start the thread, which spins until `end` is called."""
-        self._is_over.clear()
+        self._stopped.clear()
         threading.Thread(target=self._run, daemon=True).start()
 
     def end(self) -> None:
         """Signal the thread to stop."""
-        self._is_over.set()
+        self._stopped.set()
 
     def _run(self) -> None:
-        while not self._is_over.is_set():
+        while not self._stopped.is_set():
             sum(range(1000))
 
 
@@ -186,12 +186,12 @@ class Writer:
 
     def __init__(self, node: Raft) -> None:
         self._node = node
-        self._is_over = threading.Event()
-        self._pause = _PAUSE
+        self._stopped = threading.Event()
+        self._pause = _WRITE_INTERVAL
         self._thread = threading.Thread(target=self._run, daemon=True)
         self.acknowledged = self.unknown = 0
 
-    def begin(self, pause: float = _PAUSE) -> None:
+    def begin(self, pause: float = _WRITE_INTERVAL) -> None:
         """Start writing, and wait `pause` seconds after each write completes."""
         self._pause = pause
         self._thread.start()
@@ -201,18 +201,18 @@ class Writer:
 
         Return the number of acknowledged writes, and the number with an unknown outcome.
         """
-        self._is_over.set()
+        self._stopped.set()
         self._thread.join()
         return [self.acknowledged, self.unknown]
 
     def _run(self) -> None:
-        while not self._is_over.wait(self._pause):
+        while not self._stopped.wait(self._pause):
             error = self._node.apply(b"x", 1.0).exception()
             self.acknowledged += error is None
             self.unknown += isinstance(error, OutcomeUnknownError)
 
 
-def _others(node: Raft, fsm: CountingFSM) -> Orders:
+def _control_handlers(node: Raft, fsm: CountingFSM) -> Handlers:
     """Return the request handlers that the recovery benchmark and the interop and WAN tests use."""
 
     def write(order: dict[str, Any]) -> str:
@@ -225,13 +225,13 @@ def _others(node: Raft, fsm: CountingFSM) -> Orders:
         return "unknown" if isinstance(error, OutcomeUnknownError) else "refused"
 
     def changed(future: Future[Any]) -> str:
-        return str(future.exception(PATIENCE) or "")
+        return str(future.exception(TIMEOUT) or "")
 
     def restore(_: dict[str, str]) -> str:
         node.restore(*node.snapshot().open())
         return ""
 
-    writer, computation = Writer(node), Computation()
+    writer, computation = Writer(node), BusyThread()
     return {
         "write": write,
         "applied": lambda _: node.applied_index(),
@@ -247,32 +247,36 @@ def _others(node: Raft, fsm: CountingFSM) -> Orders:
         "follow": lambda order: changed(node.add_nonvoter(order["id"], order["address"])),
         "restore": restore,
         "remove": lambda order: changed(node.remove_server(order["id"])),
-        "begin": lambda order: writer.begin(order.get("pause", _PAUSE)),
+        "begin": lambda order: writer.begin(order.get("pause", _WRITE_INTERVAL)),
         "end": lambda _: writer.end(),
     }
 
 
-def take_orders(
+def serve_requests(
     leader: Callable[[], str],
     operations: dict[str, Operation],
-    begin: Begin,
+    begin: Submit,
     others: Mapping[str, Callable[[dict[str, Any]], Any]] = MappingProxyType({}),
 ) -> None:
     """Handle JSON requests from stdin until it closes, and print each response."""
     for line in sys.stdin:
-        order = json.loads(line)
-        if order["do"] == "leader":
+        request = json.loads(line)
+        if request["do"] == "leader":
             answer: Any = leader()
-        elif order["do"] in others:
-            answer = others[order["do"]](order)
-        elif order["do"] == "usage":
+        elif request["do"] in others:
+            answer = others[request["do"]](request)
+        elif request["do"] == "usage":
             used = resource.getrusage(resource.RUSAGE_SELF)
             answer = {"cpu": used.ru_utime + used.ru_stime, "switches": used.ru_nvcsw}
-        elif order["do"] == "callers":
-            operation = operations[order.get("operation") or "apply"]
-            answer = measure_callers(operation, order["count"], order["seconds"], order["bytes"])
+        elif request["do"] == "callers":
+            operation = operations[request.get("operation") or "apply"]
+            answer = measure_callers(
+                operation, request["count"], request["seconds"], request["bytes"]
+            )
         else:
-            answer = measure_outstanding(begin, order["count"], order["seconds"], order["bytes"])
+            answer = measure_outstanding(
+                begin, request["count"], request["seconds"], request["bytes"]
+            )
         print(json.dumps(answer), flush=True)
 
 
@@ -297,10 +301,10 @@ def measure_callers(
         thread.start()
     for thread in threads:
         thread.join()
-    return summary([wait for own in waits for wait in own], time.monotonic() - began)
+    return summarize([wait for own in waits for wait in own], time.monotonic() - began)
 
 
-def measure_outstanding(begin: Begin, count: int, seconds: float, size: int) -> dict[str, float]:
+def measure_outstanding(begin: Submit, count: int, seconds: float, size: int) -> dict[str, float]:
     """Measure throughput and latency with one thread that keeps `count` commands in flight."""
     command = b"x" * size
     waits: list[float] = []
@@ -318,15 +322,15 @@ def measure_outstanding(begin: Begin, count: int, seconds: float, size: int) -> 
             pending.append((time.monotonic(), begin(command)))
         take(count // 4)
     take(len(pending))
-    return summary(waits, time.monotonic() - began)
+    return summarize(waits, time.monotonic() - began)
 
 
-def summary(waits: list[float], took: float) -> dict[str, float]:
+def summarize(latencies: list[float], elapsed: float) -> dict[str, float]:
     """Return the operations per second, and the latency percentiles in milliseconds."""
-    waits.sort()
-    found = {"rate": len(waits) / took}
+    latencies.sort()
+    found = {"rate": len(latencies) / elapsed}
     for name, part in (("p50", 0.5), ("p99", 0.99), ("p999", 0.999), ("longest", 1.0)):
-        found[name] = waits[int(part * (len(waits) - 1))] * 1e3
+        found[name] = latencies[int(part * (len(latencies) - 1))] * 1e3
     return found
 
 

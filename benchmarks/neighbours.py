@@ -17,7 +17,7 @@ from pathlib import Path
 
 from examples.kv.tour import free_address
 
-PATIENCE = 60.0  # seconds
+TIMEOUT = 60.0  # seconds
 VALUE = "x" * 100
 Operations = dict[str, Callable[[str], object]]
 """Benchmark operations by name. Each one takes a key that belongs to the calling thread."""
@@ -73,7 +73,7 @@ def serving(name: str, folder: Path) -> Iterator[str]:
     try:
         with (folder.parent / f"{name}.log").open("wb") as log:
             servers += [subprocess.Popen(command, stdout=log, stderr=log) for command in commands]
-        for _ in range(int(10 * PATIENCE)):
+        for _ in range(int(10 * TIMEOUT)):
             try:
                 connect(address)["set"]("first")
                 break
@@ -83,17 +83,17 @@ def serving(name: str, folder: Path) -> Iterator[str]:
     finally:
         for server in servers:
             server.terminate()
-            server.wait(PATIENCE)
+            server.wait(TIMEOUT)
 
 
 def connect(address: str) -> Operations:
     """Open a new connection to `address`, and return its benchmark operations."""
-    return {"redis": _use_redis, "postgres": _use_postgres, "http": _use_etcd}[
+    return {"redis": _redis_operations, "postgres": _postgres_operations, "http": _etcd_operations}[
         address.partition(":")[0]
     ](address)
 
 
-def _use_redis(address: str) -> Operations:
+def _redis_operations(address: str) -> Operations:
     client = importlib.import_module("redis").Redis.from_url(address)
     return {
         "count": lambda _: client.incr("c"),
@@ -102,7 +102,7 @@ def _use_redis(address: str) -> Operations:
     }
 
 
-def _use_postgres(address: str) -> Operations:
+def _postgres_operations(address: str) -> Operations:
     connection = importlib.import_module("psycopg").connect(address, autocommit=True)
     connection.execute("SET client_min_messages = error")
     connection.execute("CREATE TABLE IF NOT EXISTS kv (key text PRIMARY KEY, value text, n int)")
@@ -119,7 +119,7 @@ def _use_postgres(address: str) -> Operations:
     }
 
 
-def _use_etcd(address: str) -> Operations:
+def _etcd_operations(address: str) -> Operations:
     channel = importlib.import_module("grpc").insecure_channel(address.removeprefix("http://"))
     put, get = (channel.unary_unary(f"/etcdserverpb.KV/{name}") for name in ("Put", "Range"))
 
@@ -131,6 +131,6 @@ def _use_etcd(address: str) -> Operations:
         )
 
     return {
-        "set": lambda key: put(pack(key, VALUE), timeout=PATIENCE),
-        "read": lambda key: get(pack(key), timeout=PATIENCE),
+        "set": lambda key: put(pack(key, VALUE), timeout=TIMEOUT),
+        "read": lambda key: get(pack(key), timeout=TIMEOUT),
     }

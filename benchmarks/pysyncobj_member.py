@@ -10,7 +10,7 @@ from typing import Any
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, batteries, replicated
 
-from benchmarks.member import PATIENCE, Orders, arguments, take_orders
+from benchmarks.member import TIMEOUT, Handlers, make_parser, serve_requests
 
 
 class Counter(SyncObj):  # type: ignore[misc]
@@ -36,7 +36,7 @@ class Counter(SyncObj):  # type: ignore[misc]
 
 def main() -> None:
     """Run one node until stdin closes."""
-    parser = arguments()
+    parser = make_parser()
     parser.add_argument("--quick", action="store_true")
     parser.add_argument(
         "--ttl", type=float, default=0.0, help="lock TTL in seconds; 0 disables locks"
@@ -67,7 +67,7 @@ def main() -> None:
             done.set()
 
         def wait() -> None:
-            if not done.wait(PATIENCE) or failures:
+            if not done.wait(TIMEOUT) or failures:
                 raise TimeoutError(f"command failed or timed out: {failures}")
 
         node.add(command, callback=answered)
@@ -77,8 +77,8 @@ def main() -> None:
         begin(b"x")()
         return "acknowledged"
 
-    others: Orders = {"write": write, "count": lambda _: node.commands}
-    take_orders(leader, {"apply": lambda command: begin(command)()}, begin, others)
+    others: Handlers = {"write": write, "count": lambda _: node.commands}
+    serve_requests(leader, {"apply": lambda command: begin(command)()}, begin, others)
     node.destroy()
 
 

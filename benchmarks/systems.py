@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 HERE = Path(__file__).parent
-_BUILD_SECONDS = 600.0
+_BUILD_TIMEOUT = 600.0
 
 
 @dataclass(frozen=True)
@@ -23,11 +23,11 @@ class System:
     name: str
     command: tuple[str, ...]
 
-    def can(self, operation: str, place: str) -> bool:
+    def supports(self, operation: str, place: str) -> bool:
         """Return True if the system supports this operation and place (see `bench_apply.Load`)."""
         if self.name.startswith("ours"):
             return True
-        known = ("apply", "verify_leader", "barrier") if self.name in _GO else ("apply",)
+        known = ("apply", "verify_leader", "barrier") if self.name in _GO_SYSTEMS else ("apply",)
         return operation in known and not place
 
 
@@ -35,7 +35,7 @@ class MissingError(Exception):
     """A dependency of a benchmarked system is unavailable. The message says which one."""
 
 
-_PYTHON = {
+_PYTHON_SYSTEMS = {
     "ours": ("benchmarks.member",),
     "ours, SegmentLog": ("benchmarks.member", "--segment-log"),
     "ours, each process on one core": ("benchmarks.member", "--one-core"),
@@ -43,12 +43,12 @@ _PYTHON = {
     "PySyncObj, never synced": ("benchmarks.pysyncobj_member",),
     "PySyncObj, quick, never synced": ("benchmarks.pysyncobj_member", "--quick"),
 }
-_GO = {
+_GO_SYSTEMS = {
     "hashicorp/raft, boltdb": ("--store", "boltdb"),
     "hashicorp/raft, boltdb, 512 a message": ("--store", "boltdb", "--max-append-entries", "512"),
     "hashicorp/raft, wal": ("--store", "wal"),
 }
-NAMES = (*_PYTHON, *_GO)
+NAMES = (*_PYTHON_SYSTEMS, *_GO_SYSTEMS)
 REFERENCE = "hashicorp/raft, boltdb"
 
 
@@ -88,14 +88,14 @@ def slow_disk(delay: float, folder: Path) -> tuple[str, ...]:
 
 def prepare(name: str, folder: Path) -> System:
     """Return the named system, first building its executable in `folder` if necessary."""
-    if name in _PYTHON:
+    if name in _PYTHON_SYSTEMS:
         if "PySyncObj" in name and importlib.util.find_spec("pysyncobj") is None:
             raise MissingError("PySyncObj is not installed: pip install pysyncobj")
-        return System(name, (sys.executable, "-m", *_PYTHON[name]))
+        return System(name, (sys.executable, "-m", *_PYTHON_SYSTEMS[name]))
     program = folder / "hashicorp_member"
     if not program.exists():
         build_go(HERE / "hashicorp", program)
-    return System(name, (str(program), *_GO[name]))
+    return System(name, (str(program), *_GO_SYSTEMS[name]))
 
 
 def build_go(sources: Path, program: Path) -> None:
@@ -112,7 +112,7 @@ def build_go(sources: Path, program: Path) -> None:
         capture_output=True,
         text=True,
         check=False,
-        timeout=_BUILD_SECONDS,
+        timeout=_BUILD_TIMEOUT,
     )
     if built.returncode:
         raise MissingError(f"go build failed: {built.stderr.strip().splitlines()[-1]}")

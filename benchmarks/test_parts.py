@@ -27,7 +27,7 @@ from raftsqlite import SQLiteStore
 
 COUNT = 64
 COMMAND = b"x" * 100
-PATIENCE = 10.0  # seconds
+TIMEOUT = 10.0  # seconds
 REQUEST = AppendEntriesRequest(
     RPCHeader("n1", "10.0.0.1:7000"),
     3,
@@ -57,14 +57,14 @@ def test_waking(benchmark: BenchmarkFixture) -> None:
         while not is_over:
             future = ApplyFuture()
             waiting.put(future)
-            is_over = future.result(PATIENCE)
+            is_over = future.result(TIMEOUT)
 
     def answer(*, is_last: bool = False) -> None:
-        futures = [waiting.get(timeout=PATIENCE) for _ in range(COUNT)]
-        STANDALONE.relay.hold()
+        futures = [waiting.get(timeout=TIMEOUT) for _ in range(COUNT)]
+        STANDALONE.relay.pause()
         for future in futures:
             future.respond(is_last)
-        STANDALONE.relay.start()
+        STANDALONE.relay.resume()
 
     callers = [Thread(target=call, name="caller", daemon=True) for _ in range(COUNT)]
     for caller in callers:
@@ -72,7 +72,7 @@ def test_waking(benchmark: BenchmarkFixture) -> None:
     benchmark(answer)
     answer(is_last=True)
     for caller in callers:
-        caller.join(PATIENCE)
+        caller.join(TIMEOUT)
 
 
 def test_inbox(benchmark: BenchmarkFixture) -> None:

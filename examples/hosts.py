@@ -16,7 +16,7 @@ from pathlib import Path
 from examples.kv.tour import free_address
 
 HOSTS = ("host1", "host2", "host3")
-_END_SECONDS = 10.0
+_STOP_TIMEOUT = 10.0
 
 
 class Host:
@@ -25,7 +25,7 @@ class Host:
     def __init__(
         self, name: str, folder: Path, members: dict[str, str], web: tuple[str, ...], node: str
     ):
-        self._program = node
+        self._node_factory = node
         self.name = name
         self.http = free_address()
         self.socket = f"unix://{folder}/{name}.sock"
@@ -36,7 +36,7 @@ class Host:
             "MEMBERS": json.dumps(members),
             "RAFT_SOCKET": self.socket,
         }
-        self._web = [part.format(http=self.http) for part in web]
+        self._web_command = [part.format(http=self.http) for part in web]
         self.node = self.start_node()
         self.web = self.start_web()
 
@@ -48,12 +48,12 @@ class Host:
 
     def start_node(self) -> subprocess.Popen[bytes]:
         """Start the node process, or restart it after a crash."""
-        self.node = self._start("raft", "serve", self._program)
+        self.node = self._start("raft", "serve", self._node_factory)
         return self.node
 
     def start_web(self) -> subprocess.Popen[bytes]:
         """Start the web server."""
-        self.web = self._start(*self._web)
+        self.web = self._start(*self._web_command)
         return self.web
 
     def stop(self) -> None:
@@ -61,7 +61,7 @@ class Host:
         for process in (self.web, self.node):
             process.terminate()
             try:
-                process.wait(_END_SECONDS)
+                process.wait(_STOP_TIMEOUT)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()

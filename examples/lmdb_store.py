@@ -16,8 +16,8 @@ from raft import KeyNotFoundError, Log, LogNotFoundError, LogType
 from raft.types import check_entries, check_type
 
 _INDEX = struct.Struct(">Q")  # big-endian, so that keys sort in numeric order
-_HEAD = struct.Struct(">QBqII")  # term, type, time, checksum, size of the data
-_MOST_BYTES = 1 << 36  # maximum file size; LMDB reserves address space, not disk space
+_ENTRY_HEADER = struct.Struct(">QBqII")  # term, type, time, checksum, size of the data
+_MAP_SIZE = 1 << 36  # maximum file size; LMDB reserves address space, not disk space
 
 
 def _key(index: int) -> bytes:
@@ -28,7 +28,7 @@ class LMDBStore:
     """A `LogStore` and `StableStore` that allows one writer and many concurrent readers."""
 
     def __init__(self, folder: Path) -> None:
-        self._lmdb = lmdb.open(str(folder), map_size=_MOST_BYTES, max_dbs=2)
+        self._lmdb = lmdb.open(str(folder), map_size=_MAP_SIZE, max_dbs=2)
         self._logs, self._keys = self._lmdb.open_db(b"logs"), self._lmdb.open_db(b"conf")
 
     def close(self) -> None:
@@ -53,8 +53,8 @@ class LMDBStore:
             value = reading.get(_key(index))
         if value is None:
             raise LogNotFoundError(f"entry {index} is not in the store")
-        term, kind, time, checksum, size = _HEAD.unpack_from(value)
-        rest = value[_HEAD.size :]
+        term, kind, time, checksum, size = _ENTRY_HEADER.unpack_from(value)
+        rest = value[_ENTRY_HEADER.size :]
         return Log(index, term, LogType(kind), rest[:size], rest[size:], time, checksum)
 
     def store_log(self, log: Log) -> None:
@@ -66,7 +66,7 @@ class LMDBStore:
         check_entries(logs)
         with self._lmdb.begin(self._logs, write=True) as writing:
             for log in logs:
-                head = _HEAD.pack(
+                head = _ENTRY_HEADER.pack(
                     log.term, log.type.value, log.appended_at, log.checksum, len(log.data)
                 )
                 writing.put(_INDEX.pack(log.index), head + log.data + log.extensions)

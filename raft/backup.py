@@ -24,7 +24,7 @@ from raft.node import Raft
 from raft.runtime import THREADS
 from raft.snapshots.crc64 import CheckedReader, crc64
 from raft.snapshots.metadata import (
-    MOST_METADATA,
+    MAX_METADATA_BYTES,
     decode_metadata,
     encode_metadata,
     with_checksum,
@@ -34,23 +34,25 @@ from raft.util.files import check_owner, open_file, sync, sync_directory
 
 __all__ = ["open_backup", "restore_backup", "save_backup", "write_backup"]
 
-_META, _STATE = "meta.json", "state.bin"
-_UNFINISHED = f"*.{'[0-9a-f]' * 16}.tmp"
+_META_FILE, _STATE_FILE = "meta.json", "state.bin"
+_TEMP_FILE_GLOB = f"*.{'[0-9a-f]' * 16}.tmp"
 # Seconds without a write after which a temporary backup file counts as abandoned. The file lock
 # alone is not enough, because earlier releases do not take it.
-_LONGEST_PAUSE = 600.0
-_MOST_LINKS = 40  # maximum length of a symlink chain; the same limit as in Linux
-_NAME_AT = 30  # byte offset of the first member's name in a zip archive
-_BLOCK = 1 << 18  # bytes copied at a time
+_ABANDONED_AFTER_SECONDS = 600.0
+_MAX_SYMLINKS = 40  # maximum length of a symlink chain; the same limit as in Linux
+_ZIP_NAME_OFFSET = 30  # byte offset of the first member's name in a zip archive
+_BLOCK_BYTES = 1 << 18  # bytes copied at a time
 # Compression methods for which reading n bytes decompresses no more than n bytes.
-_BOUNDED = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
-_LONGEST_TABLE = 64 * 1024  # maximum bytes of the zip central directory; a backup has two members
+_SAFE_COMPRESSION_TYPES = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
+_MAX_ZIP_DIRECTORY_BYTES = (
+    64 * 1024
+)  # maximum bytes of the zip central directory; a backup has two members
 
-Place = str | os.PathLike[str] | BinaryIO
+PathOrFile = str | os.PathLike[str] | BinaryIO
 """The location of a backup: a path, or an open binary file, which is left open."""
 
 
-def save_backup(node: Raft, path: Place) -> SnapshotMeta:
+def save_backup(node: Raft, path: PathOrFile) -> SnapshotMeta:
     """Take a snapshot on `node`, write it to a backup file, and return its metadata.
 
     Blocks until the file is durable. This works on any node, but a follower's snapshot may lack the
@@ -61,12 +63,12 @@ def save_backup(node: Raft, path: Place) -> SnapshotMeta:
         NothingNewToSnapshotError: the state machine has no state yet.
         SnapshotError: the snapshot could not be taken, or the file could not be written.
     """
-    meta, reader = open_state(node)
+    meta, reader = take_and_open_snapshot(node)
     with closing(reader):
         return write_backup(meta, reader, path)
 
 
-def open_state(node: Raft) -> tuple[SnapshotMeta, SnapshotReader]:
+def take_and_open_snapshot(node: Raft) -> tuple[SnapshotMeta, SnapshotReader]:
     """Take a snapshot on `node`, and return its metadata and a reader.
 
     Raises the same errors as `save_backup`.
@@ -81,7 +83,7 @@ def open_state(node: Raft) -> tuple[SnapshotMeta, SnapshotReader]:
     return replace(meta, cluster_id=node.cluster_id() or ""), reader
 
 
-def write_backup(meta: SnapshotMeta, reader: SnapshotReader, path: Place) -> SnapshotMeta:
+def write_backup(meta: SnapshotMeta, reader: SnapshotReader, path: PathOrFile) -> SnapshotMeta:
     """Write a snapshot, as returned by `SnapshotFuture.open` or `SnapshotStore.open`, to a backup.
 
     Return the metadata with the size and checksum of the written content. If `path` is a symlink
@@ -93,31 +95,31 @@ def write_backup(meta: SnapshotMeta, reader: SnapshotReader, path: Place) -> Sna
             a backup. An existing file is left unchanged.
     """
     if not isinstance(path, str | os.PathLike):
-        with _explained("cannot write the backup"):
-            return _write(meta, reader, cast(BinaryIO, _Onward(path)))
+        with _translate_errors("cannot write the backup"):
+            return _write_archive(meta, reader, cast(BinaryIO, _UnseekableWriter(path)))
     failure = f"cannot write the backup {os.fspath(path)}"
-    with _explained(failure):
-        final = follow_own_links(Path(path))
-        _check_name(Path(path), final)
-        _remove_leftovers(final)
-    chance = THREADS.random_bytes(8).hex()  # keeps concurrent backups to the same path apart
-    unfinished = final.with_name(f"{final.name}.{chance}.tmp")
+    with _translate_errors(failure):
+        final = resolve_trusted_symlinks(Path(path))
+        _check_safe_to_overwrite(Path(path), final)
+        _remove_abandoned_files(final)
+    suffix = THREADS.random_bytes(8).hex()  # keeps concurrent backups to the same path apart
+    temp_path = final.with_name(f"{final.name}.{suffix}.tmp")
     try:
-        with _explained(failure):
-            with open(open_file(unfinished, os.O_RDWR | os.O_CREAT | os.O_EXCL), "w+b") as file:
-                _lock(file)
-                written = _write(meta, reader, file)
+        with _translate_errors(failure):
+            with open(open_file(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL), "w+b") as file:
+                _try_lock(file)
+                written = _write_archive(meta, reader, file)
                 sync(file.fileno())
-            os.replace(unfinished, final)
-            _sync_name(final.parent)
+            os.replace(temp_path, final)
+            _sync_backup_directory(final.parent)
     finally:
         with suppress(OSError):
-            unfinished.unlink()
+            temp_path.unlink()
     return written
 
 
 @contextmanager
-def open_backup(path: Place) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
+def open_backup(path: PathOrFile) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
     """Open and verify a backup, as a context manager that yields its metadata and a reader.
 
     The content is read once to verify it and again by the caller, so an open file must be seekable.
@@ -129,37 +131,41 @@ def open_backup(path: Place) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
     is_named = isinstance(path, str | bytes | os.PathLike)
     name = f"the backup {os.fsdecode(cast(str, path))}" if is_named else "the backup"
     with ExitStack() as stack:
-        with _explained(f"cannot read {name}"):
+        with _translate_errors(f"cannot read {name}"):
             if isinstance(path, str | bytes | os.PathLike):
-                file = stack.enter_context(_Archive(io.FileIO(open_file(os.path.realpath(path)))))
+                file = stack.enter_context(
+                    _ArchiveReader(io.FileIO(open_file(os.path.realpath(path))))
+                )
             elif path.seekable():
-                file = _Archive(cast(io.RawIOBase, path))
+                file = _ArchiveReader(cast(io.RawIOBase, path))
                 stack.callback(file.detach)
             else:
                 raise SnapshotError("cannot read a backup from a pipe: copy it to a file first")
             archive = stack.enter_context(zipfile.ZipFile(file))
-            file.is_open = True
+            file.directory_loaded = True
             if (
-                archive.getinfo(_STATE).compress_type != zipfile.ZIP_STORED
-                or archive.getinfo(_META).compress_type not in _BOUNDED
+                archive.getinfo(_STATE_FILE).compress_type != zipfile.ZIP_STORED
+                or archive.getinfo(_META_FILE).compress_type not in _SAFE_COMPRESSION_TYPES
             ):
                 raise SnapshotCorruptError(  # a few compressed bytes could expand to terabytes
                     f"{name} is compressed: unpack it, and pack it with `zip -0`"
                 )
-            with archive.open(_META) as packed:  # limit the read: compressed metadata could be huge
-                meta, crc = decode_metadata(packed.read(MOST_METADATA))
+            with archive.open(
+                _META_FILE
+            ) as packed:  # limit the read: compressed metadata could be huge
+                meta, crc = decode_metadata(packed.read(MAX_METADATA_BYTES))
             if crc is None:
                 raise SnapshotCorruptError(f"{name} is not complete")
             meta = with_checksum(meta, crc)
-            with archive.open(_STATE) as content:
+            with archive.open(_STATE_FILE) as content:
                 checked = CheckedReader(content, meta)
-                while checked.read(_BLOCK):
+                while checked.read(_BLOCK_BYTES):
                     pass
-            content = stack.enter_context(archive.open(_STATE))
+            content = stack.enter_context(archive.open(_STATE_FILE))
         yield meta, content
 
 
-def restore_backup(node: Raft, path: Place, timeout: float | None = None) -> SnapshotMeta:
+def restore_backup(node: Raft, path: PathOrFile, timeout: float | None = None) -> SnapshotMeta:
     """Replace the state of the whole cluster with a backup. `node` must be the leader.
 
     Return the backup's metadata. Raises the errors of `open_backup` and `Raft.restore`.
@@ -169,9 +175,9 @@ def restore_backup(node: Raft, path: Place, timeout: float | None = None) -> Sna
         return meta
 
 
-def names_of(path: Path) -> Iterator[Path]:
+def symlink_chain(path: Path) -> Iterator[Path]:
     """Yield `path`, and then each successive target while the path is a symlink."""
-    for _ in range(_MOST_LINKS):
+    for _ in range(_MAX_SYMLINKS):
         yield path
         if not path.is_symlink():
             return
@@ -179,18 +185,18 @@ def names_of(path: Path) -> Iterator[Path]:
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), os.fspath(path))
 
 
-def follow_own_links(path: Path) -> Path:
+def resolve_trusted_symlinks(path: Path) -> Path:
     """Follow the symlinks at `path` and return the final target.
 
     Raises `OSError` for a symlink owned by another user, because it could point anywhere.
     """
-    *links, final = names_of(path)
+    *links, final = symlink_chain(path)
     for link in links:
         check_owner(link)
     return final
 
 
-def _check_name(path: Path, final: Path) -> None:
+def _check_safe_to_overwrite(path: Path, final: Path) -> None:
     """Raise `SnapshotError` if writing to `path` would overwrite anything but a backup."""
     if not path.exists():
         return
@@ -201,27 +207,27 @@ def _check_name(path: Path, final: Path) -> None:
                 return
             with zipfile.ZipFile(final) as archive:
                 names = archive.namelist()
-    if not {_META, _STATE} <= set(names):
+    if not {_META_FILE, _STATE_FILE} <= set(names):
         raise SnapshotError(f"{path} exists and is not a backup: choose another name")
 
 
-def _remove_leftovers(final: Path) -> None:
+def _remove_abandoned_files(final: Path) -> None:
     """Remove temporary files that killed backups left in the directory of `final`.
 
     This includes those for other target names, because each backup usually has a different name.
     """
-    for left in final.parent.glob(_UNFINISHED):
-        with suppress(OSError), open(open_file(left, is_ours=True), "rb") as file:
+    for candidate in final.parent.glob(_TEMP_FILE_GLOB):
+        with suppress(OSError), open(open_file(candidate, require_owner=True), "rb") as file:
             age = THREADS.wall_time_ns() / 1e9 - os.fstat(file.fileno()).st_mtime
             # Check the zip header, because other programs use similar temporary names.
-            start = file.read(_NAME_AT + len(_STATE))
-            is_backup = start.startswith(b"PK") and start[_NAME_AT:] == _STATE.encode()
-            has_this_name = left.name.rsplit(".", 2)[0] == final.name
-            if (is_backup or has_this_name) and age > _LONGEST_PAUSE and _lock(file):
-                left.unlink()
+            start = file.read(_ZIP_NAME_OFFSET + len(_STATE_FILE))
+            is_backup = start.startswith(b"PK") and start[_ZIP_NAME_OFFSET:] == _STATE_FILE.encode()
+            has_this_name = candidate.name.rsplit(".", 2)[0] == final.name
+            if (is_backup or has_this_name) and age > _ABANDONED_AFTER_SECONDS and _try_lock(file):
+                candidate.unlink()
 
 
-def _lock(file: IO[bytes]) -> bool:
+def _try_lock(file: IO[bytes]) -> bool:
     """Lock an unfinished backup until `file` is closed. Return False if it is already locked."""
     try:
         fcntl.flock(file, (fcntl.LOCK_EX if file.writable() else fcntl.LOCK_SH) | fcntl.LOCK_NB)
@@ -230,7 +236,7 @@ def _lock(file: IO[bytes]) -> bool:
     return True
 
 
-def _sync_name(folder: Path) -> None:
+def _sync_backup_directory(folder: Path) -> None:
     """Sync the directory that contains a backup, if the file system supports that."""
     try:
         sync_directory(folder)
@@ -240,24 +246,25 @@ def _sync_name(folder: Path) -> None:
             raise
 
 
-def _write(meta: SnapshotMeta, reader: SnapshotReader, file: IO[bytes]) -> SnapshotMeta:
+def _write_archive(meta: SnapshotMeta, reader: SnapshotReader, file: IO[bytes]) -> SnapshotMeta:
     source = CheckedReader(reader, meta) if meta.checksum else reader
     crc = size = 0
     with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
-        with archive.open(_STATE, "w", force_zip64=True) as content:
-            file.flush()  # `_remove_leftovers` recognizes an abandoned file by this zip header
-            while block := source.read(_BLOCK):
+        with archive.open(_STATE_FILE, "w", force_zip64=True) as content:
+            # `_remove_abandoned_files` recognizes an abandoned file by this zip header.
+            file.flush()
+            while block := source.read(_BLOCK_BYTES):
                 content.write(block)
                 crc = crc64(block, crc)
                 size += len(block)
         written = with_checksum(meta, crc, size)
         # Write the metadata last, so that a truncated archive is never a valid backup.
-        archive.writestr(_META, encode_metadata(written, crc))
+        archive.writestr(_META_FILE, encode_metadata(written, crc))
     file.flush()
     return written
 
 
-class _Onward:
+class _UnseekableWriter:
     """Wraps a file and hides its `seek` method, so that `zipfile` writes sequentially.
 
     A file opened with `>>` or by `gzip` claims to be seekable, but cannot be overwritten in place.
@@ -267,19 +274,19 @@ class _Onward:
         self.write, self.flush = file.write, file.flush
 
 
-class _Archive(io.BufferedReader):
+class _ArchiveReader(io.BufferedReader):
     """A reader for a backup file that rejects a zip archive with an oversized central directory."""
 
-    is_open = False
+    directory_loaded = False
 
     def read(self, size: int | None = -1, /) -> bytes:
-        if not self.is_open and size is not None and size > _LONGEST_TABLE:
+        if not self.directory_loaded and size is not None and size > _MAX_ZIP_DIRECTORY_BYTES:
             raise zipfile.BadZipFile("it has too many files")
         return super().read(size)
 
 
 @contextmanager
-def _explained(what: str) -> Iterator[None]:
+def _translate_errors(error_prefix: str) -> Iterator[None]:
     """Translate file system and zip errors in the block into `SnapshotError`."""
     try:
         yield
@@ -290,6 +297,6 @@ def _explained(what: str) -> Iterator[None]:
         EOFError,
         RuntimeError,  # an encrypted archive; also covers NotImplementedError
     ) as exc:
-        raise SnapshotCorruptError(f"{what}: it is not a valid backup: {exc}") from exc
+        raise SnapshotCorruptError(f"{error_prefix}: it is not a valid backup: {exc}") from exc
     except OSError as exc:
-        raise SnapshotError(f"{what}: {exc}") from exc
+        raise SnapshotError(f"{error_prefix}: {exc}") from exc

@@ -10,11 +10,11 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 
-from raft.compat.pickles import has_grown
+from raft.compat.pickles import accepts_older_pickles
 from raft.errors import InvalidConfigError
 from raft.metrics import MetricsSink
 from raft.observer import LatestValue
-from raft.types import MOST_NAME_BYTES, PROTOCOL_VERSION, ServerID
+from raft.types import MAX_NAME_BYTES, PROTOCOL_VERSION, ServerID
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -24,13 +24,13 @@ MAX_COMMAND_BYTES = 32 * MIB
 
 # The minimum heartbeat, election and lease timeout and snapshot interval, in seconds. It is the
 # same as in hashicorp/raft.
-_SHORTEST_TIMEOUT = 0.005
-_SHORTEST_COMMIT_TIMEOUT = 0.001
-_LONGEST_DURATION = 1e9  # seconds (31 years); some platforms reject much longer waits
+_MIN_TIMEOUT = 0.005
+_MIN_COMMIT_TIMEOUT = 0.001
+_MAX_DURATION = 1e9  # seconds (31 years); some platforms reject much longer waits
 # A timeout above this many seconds causes a warning, because the user probably meant milliseconds.
-_LONGEST_USUAL = 60.0
-_MOST_APPEND_ENTRIES = 1024
-_HIGHEST_PRIORITY = 1000
+_LONG_TIMEOUT_WARNING_THRESHOLD = 60.0
+_MAX_APPEND_ENTRIES = 1024
+_MAX_PRIORITY = 1000
 
 
 @dataclass(slots=True)
@@ -157,7 +157,7 @@ class Config:
     fsm_halt_on: tuple[type[BaseException], ...] | None = None
 
 
-@has_grown
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class ReloadableConfig:
     """The settings that `Raft.reload_config` can change while the node is running.
@@ -190,48 +190,50 @@ def default_config() -> Config:
 
 def validate_config(config: Config) -> None:
     """Raise `InvalidConfigError` for the first setting with a wrong type or an invalid value."""
-    for check in (_wrong_types, _faults):
+    for check in (_type_checks, _value_checks):
         for is_wrong, message in check(config):
             if is_wrong:
                 raise InvalidConfigError(message)
 
 
-def doubts(config: Config) -> list[str]:
+def config_warnings(config: Config) -> list[str]:
     """Return a warning for each timeout that looks like milliseconds instead of seconds."""
     names = ("heartbeat_timeout", "election_timeout", "leader_lease_timeout", "commit_timeout")
-    return long_durations({name: getattr(config, name) for name in names})
+    return long_duration_warnings({name: getattr(config, name) for name in names})
 
 
-def long_durations(durations: Mapping[str, float]) -> list[str]:
+def long_duration_warnings(durations: Mapping[str, float]) -> list[str]:
     """Return a warning for each duration above a minute. `durations` maps names to seconds."""
     return [
         f"{name} is {seconds:g} seconds, more than a minute: durations are in seconds,"
         " not milliseconds"
         for name, seconds in durations.items()
-        if seconds > _LONGEST_USUAL
+        if seconds > _LONG_TIMEOUT_WARNING_THRESHOLD
     ]
 
 
-def _wrong_types(c: Config) -> list[tuple[bool, str]]:
+def _type_checks(c: Config) -> list[tuple[bool, str]]:
     """Return an (is invalid, error message) pair for the type of each setting.
 
     Without these checks, a value such as `trailing_logs=1e4` would fail much later, on one of the
     node's threads. They run before the range checks, which can only compare numbers.
     """
-    kinds: dict[str, tuple[type | tuple[type, ...], str]] = {
+    expected_types: dict[str, tuple[type | tuple[type, ...], str]] = {
         "ServerID": (str, "a string"),
         "int": (int, "a whole number (int)"),
         "float": ((int, float), "a number"),
     }
     checks = []
-    for each in fields(c):
-        kind, what = kinds.get(str(each.type), (object, ""))
-        value = getattr(c, each.name)
-        checks.append((not isinstance(value, kind), f"{each.name} must be {what}: {value!r}"))
+    for setting in fields(c):
+        kind, description = expected_types.get(str(setting.type), (object, ""))
+        value = getattr(c, setting.name)
+        checks.append(
+            (not isinstance(value, kind), f"{setting.name} must be {description}: {value!r}")
+        )
     return checks
 
 
-def _faults(c: Config) -> list[tuple[bool, str]]:
+def _value_checks(c: Config) -> list[tuple[bool, str]]:
     """Return an (is invalid, error message) pair for each value check, in hashicorp/raft's order.
 
     Durations are tested with `not x >= minimum` instead of `x < minimum`, so that NaN is rejected.
@@ -243,22 +245,22 @@ def _faults(c: Config) -> list[tuple[bool, str]]:
         ),
         (not c.local_id, "local_id cannot be empty: give every server a unique id"),
         (
-            not c.local_id.isprintable() or len(c.local_id.encode()) > MOST_NAME_BYTES,
-            f"local_id must be printable and at most {MOST_NAME_BYTES} bytes long",
+            not c.local_id.isprintable() or len(c.local_id.encode()) > MAX_NAME_BYTES,
+            f"local_id must be printable and at most {MAX_NAME_BYTES} bytes long",
         ),
-        *_too_short(c),
+        *_min_timeout_checks(c),
         (c.max_append_entries <= 0, "max_append_entries must be at least 1"),
         (
-            c.max_append_entries > _MOST_APPEND_ENTRIES,
-            f"max_append_entries is too large: at most {_MOST_APPEND_ENTRIES}",
+            c.max_append_entries > _MAX_APPEND_ENTRIES,
+            f"max_append_entries is too large: at most {_MAX_APPEND_ENTRIES}",
         ),
         (
-            not c.snapshot_interval >= _SHORTEST_TIMEOUT,
-            f"snapshot_interval is too low: at least {_SHORTEST_TIMEOUT} s",
+            not c.snapshot_interval >= _MIN_TIMEOUT,
+            f"snapshot_interval is too low: at least {_MIN_TIMEOUT} s",
         ),
         (
-            not c.leader_lease_timeout >= _SHORTEST_TIMEOUT,
-            f"leader_lease_timeout is too low: at least {_SHORTEST_TIMEOUT} s",
+            not c.leader_lease_timeout >= _MIN_TIMEOUT,
+            f"leader_lease_timeout is too low: at least {_MIN_TIMEOUT} s",
         ),
         (
             c.leader_lease_timeout > c.heartbeat_timeout,
@@ -270,15 +272,15 @@ def _faults(c: Config) -> list[tuple[bool, str]]:
             f"election_timeout ({c.election_timeout} s) must be equal to or greater than"
             f" heartbeat_timeout ({c.heartbeat_timeout} s)",
         ),
-        *_own_faults(c),
+        *_additional_checks(c),
     ]
 
 
-def _too_short(c: Config) -> list[tuple[bool, str]]:
+def _min_timeout_checks(c: Config) -> list[tuple[bool, str]]:
     floors = (
-        ("heartbeat_timeout", c.heartbeat_timeout, _SHORTEST_TIMEOUT),
-        ("election_timeout", c.election_timeout, _SHORTEST_TIMEOUT),
-        ("commit_timeout", c.commit_timeout, _SHORTEST_COMMIT_TIMEOUT),
+        ("heartbeat_timeout", c.heartbeat_timeout, _MIN_TIMEOUT),
+        ("election_timeout", c.election_timeout, _MIN_TIMEOUT),
+        ("commit_timeout", c.commit_timeout, _MIN_COMMIT_TIMEOUT),
     )
     return [
         (not value >= floor, f"{name} is too low: at least {floor} s")
@@ -286,7 +288,7 @@ def _too_short(c: Config) -> list[tuple[bool, str]]:
     ]
 
 
-def _too_long(c: Config) -> list[tuple[bool, str]]:
+def _max_duration_checks(c: Config) -> list[tuple[bool, str]]:
     durations = (
         ("heartbeat_timeout", c.heartbeat_timeout),
         ("election_timeout", c.election_timeout),
@@ -299,12 +301,12 @@ def _too_long(c: Config) -> list[tuple[bool, str]]:
         ("compare_interval", c.compare_interval),
     )
     return [
-        (value > _LONGEST_DURATION, f"{name} is too long: at most {_LONGEST_DURATION:.0f} s")
+        (value > _MAX_DURATION, f"{name} is too long: at most {_MAX_DURATION:.0f} s")
         for name, value in durations
     ]
 
 
-def _own_faults(c: Config) -> list[tuple[bool, str]]:
+def _additional_checks(c: Config) -> list[tuple[bool, str]]:
     """Return the checks that this library adds to those of hashicorp/raft."""
     positive = (
         ("max_append_bytes", c.max_append_bytes),
@@ -336,21 +338,21 @@ def _own_faults(c: Config) -> list[tuple[bool, str]]:
             " logger and add a filter",
         ),
         (
-            not _are_exceptions(c.fsm_halt_on),
+            not _is_exception_tuple_or_none(c.fsm_halt_on),
             "fsm_halt_on must be a tuple of exception types, or None for the built-in list",
         ),
-        *_too_long(c),
+        *_max_duration_checks(c),
         *((not value > 0, f"{name} must be greater than 0") for name, value in positive),
         *((not value >= 0, f"{name} cannot be negative") for name, value in not_negative),
-        *_too_large(c),
+        *_upper_bound_checks(c),
     ]
 
 
-def _too_large(c: Config) -> list[tuple[bool, str]]:
+def _upper_bound_checks(c: Config) -> list[tuple[bool, str]]:
     return [
         (
-            not 0 <= c.priority <= _HIGHEST_PRIORITY,
-            f"priority must be from 0 to {_HIGHEST_PRIORITY}: {c.priority}",
+            not 0 <= c.priority <= _MAX_PRIORITY,
+            f"priority must be from 0 to {_MAX_PRIORITY}: {c.priority}",
         ),
         (
             c.max_command_bytes > MAX_COMMAND_BYTES,
@@ -367,7 +369,7 @@ def _too_large(c: Config) -> list[tuple[bool, str]]:
     ]
 
 
-def _are_exceptions(kinds: object) -> bool:
+def _is_exception_tuple_or_none(kinds: object) -> bool:
     """Return True if `kinds` is None or a tuple of exception types.
 
     An invalid value would otherwise go unnoticed until the state machine first raises.

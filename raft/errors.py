@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import traceback
 
-_PACKAGE = os.path.dirname(__file__) + os.sep
+_PACKAGE_DIR = os.path.dirname(__file__) + os.sep
 
 
 class RaftError(Exception):
@@ -22,7 +22,7 @@ class RaftError(Exception):
     is_answer = False
 
 
-def own_copy(error: BaseException) -> BaseException:
+def copy_error(error: BaseException) -> BaseException:
     """Return a copy of a `RaftError`, so that each caller raises its own instance.
 
     Every `raise` adds frames to an exception's traceback. A shared instance would expose each
@@ -284,9 +284,9 @@ class TooOldError(SnapshotError):
     """
 
 
-def too_old(what: str, lacking: str) -> TooOldError:
+def too_old_error(what: str, missing: str) -> TooOldError:
     """Return the error for an entry or a snapshot that needs a feature this server is missing."""
-    return TooOldError(f"this server's software is too old: {what} needs {lacking}")
+    return TooOldError(f"this server's software is too old: {what} needs {missing}")
 
 
 # ---- stores ----
@@ -420,12 +420,12 @@ class PipelineShutdownError(TransportError):
     """The pipeline has been closed."""
 
 
-def origin(error: BaseException) -> str:
+def error_location(error: BaseException) -> str:
     """Return `file:line` for the first and last frames of a traceback outside this package."""
     lines = [
         f"{frame.f_code.co_filename}:{line}"
         for frame, line in traceback.walk_tb(error.__traceback__)
-        if not frame.f_code.co_filename.startswith(_PACKAGE)
+        if not frame.f_code.co_filename.startswith(_PACKAGE_DIR)
     ]
     return ", ".join(dict.fromkeys([*lines[:1], *lines[-1:]])) or "an unknown location"
 

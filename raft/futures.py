@@ -19,28 +19,29 @@ from raft.errors import (
     ResultTimeoutError,
     ShutdownOutcomeUnknownError,
     SnapshotError,
-    own_copy,
+    copy_error,
 )
 from raft.logs import get_logger
 from raft.messages import SnapshotReader
-from raft.runtime import THREADS, Gate, Runtime, may_run_handlers, start_thread
+from raft.runtime import THREADS, Gate, Runtime, can_run_signal_handlers, start_thread
 from raft.types import NO_INDEX, Configuration, SnapshotMeta
-from raft.util.lockfree import Place, Relay
+from raft.util.lockfree import ChainWaiter, WakeChain
 
 T = TypeVar("T")
 
 _log = get_logger(__name__)
 
-# The values of `_state` that `concurrent.futures.Future` uses before and after completion.
+# The values of `_comparable_state` that `concurrent.futures.Future` uses before and after
+# completion.
 _RUNNING, _FINISHED = "RUNNING", "FINISHED"
 # Timeouts are capped at this many seconds, because some platforms reject much longer waits.
-_LONGEST_WAIT = 1e9
+_MAX_WAIT_TIMEOUT = 1e9
 
 
 class FutureHost(Protocol):
     """The services that a future needs from the node that created it."""
 
-    relay: Relay
+    relay: WakeChain
     """The wake-up chain that wakes the threads waiting for this node's futures."""
 
     def gate(self) -> Gate:
@@ -56,7 +57,7 @@ class FutureHost(Protocol):
 class _Standalone:
     """The host for futures that do not belong to a node. It runs callbacks inline."""
 
-    relay = Relay()
+    relay = WakeChain()
 
     def gate(self) -> Gate:
         return THREADS.gate()
@@ -87,7 +88,7 @@ class Future(concurrent.futures.Future[T], Generic[T]):
     _result: Any = None
     _exception: BaseException | None = None
     # True once `concurrent.futures.wait` or `as_completed` has been used on this future.
-    _is_shared = False
+    _has_stdlib_waiters = False
 
     def __init__(self, host: FutureHost = STANDALONE) -> None:
         # `super().__init__()` is skipped, because it would cost more than everything else here.
@@ -95,17 +96,17 @@ class Future(concurrent.futures.Future[T], Generic[T]):
         self._host = host
         # The first thread to pop this token completes the future. `pop` is atomic, so no lock is
         # needed.
-        self._unanswered = [True]
-        self._followers: list[Callable[[], object]] = []  # called when the future completes
+        self._completion_token = [True]
+        self._listeners: list[Callable[[], object]] = []  # called when the future completes
 
     def __getattr__(self, name: str) -> Any:
         """Create `_condition` and `_waiters` when `concurrent.futures` first accesses them."""
         if name not in ("_condition", "_waiters"):
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        self._is_shared = True
-        made = getattr(concurrent.futures.Future(), name)
+        self._has_stdlib_waiters = True
+        value = getattr(concurrent.futures.Future(), name)
         # `setdefault` is atomic, so racing threads all get the same object.
-        return self.__dict__.setdefault(name, made)
+        return self.__dict__.setdefault(name, value)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} at {id(self):#x} state={self._state.lower()}>"
@@ -159,9 +160,11 @@ class Future(concurrent.futures.Future[T], Generic[T]):
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[T]], object]) -> None:
         """Schedule `fn(self)` to run on the node's events thread once the future is done."""
-        self._followers.append(partial(self._host.run_callback, partial(_call, fn, self)))
+        self._listeners.append(
+            partial(self._host.run_callback, partial(_invoke_callback, fn, self))
+        )
         if self.done():
-            self._tell_followers()
+            self._notify_listeners()
 
     def set_result(self, result: T) -> None:
         """Complete the future with a result. Raise `InvalidStateError` if it is already done."""
@@ -170,41 +173,41 @@ class Future(concurrent.futures.Future[T], Generic[T]):
 
     def set_exception(self, exception: BaseException | None) -> None:
         """Complete the future with an error. Raise `InvalidStateError` if it is already done."""
-        if not self._answer(None, exception):
+        if not self._complete(None, exception):
             raise concurrent.futures.InvalidStateError(f"{self!r} is already done")
 
     def respond(self, value: T) -> bool:
         """Complete the future with a result. Return False if it was already done."""
-        return self._answer(value, None)
+        return self._complete(value, None)
 
     def fail(self, error: BaseException) -> bool:
         """Complete the future with an error. Return False if it was already done.
 
         A `RaftError` is copied, so that the same instance can be used to fail many futures.
         """
-        return self._answer(None, own_copy(error))
+        return self._complete(None, copy_error(error))
 
-    def _answer(self, value: T | None, error: BaseException | None) -> bool:
+    def _complete(self, value: T | None, error: BaseException | None) -> bool:
         try:
-            self._unanswered.pop()
+            self._completion_token.pop()
         except IndexError:
             return False
         self._result, self._exception = value, error
         self._state = _FINISHED
         # A thread that starts waiting after this point sees the new state. Earlier waiters have
         # already registered themselves, and are notified below.
-        if self._followers:
-            self._tell_followers()
-        if self._is_shared:
+        if self._listeners:
+            self._notify_listeners()
+        if self._has_stdlib_waiters:
             # Notifying `concurrent.futures` waiters requires the base class's lock. Do not block on
             # it: its holder may be running a signal handler that is waiting for this thread.
             if self._condition.acquire(False):
-                self._tell_waiters()
+                self._notify_waiters()
             else:
-                self._tell_waiters_later()
+                self._notify_waiters_in_background()
         return True
 
-    def _tell_waiters_later(self) -> None:
+    def _notify_waiters_in_background(self) -> None:
         """Notify the waiters from a new thread, which can safely block on the base class's lock.
 
         The lock's holder could be waiting for any of the existing threads.
@@ -212,14 +215,14 @@ class Future(concurrent.futures.Future[T], Generic[T]):
 
         def run() -> None:
             self._condition.acquire()
-            self._tell_waiters()
+            self._notify_waiters()
 
         try:
             THREADS.spawn("raft-answer", run)
         except RuntimeError:  # the system is out of threads
             self._host.run_callback(run)
 
-    def _tell_waiters(self) -> None:
+    def _notify_waiters(self) -> None:
         """Notify `concurrent.futures` waiters, then release the caller's lock on `_condition`."""
         try:
             for waiter in self._waiters:
@@ -230,13 +233,13 @@ class Future(concurrent.futures.Future[T], Generic[T]):
         finally:
             self._condition.release()
 
-    def _tell_followers(self) -> None:
-        while self._followers:
+    def _notify_listeners(self) -> None:
+        while self._listeners:
             try:
-                follower = self._followers.pop(0)
+                listener = self._listeners.pop(0)
             except IndexError:
                 return  # another thread took the last listener
-            follower()
+            listener()
 
     def _wait(self, timeout: float | None) -> None:
         """Block until the future is done, or raise `ResultTimeoutError` after `timeout` seconds.
@@ -252,18 +255,18 @@ class Future(concurrent.futures.Future[T], Generic[T]):
         host = self._host
         host.check_may_wait()
         relay, gate = host.relay, host.gate()
-        place = Place(gate, wakes_next=not may_run_handlers(THREADS))
-        wake = partial(relay.open, place)
+        waiter = ChainWaiter(gate, wakes_next=not can_run_signal_handlers(THREADS))
+        wake = partial(relay.enqueue, waiter)
         try:
-            self._followers.append(wake)
+            self._listeners.append(wake)
             # Check again, because the future may have completed before `wake` was registered.
             if self._state != _FINISHED:
-                gate.wait(None if timeout is None else min(max(timeout, 0.0), _LONGEST_WAIT))
+                gate.wait(None if timeout is None else min(max(timeout, 0.0), _MAX_WAIT_TIMEOUT))
         finally:
-            relay.leave(place)
+            relay.leave(waiter)
         if self._state != _FINISHED:
             try:
-                self._followers.remove(wake)
+                self._listeners.remove(wake)
             except ValueError:
                 pass  # another thread is completing the future right now
             raise ResultTimeoutError(
@@ -272,12 +275,12 @@ class Future(concurrent.futures.Future[T], Generic[T]):
             )
 
 
-def _keep(_: object) -> None:
-    """Do nothing. This is the default `undo` callback of `aside`."""
+def _no_undo(_: object) -> None:
+    """Do nothing. This is the default `undo` callback of `run_uninterrupted`."""
 
 
-def aside(
-    work: Callable[[], T], runtime: Runtime = THREADS, undo: Callable[[T], object] = _keep
+def run_uninterrupted(
+    work: Callable[[], T], runtime: Runtime = THREADS, undo: Callable[[T], object] = _no_undo
 ) -> T:
     """Call `work` on a thread that signal handlers cannot interrupt, and return its result.
 
@@ -286,7 +289,7 @@ def aside(
     then safely call code that needs the same lock. If a handler raises during the wait, the work
     still finishes, and its result is passed to `undo`.
     """
-    if not may_run_handlers(runtime):
+    if not can_run_signal_handlers(runtime):
         return work()
     future: Future[T] = Future()
 
@@ -306,13 +309,13 @@ def aside(
             return work()
         return future.result()
     except BaseException:
-        has_left = future.fail(RaftError("the caller stopped waiting"))
-        if not has_left and future.exception(0) is None:
+        is_abandoned = future.fail(RaftError("the caller stopped waiting"))
+        if not is_abandoned and future.exception(0) is None:
             undo(future.result(0))
         raise
 
 
-def _call(fn: Callable[[Any], object], future: Future[Any]) -> None:
+def _invoke_callback(fn: Callable[[Any], object], future: Future[Any]) -> None:
     """Run a callback and ignore what it returns."""
     fn(future)
 

@@ -248,11 +248,11 @@ class WrappingFSM:
     fsm: FSM
 
 
-def layers(fsm: FSM) -> Iterator[FSM]:
+def fsm_layers(fsm: FSM) -> Iterator[FSM]:
     """Yield `fsm` and each state machine that it wraps, outermost first."""
     yield fsm
     if isinstance(fsm, WrappingFSM):
-        yield from layers(fsm.fsm)
+        yield from fsm_layers(fsm.fsm)
 
 
 @runtime_checkable
@@ -291,7 +291,7 @@ class FSMSnapshot(Protocol):
         """
 
 
-class _WholeState:
+class _BytesSnapshot:
     """An `FSMSnapshot` for a state that `FSM.snapshot` has already serialized to bytes."""
 
     def __init__(self, state: bytes) -> None:
@@ -304,17 +304,17 @@ class _WholeState:
         """Do nothing, because bytes hold no resources."""
 
 
-def take_view(fsm: FSM) -> FSMSnapshot:
+def take_fsm_snapshot(fsm: FSM) -> FSMSnapshot:
     """Call `fsm.snapshot()` and return an `FSMSnapshot`, wrapping the result if it is bytes."""
-    found = fsm.snapshot()
-    if isinstance(found, bytes):
-        return _WholeState(found)
-    if not (hasattr(found, "persist") and hasattr(found, "release")):
+    snapshot = fsm.snapshot()
+    if isinstance(snapshot, bytes):
+        return _BytesSnapshot(snapshot)
+    if not (hasattr(snapshot, "persist") and hasattr(snapshot, "release")):
         raise TypeError(
-            f"FSM.snapshot returned {type(found).__name__}: return bytes, or an object with the"
+            f"FSM.snapshot returned {type(snapshot).__name__}: return bytes, or an object with the"
             " methods persist and release"
         )
-    return found
+    return snapshot
 
 
 # ---- stores ----

@@ -19,25 +19,25 @@ import sys
 import traceback
 from typing import Any, NamedTuple, TypeAlias
 
-from raft.compat.names import FORMER
-from raft.runtime import THREADS, Event, LateThread, SimpleQueue, may_run_handlers
+from raft.compat.names import FORMER_MODULE_NAMES
+from raft.runtime import THREADS, Event, LazyThread, SimpleQueue, can_run_signal_handlers
 
-_LIMIT = 4096  # Log records are dropped while this many are waiting to be written.
-_EXIT_LIMIT = 2.0  # seconds to wait for queued records when the interpreter exits
+_MAX_QUEUED_RECORDS = 4096  # Log records are dropped while this many are waiting to be written.
+_EXIT_FLUSH_TIMEOUT = 2.0  # seconds to wait for queued records when the interpreter exits
 
 # As for `exc_info` in the standard library, True means the exception that is being handled.
 ErrorInfo: TypeAlias = bool | BaseException | None
-_Triple: TypeAlias = Any  # the tuple that `sys.exc_info` returns, or None
+_ExcInfoTuple: TypeAlias = Any  # the tuple that `sys.exc_info` returns, or None
 
 
-class _Item(NamedTuple):
+class _QueuedRecord(NamedTuple):
     """The fields of a log record, captured on the calling thread."""
 
     logger: logging.Logger
     level: int
     message: str
     args: tuple[object, ...]
-    error: _Triple
+    error: _ExcInfoTuple
     path: str
     line: int
     function: str
@@ -85,20 +85,20 @@ class Logger:
             if not _is_enabled(target, level):
                 return
             if isinstance(error, BaseException):
-                triple: _Triple = (type(error), error, error.__traceback__)
+                exc_info: _ExcInfoTuple = (type(error), error, error.__traceback__)
             else:
-                triple = sys.exc_info() if error else None
+                exc_info = sys.exc_info() if error else None
             method = sys._getframe(1)
             frame = method.f_back or method
             code = frame.f_code
             thread: Any = THREADS.current()
             _put(
-                _Item(
+                _QueuedRecord(
                     target,
                     level,
                     self.prefix() + message,
                     args,
-                    triple,
+                    exc_info,
                     code.co_filename,
                     frame.f_lineno,
                     code.co_name,
@@ -109,7 +109,7 @@ class Logger:
             )
         # A failure to log, such as a `MemoryError`, must not interrupt the caller's work.
         except Exception:
-            if may_run_handlers(THREADS):
+            if can_run_signal_handlers(THREADS):
                 # The exception may come from a signal handler, such as one that enforces a time
                 # limit.
                 raise
@@ -121,7 +121,7 @@ def get_logger(name: str) -> Logger:
 
     A module that has moved keeps its logger name from 0.1.0 (see `raft.compat.names`).
     """
-    return Logger(logging.getLogger(FORMER.get(name, name)))
+    return Logger(logging.getLogger(FORMER_MODULE_NAMES.get(name, name)))
 
 
 def flush(timeout: float) -> bool:
@@ -140,8 +140,8 @@ def write_directly(is_direct: bool = True) -> None:
     Exceptions from handlers still do not reach the caller. Pass False to use the background thread
     again.
     """
-    global _is_direct
-    _is_direct = is_direct
+    global _writes_synchronously
+    _writes_synchronously = is_direct
 
 
 def _is_enabled(logger: logging.Logger, level: int) -> bool:
@@ -164,13 +164,13 @@ class Writer:
 
     def __init__(self) -> None:
         self.dropped = 0  # approximate, because increments from two threads can race
-        self._queue: SimpleQueue[_Item | Event | None] = SimpleQueue()
-        self._thread = LateThread("raftlog-writer", self._run)
-        self._has_ended = False
+        self._queue: SimpleQueue[_QueuedRecord | Event | None] = SimpleQueue()
+        self._thread = LazyThread("raftlog-writer", self._run)
+        self._is_closed = False
 
-    def put(self, item: _Item) -> None:
+    def put(self, item: _QueuedRecord) -> None:
         """Queue a record for the writer thread, or drop it if the queue is full."""
-        if self._has_ended or self._queue.qsize() >= _LIMIT:
+        if self._is_closed or self._queue.qsize() >= _MAX_QUEUED_RECORDS:
             self.dropped += 1
         else:
             self._queue.put(item)
@@ -178,7 +178,7 @@ class Writer:
 
     def flush(self, timeout: float) -> bool:
         """See `raft.logs.flush`."""
-        thread = self._thread.chosen()
+        thread = self._thread.thread()
         if thread is THREADS.current():
             return False
         if thread is None and not self._queue.qsize():
@@ -188,19 +188,19 @@ class Writer:
         self._start()
         return written.wait(timeout)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Write the remaining records, with a timeout, and drop any that are logged later.
 
         Called at exit, because a daemon thread that is still writing when the interpreter shuts
         down can abort the process.
         """
-        self._has_ended = True
+        self._is_closed = True
         self._queue.put(None)
         # If the writer thread could not be started, write the remaining records on this thread.
         self._thread.run()
-        thread = self._thread.chosen()
+        thread = self._thread.thread()
         if thread is not None and thread is not THREADS.current():
-            thread.join(_EXIT_LIMIT)
+            thread.join(_EXIT_FLUSH_TIMEOUT)
 
     def _start(self) -> None:
         try:
@@ -212,9 +212,9 @@ class Writer:
         """Write queued records and signal waiting `flush` calls until the writer is closed."""
         queue = self._queue
         while (item := queue.get()) is not None:
-            if isinstance(item, _Item):
+            if isinstance(item, _QueuedRecord):
                 _write(item)
-                if self.dropped and queue.qsize() <= _LIMIT // 2:
+                if self.dropped and queue.qsize() <= _MAX_QUEUED_RECORDS // 2:
                     dropped, self.dropped = self.dropped, 0
                     _write(
                         item._replace(
@@ -231,7 +231,7 @@ class Writer:
 # Writers are keyed by process id, so that a forked child does not write its parent's queued
 # records.
 _writers: dict[int, Writer] = {}
-_is_direct = False
+_writes_synchronously = False
 
 
 def _writer() -> Writer:
@@ -240,14 +240,14 @@ def _writer() -> Writer:
     return _writers.get(pid) or _writers.setdefault(pid, Writer())
 
 
-def _put(item: _Item) -> None:
-    if _is_direct:
+def _put(item: _QueuedRecord) -> None:
+    if _writes_synchronously:
         _write(item)
     else:
         _writer().put(item)
 
 
-def _write(item: _Item) -> None:
+def _write(item: _QueuedRecord) -> None:
     """Build the log record and pass it to the logger. This runs user code, and never raises."""
     try:
         logger = item.logger
@@ -261,19 +261,19 @@ def _write(item: _Item) -> None:
             item.error,
             item.function,
         )
-        late = record.created - item.created_ns / 1e9
-        record.created -= late
+        delay = record.created - item.created_ns / 1e9
+        record.created -= delay
         record.msecs = float(item.created_ns // 10**6 % 1000)
-        record.relativeCreated -= late * 1e3
+        record.relativeCreated -= delay * 1e3
         if logging.logThreads:
             record.thread, record.threadName = item.thread_id, item.thread_name
         logger.handle(record)
     # A failing handler loses only this record, and must not stop the writer.
     except BaseException:  # noqa: BLE001
-        _complain()
+        _print_handler_error()
 
 
-def _complain() -> None:
+def _print_handler_error() -> None:
     """Print the current exception to stderr, as `logging.Handler.handleError` does."""
     try:
         if logging.raiseExceptions:
@@ -282,4 +282,4 @@ def _complain() -> None:
         pass
 
 
-atexit.register(lambda: _writer().end())
+atexit.register(lambda: _writer().close())

@@ -23,7 +23,7 @@ from raft.logs import get_logger
 from raft.messages import AppendEntriesRequest, Request
 from raft.runtime import THREADS, Runtime
 from raft.types import ServerID
-from raft.util.lockfree import Chore, take_out
+from raft.util.lockfree import CombiningQueue, drain
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -258,12 +258,12 @@ BUCKETS = {
 """The upper bounds of the histogram buckets for samples, by unit."""
 
 
-_WORD_BEGINS = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+_CAMEL_CASE_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 
 def snake_case(name: str) -> str:
     """Convert a camelCase metric name to snake_case, for systems that use lower-case names."""
-    return _WORD_BEGINS.sub("_", name).lower()
+    return _CAMEL_CASE_BOUNDARY.sub("_", name).lower()
 
 
 def rpc_labels(request: Request) -> Labels:
@@ -285,10 +285,10 @@ class Metrics:
 
     def __init__(self, sink: MetricsSink, runtime: Runtime, *, legacy: bool = True) -> None:
         self._sink = sink
-        self._legacy = legacy
+        self._emit_legacy_names = legacy
         self._has_failed = False
         # Counter increments deferred by `count_later`. They are sent with the next metric.
-        self.calls: deque[tuple[str, Labels]] = deque()
+        self.deferred_counts: deque[tuple[str, Labels]] = deque()
         self.now = runtime.monotonic
 
     def set_gauge(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
@@ -304,42 +304,42 @@ class Metrics:
         self._emit("add_sample", name, value, labels)
 
     def _emit(self, method: str, name: str, value: float, labels: Labels) -> None:
-        if self.calls:
-            for called, called_labels in take_out(self.calls):
+        if self.deferred_counts:
+            for called, called_labels in drain(self.deferred_counts):
                 self._emit("incr_counter", called, 1.0, called_labels)
         try:
             getattr(self._sink, method)(name, value, labels)
         except Exception as error:  # noqa: BLE001 - a faulty sink must not affect the node
-            self._failed(name, error)
+            self._log_sink_error(name, error)
 
-    def _failed(self, name: str, error: Exception) -> None:
+    def _log_sink_error(self, name: str, error: Exception) -> None:
         if not self._has_failed:
             self._has_failed = True
             _log.warning(
                 "metrics sink failed, further errors are ignored name=%s", name, exc_info=error
             )
 
-    def since(self, name: str, began: float, labels: Labels = NO_LABELS) -> None:
+    def measure_since(self, name: str, began: float, labels: Labels = NO_LABELS) -> None:
         """Emit the time since `began` as a timer sample, in milliseconds."""
         self.add_sample(name, (self.now() - began) * 1000.0, labels)
 
-    def peer_since(self, name: str, began: float, peer: ServerID) -> None:
+    def measure_peer_since(self, name: str, began: float, peer: ServerID) -> None:
         """Emit the time since `began` with a `peer_id` label, and under its legacy name."""
         milliseconds = (self.now() - began) * 1000.0
         self.add_sample(name, milliseconds, (("peer_id", peer),))
-        if self._legacy:
+        if self._emit_legacy_names:
             self.add_sample(f"{name}.{peer}", milliseconds)
 
-    def appended(self, peer: ServerID, began: float, entries: int) -> None:
+    def record_append_entries(self, peer: ServerID, began: float, entries: int) -> None:
         """Emit the duration and entry count of an AppendEntries call that a peer responded to."""
-        self.peer_since("raft.replication.appendEntries.rpc", began, peer)
+        self.measure_peer_since("raft.replication.appendEntries.rpc", began, peer)
         name = "raft.replication.appendEntries.logs"
         self.incr_counter(name, entries, (("peer_id", peer),))
-        if self._legacy:
+        if self._emit_legacy_names:
             self.incr_counter(f"{name}.{peer}", entries)
 
 
-class _Measure:
+class _Timer:
     """A context manager that emits the duration of its block, even if the block raises."""
 
     __slots__ = ("_began", "_metrics", "_name")
@@ -357,15 +357,15 @@ class _Measure:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._metrics.since(self._name, self._began)
+        self._metrics.measure_since(self._name, self._began)
 
 
-_UNMEASURED = nullcontext()
+_NO_OP_TIMER = nullcontext()
 
 
 def measure(metrics: Metrics | None, name: str) -> AbstractContextManager[None]:
     """Return a context manager that emits the duration of its block, even if the block raises."""
-    return _UNMEASURED if metrics is None else _Measure(metrics, name)
+    return _NO_OP_TIMER if metrics is None else _Timer(metrics, name)
 
 
 def timed(metrics: Metrics | None, name: str, function: Callable[P, R]) -> Callable[P, R]:
@@ -374,7 +374,7 @@ def timed(metrics: Metrics | None, name: str, function: Callable[P, R]) -> Calla
         return function
 
     def timed_function(*args: P.args, **kwargs: P.kwargs) -> R:
-        with _Measure(metrics, name):
+        with _Timer(metrics, name):
             return function(*args, **kwargs)
 
     return timed_function
@@ -414,10 +414,10 @@ def count_later(metrics: Metrics | None, name: str, **labels: str) -> None:
     that call, its exception would be mistaken for a sink error and swallowed.
     """
     if metrics is not None:
-        metrics.calls.append((name, tuple(labels.items())))
+        metrics.deferred_counts.append((name, tuple(labels.items())))
 
 
-class Laps:
+class LapTimer:
     """A stopwatch that times the consecutive steps of a loop on one thread.
 
     `labels` are attached to every lap until the next call of `start`.
@@ -434,7 +434,7 @@ class Laps:
 
     def lap(self, name: str) -> None:
         """Emit the duration of the current step under `name`, and start timing the next step."""
-        self._metrics.since(name, self._began, self.labels)
+        self._metrics.measure_since(name, self._began, self.labels)
         self._began = self._metrics.now()
 
 
@@ -453,34 +453,34 @@ class Saturation:
         self._now = now
         self._interval = interval
         self._is_asleep = False
-        self._turned_at = self._reported_at = now()
-        self._slept = self._lost = 0.0
+        self._state_changed_at = self._reported_at = now()
+        self._idle_time = self._unaccounted_time = 0.0
 
     def sleeping(self) -> None:
         """Record that the thread is about to wait for work."""
-        self._turn(is_asleep=True)
+        self._set_state(is_asleep=True)
 
     def working(self) -> None:
         """Record that the thread has started working."""
-        self._turn(is_asleep=False)
+        self._set_state(is_asleep=False)
 
-    def _turn(self, *, is_asleep: bool) -> None:
+    def _set_state(self, *, is_asleep: bool) -> None:
         now = self._now()
-        passed = now - self._turned_at
+        elapsed = now - self._state_changed_at
         if is_asleep == self._is_asleep:
-            self._lost += passed
+            self._unaccounted_time += elapsed
         elif self._is_asleep:
-            self._slept += passed
+            self._idle_time += elapsed
         self._is_asleep = is_asleep
-        self._turned_at = now
+        self._state_changed_at = now
         if now - self._reported_at >= self._interval:
-            known = now - self._reported_at - self._lost
+            accounted = now - self._reported_at - self._unaccounted_time
             self._reported_at = now
-            ratio = (known - self._slept) / known if known > 0 else 0.0
-            self._slept = self._lost = 0.0
+            ratio = (accounted - self._idle_time) / accounted if accounted > 0 else 0.0
+            self._idle_time = self._unaccounted_time = 0.0
             self._report(round(ratio, 2))
 
-    def asleep_in(self, wait: Callable[P, R]) -> Callable[P, R]:
+    def wrap_idle_wait(self, wait: Callable[P, R]) -> Callable[P, R]:
         """Wrap the blocking function `wait` so that the time spent in it counts as idle."""
 
         def watched(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -524,7 +524,7 @@ class Aggregate:
         self.last = value
 
 
-_NOTHING = Aggregate()
+_EMPTY_AGGREGATE = Aggregate()
 
 
 @dataclass(slots=True)
@@ -555,7 +555,9 @@ class InmemSink:
             raise ValueError("interval must be positive, and retain must be at least interval")
         self._interval = interval
         self._runtime = runtime
-        self._updates: Chore[Callable[[Interval], None]] = Chore(runtime, self._take_in)
+        self._updates: CombiningQueue[Callable[[Interval], None]] = CombiningQueue(
+            runtime, self._apply_updates
+        )
         self._intervals: deque[Interval] = deque(maxlen=max(1, int(retain / interval)))
 
     def set_gauge(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
@@ -564,21 +566,21 @@ class InmemSink:
 
     def incr_counter(self, name: str, value: float = 1.0, labels: Labels = NO_LABELS) -> None:
         """See `MetricsSink`."""
-        self._update(lambda now: _add(now.counters, (name, labels), value))
+        self._update(lambda now: _add_to_aggregate(now.counters, (name, labels), value))
 
     def add_sample(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
         """See `MetricsSink`."""
-        self._update(lambda now: _add(now.samples, (name, labels), value))
+        self._update(lambda now: _add_to_aggregate(now.samples, (name, labels), value))
 
     def _update(self, update: Callable[[Interval], None]) -> None:
         self._updates.items.append(update)
-        self._updates.do()
+        self._updates.process()
 
-    def _take_in(self, updates: deque[Callable[[Interval], None]]) -> None:
+    def _apply_updates(self, updates: deque[Callable[[Interval], None]]) -> None:
         while updates:
-            updates.popleft()(self._current())
+            updates.popleft()(self._current_interval())
 
-    def _current(self) -> Interval:
+    def _current_interval(self) -> Interval:
         now = self._runtime.monotonic()
         if not self._intervals or now - self._intervals[-1].began >= self._interval:
             self._intervals.append(Interval(now - now % self._interval))
@@ -591,21 +593,26 @@ class InmemSink:
         arrives.
         """
         return [
-            Interval(each.began, dict(each.gauges), _copies(each.counters), _copies(each.samples))
+            Interval(
+                each.began,
+                dict(each.gauges),
+                _copy_aggregates(each.counters),
+                _copy_aggregates(each.samples),
+            )
             for each in list(self._intervals)
         ]
 
 
-def _add(aggregates: dict[Key, Aggregate], key: Key, value: float) -> None:
+def _add_to_aggregate(aggregates: dict[Key, Aggregate], key: Key, value: float) -> None:
     """Add `value` to an aggregate by replacing it with a copy, since readers hold no lock."""
-    new = _copy(aggregates.get(key, _NOTHING))
+    new = _copy_aggregate(aggregates.get(key, _EMPTY_AGGREGATE))
     new.add(value)
     aggregates[key] = new
 
 
-def _copy(a: Aggregate) -> Aggregate:
+def _copy_aggregate(a: Aggregate) -> Aggregate:
     return Aggregate(a.count, a.sum, a.min, a.max, a.last)
 
 
-def _copies(aggregates: dict[Key, Aggregate]) -> dict[Key, Aggregate]:
-    return {key: _copy(aggregate) for key, aggregate in list(aggregates.items())}
+def _copy_aggregates(aggregates: dict[Key, Aggregate]) -> dict[Key, Aggregate]:
+    return {key: _copy_aggregate(aggregate) for key, aggregate in list(aggregates.items())}

@@ -14,15 +14,23 @@ from typing import Any, TypeAlias
 
 from raft.logs import get_logger
 from raft.messages import RequestPreVoteRequest, RequestVoteRequest
-from raft.runtime import THREADS, Deadline, Queue, QueueEmpty, QueueFull, Runtime, let_pass
+from raft.runtime import (
+    THREADS,
+    Deadline,
+    Queue,
+    QueueEmpty,
+    QueueFull,
+    Runtime,
+    reraise_if_thread_exit,
+)
 from raft.types import RaftState, Server, ServerAddress, ServerID
 
 _log = get_logger(__name__)
 
 # Observations are dropped while this many are queued, as when a blocking observer stops reading.
-_MOST_WAITING = 65_536
+_MAX_QUEUED_OBSERVATIONS = 65_536
 # How often to check for shutdown or deregistration while an observer's queue is full, in seconds.
-_ESCAPE_PERIOD = 0.1
+_FULL_QUEUE_POLL_INTERVAL = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,11 +159,11 @@ class Events:
     """
 
     def __init__(self, runtime: Runtime) -> None:
-        self._news = runtime.gate()  # wakes the events thread
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._wakeup = runtime.gate()  # wakes the events thread
+        self._pending: deque[Callable[[], None]] = deque()
         self._observers: dict[int, Observer] = {}  # keyed by id(observer)
         self._closed = False
-        self._has_ended = False
+        self._has_exited = False
 
     def register(self, observer: Observer) -> None:
         """Add an observer."""
@@ -169,42 +177,42 @@ class Events:
         """Queue an observation for delivery to all observers. Never blocks."""
         if not self._observers or self._closed:
             return
-        if len(self._waiting) >= _MOST_WAITING:
+        if len(self._pending) >= _MAX_QUEUED_OBSERVATIONS:
             for observer in list(self._observers.values()):
                 observer.dropped += 1
             return
-        self._waiting.append(lambda: self._deliver(observation))
-        self._news.open()
+        self._pending.append(lambda: self._deliver(observation))
+        self._wakeup.open()
 
     def run_callback(self, callback: Callable[[], None]) -> None:
         """Run a future's callback on the events thread, or on the calling thread after `close`."""
         if self._closed:
             self._run_one(callback)
             return
-        self._waiting.append(callback)
-        self._news.open()
-        if self._has_ended:
+        self._pending.append(callback)
+        self._wakeup.open()
+        if self._has_exited:
             self._run_all()
 
     def close(self) -> None:
         """Make the events thread exit after it has run all queued callbacks."""
         self._closed = True
-        self._news.open()
+        self._wakeup.open()
 
     def run(self) -> None:
         """Run queued callbacks until `close` is called. This is the events thread's main loop."""
         while not self._closed:
             self._run_all()
-            self._news.wait()
+            self._wakeup.wait()
         self._run_all()
-        self._has_ended = True
-        # Run any callback that another thread queued just before `_has_ended` was set.
+        self._has_exited = True
+        # Run any callback that another thread queued just before `_has_exited` was set.
         self._run_all()
 
     def _run_all(self) -> None:
-        while self._waiting:
+        while self._pending:
             try:
-                callback = self._waiting.popleft()
+                callback = self._pending.popleft()
             except IndexError:
                 return  # another thread took the last callback
             self._run_one(callback)
@@ -213,14 +221,14 @@ class Events:
         try:
             callback()
         except BaseException as error:  # noqa: BLE001 - user code must not stop the thread
-            let_pass(error)
+            reraise_if_thread_exit(error)
             _log.exception("callback or observer failed")
 
     def _deliver(self, observation: Observation) -> None:
         for observer in list(self._observers.values()):
-            self._run_one(partial(self._tell, observer, observation))
+            self._run_one(partial(self._notify_observer, observer, observation))
 
-    def _tell(self, observer: Observer, observation: Observation) -> None:
+    def _notify_observer(self, observer: Observer, observation: Observation) -> None:
         if observer.filter is not None and not observer.filter(observation):
             return
         if observer.channel is not None:
@@ -231,7 +239,7 @@ class Events:
     ) -> None:
         while True:
             try:
-                channel.put(observation, observer.blocking, _ESCAPE_PERIOD)
+                channel.put(observation, observer.blocking, _FULL_QUEUE_POLL_INTERVAL)
             except QueueFull:
                 if observer.blocking and self._is_registered(observer):
                     # Keep waiting only while the observer is registered. After that, its queue may
@@ -255,13 +263,13 @@ class LatestValue:
 
     def __init__(self, runtime: Runtime = THREADS) -> None:
         self._runtime = runtime
-        self._news = runtime.gate()
+        self._wakeup = runtime.gate()
         self._values: deque[bool] = deque(maxlen=1)
 
     def put(self, value: bool) -> None:
         """Store `value`, replacing any unread value. Never blocks."""
         self._values.append(value)
-        self._news.open()
+        self._wakeup.open()
 
     def get(self, block: bool = True, timeout: float | None = None) -> bool:
         """Remove and return the value, waiting up to `timeout` seconds if there is none.
@@ -277,4 +285,4 @@ class LatestValue:
             remaining = deadline.remaining()
             if remaining == 0.0:
                 raise QueueEmpty
-            self._news.wait(remaining)
+            self._wakeup.wait(remaining)

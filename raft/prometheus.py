@@ -62,34 +62,34 @@ class PrometheusSink:
         """See `MetricsSink`."""
         family = self._families.get(name)
         if isinstance(family, Gauge):
-            self._of(family, labels).set(_scaled(name, value))
+            self._series(family, labels).set(_to_base_unit(name, value))
 
     def incr_counter(self, name: str, value: float = 1.0, labels: Labels = NO_LABELS) -> None:
         """See `MetricsSink`."""
         family = self._families.get(name)
         if isinstance(family, Counter):
-            self._of(family, labels).inc(value)
+            self._series(family, labels).inc(value)
 
     def add_sample(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
         """See `MetricsSink`."""
         family = self._families.get(name)
         if isinstance(family, Histogram):
-            self._of(family, labels).observe(_scaled(name, value))
+            self._series(family, labels).observe(_to_base_unit(name, value))
 
-    def _of(self, family: F, labels: Labels) -> F:
+    def _series(self, family: F, labels: Labels) -> F:
         return family.labels(self._node_id, *(value for _, value in labels))
 
 
 def _register(registry: CollectorRegistry) -> Mapping[str, Family]:
     """Create and register a collector for every metric. On a name conflict, register none."""
-    families = {name: _made(name, metric) for name, metric in METRICS.items()}
-    done: list[Family] = []
+    families = {name: _make_family(name, metric) for name, metric in METRICS.items()}
+    registered: list[Family] = []
     try:
         for family in families.values():
             registry.register(family)
-            done.append(family)
+            registered.append(family)
     except ValueError as exc:
-        for family in done:
+        for family in registered:
             registry.unregister(family)
         raise InvalidConfigError(
             f"{exc}: if another node's PrometheusSink uses this registry, call its"
@@ -98,17 +98,17 @@ def _register(registry: CollectorRegistry) -> Mapping[str, Family]:
     return families
 
 
-def _made(name: str, metric: Metric) -> Family:
+def _make_family(name: str, metric: Metric) -> Family:
     labels = (NODE_LABEL, *map(snake_case, metric.labels))
-    as_named = prometheus_name(name)
+    exported_name = prometheus_name(name)
     if metric.kind is Kind.COUNTER:
-        return Counter(as_named, metric.about, labels, registry=None)
+        return Counter(exported_name, metric.about, labels, registry=None)
     if metric.kind is Kind.GAUGE:
-        return Gauge(as_named, metric.about, labels, registry=None)
-    buckets = [_scaled(name, bound) for bound in BUCKETS[metric.unit]]
-    return Histogram(as_named, metric.about, labels, buckets=buckets, registry=None)
+        return Gauge(exported_name, metric.about, labels, registry=None)
+    buckets = [_to_base_unit(name, bound) for bound in BUCKETS[metric.unit]]
+    return Histogram(exported_name, metric.about, labels, buckets=buckets, registry=None)
 
 
-def _scaled(name: str, value: float) -> float:
+def _to_base_unit(name: str, value: float) -> float:
     """Convert a value to the unit that Prometheus expects: milliseconds become seconds."""
     return value / 1000.0 if METRICS[name].unit is Unit.MILLISECONDS else value

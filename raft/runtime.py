@@ -175,9 +175,9 @@ class Runtime(Protocol):
 
 # On Linux, CLOCK_MONOTONIC stops while the machine is suspended, so CLOCK_BOOTTIME is needed. On
 # macOS, CLOCK_MONOTONIC keeps running.
-_ELAPSED = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_SUSPEND_AWARE_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 # The clock that `time.monotonic` uses: CLOCK_UPTIME_RAW on macOS, and CLOCK_MONOTONIC elsewhere.
-_MONOTONIC = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
+_MONOTONIC_CLOCK = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 
 
 class ThreadRuntime:
@@ -193,8 +193,8 @@ class ThreadRuntime:
     event = staticmethod(threading.Event)
     # freezegun replaces `time.monotonic` and `time.time_ns`, but not `clock_gettime`. So these are
     # the real clocks, even if this module is first imported under `freeze_time`.
-    monotonic = staticmethod(partial(time.clock_gettime, _MONOTONIC))
-    elapsed = staticmethod(partial(time.clock_gettime, _ELAPSED))
+    monotonic = staticmethod(partial(time.clock_gettime, _MONOTONIC_CLOCK))
+    elapsed = staticmethod(partial(time.clock_gettime, _SUSPEND_AWARE_CLOCK))
     wall_time_ns = staticmethod(partial(time.clock_gettime_ns, time.CLOCK_REALTIME))
     # `SystemRandom` ignores `random.seed()`, which would otherwise give all nodes the same
     # timeouts.
@@ -218,17 +218,17 @@ def start_thread(name: str, target: Callable[[], object]) -> None:
 
     `Thread.start` takes several steps, and a thread whose start was interrupted may never run.
     """
-    _thread.start_new_thread(_run_named, (name, target))
+    _thread.start_new_thread(_start_named_thread, (name, target))
 
 
-def _run_named(name: str, target: Callable[[], object]) -> None:
+def _start_named_thread(name: str, target: Callable[[], object]) -> None:
     try:
         threading.Thread(target=target, name=name, daemon=True).start()
     except RuntimeError:  # the system is out of threads, so use this one
         target()
 
 
-class LateThread:
+class LazyThread:
     """A daemon thread that is started on first use, without a lock.
 
     A signal handler can interrupt the caller of `start`, and then raise or need the thread itself.
@@ -239,36 +239,36 @@ class LateThread:
     def __init__(self, name: str, target: Callable[[], None]) -> None:
         self._name = name
         self._target = target
-        self._chosen: dict[str, threading.Thread] = {}
+        self._claimed_by: dict[str, threading.Thread] = {}
 
     def start(self) -> None:
         """Start the thread unless it has already started. Raise `RuntimeError` if that fails."""
-        if not self._chosen:
+        if not self._claimed_by:
             start_thread(self._name, self.run)
 
     def run(self) -> None:
         """Call `target` on the current thread, unless another thread has already claimed it."""
         me = threading.current_thread()
-        if self._chosen.setdefault("", me) is me:
+        if self._claimed_by.setdefault("", me) is me:
             self._target()
 
-    def chosen(self) -> threading.Thread | None:
+    def thread(self) -> threading.Thread | None:
         """Return the thread that is running or has run `target`, or None if there is none yet."""
-        return self._chosen.get("")
+        return self._claimed_by.get("")
 
 
-class ThreadEnd(BaseException):
+class SimulatedThreadExit(BaseException):
     """Raised in a simulated thread to unwind its stack when the simulation stops it."""
 
 
-def let_pass(error: BaseException) -> None:
+def reraise_if_thread_exit(error: BaseException) -> None:
     """Re-raise `error` if it is a request to exit the thread and not an error in user code."""
     # gevent stops a greenlet by raising `GreenletExit` in it.
-    if isinstance(error, ThreadEnd) or type(error).__name__ == "GreenletExit":
+    if isinstance(error, SimulatedThreadExit) or type(error).__name__ == "GreenletExit":
         raise error
 
 
-def refuse_green_threads() -> None:
+def reject_green_threads() -> None:
     """Raise `InvalidConfigError` if eventlet has monkey-patched the threading module.
 
     Green threads share one OS thread, so a blocking call in any of them would stall the whole node.
@@ -310,7 +310,7 @@ def calendar_time() -> float:
     return (THREADS.wall_time_ns() if frozen is None else frozen) / 1e9
 
 
-def slowness(runtime: Runtime) -> float:
+def wakeup_delay_factor(runtime: Runtime) -> float:
     """Return the factor by which to scale short waits for other threads to wake up.
 
     Real threads wake up more slowly than simulated ones, for which the factor is 1. This is not a
@@ -326,14 +326,14 @@ def has_one_core(runtime: Runtime) -> bool:
     return isinstance(runtime, ThreadRuntime) and cores is not None and len(cores(0)) == 1
 
 
-def may_run_handlers(runtime: Runtime) -> bool:
+def can_run_signal_handlers(runtime: Runtime) -> bool:
     """Return True on the interpreter's main thread, which signal handlers can interrupt."""
     return runtime.current() is threading.main_thread()
 
 
 # A timeout above this many seconds (31 years) means no limit, because some platforms reject much
 # longer waits.
-_LONGEST_WAIT = 1e9
+_MAX_WAIT_TIMEOUT = 1e9
 
 
 class Deadline:
@@ -346,7 +346,7 @@ class Deadline:
 
     def __init__(self, runtime: Runtime, timeout: float | None) -> None:
         self._runtime = runtime
-        if timeout is not None and timeout > _LONGEST_WAIT:
+        if timeout is not None and timeout > _MAX_WAIT_TIMEOUT:
             timeout = None
         self.at = None if timeout is None else runtime.monotonic() + timeout
 
@@ -389,34 +389,34 @@ class Throttle:
     def __init__(self, runtime: Runtime, period: float) -> None:
         self._runtime = runtime
         self._period = period
-        self._next = 0.0
-        self._held_back = 0
+        self._next_allowed_at = 0.0
+        self._suppressed = 0
 
-    def admits(self) -> bool:
+    def allow(self) -> bool:
         """Return True if this event is allowed. Otherwise count it as suppressed."""
         now = self._runtime.monotonic()
-        if self._next and now < self._next:
-            self._held_back += 1
+        if self._next_allowed_at and now < self._next_allowed_at:
+            self._suppressed += 1
             return False
-        self._next = now + self._period
+        self._next_allowed_at = now + self._period
         return True
 
-    def taken(self) -> int:
+    def pop_suppressed_count(self) -> int:
         """Return the number of events suppressed since the last call, and reset the count."""
-        held_back, self._held_back = self._held_back, 0
-        return held_back
+        suppressed, self._suppressed = self._suppressed, 0
+        return suppressed
 
 
-_COMPLAINT_PERIOD = 10.0  # minimum seconds between warnings that a thread could not start
+_SPAWN_WARNING_INTERVAL = 10.0  # minimum seconds between warnings that a thread could not start
 
 
-def no_thread(name: str, cause: RuntimeError) -> NoThreadError:
+def no_thread_error(name: str, cause: RuntimeError) -> NoThreadError:
     """Return a `NoThreadError`, with advice, for a thread that could not be started."""
     if threading.main_thread().is_alive():
-        cure = "Check the thread and memory limits of the process or container"
+        advice = "Check the thread and memory limits of the process or container"
     else:
-        cure = "The interpreter is exiting: shut nodes down earlier, such as in a `with` block"
-    return NoThreadError(f"cannot start thread {name}: {cause}. {cure}")
+        advice = "The interpreter is exiting: shut nodes down earlier, such as in a `with` block"
+    return NoThreadError(f"cannot start thread {name}: {cause}. {advice}")
 
 
 class ThreadGroup:
@@ -432,7 +432,7 @@ class ThreadGroup:
         self._tasks: list[Task] = []
         # Rate-limits the warnings that a thread could not be started. Only the node's main thread
         # uses it.
-        self.complaints = Throttle(runtime, _COMPLAINT_PERIOD)
+        self.spawn_warning_throttle = Throttle(runtime, _SPAWN_WARNING_INTERVAL)
         self.on_crash: Callable[[str, BaseException], None] = lambda _name, _error: None
 
     def spawn(self, name: str, target: Callable[[], None]) -> Task:
@@ -453,7 +453,7 @@ class ThreadGroup:
             try:
                 task = self._runtime.spawn(f"{self.prefix}-{name}", run)
             except RuntimeError as exc:
-                raise no_thread(name, exc) from exc
+                raise no_thread_error(name, exc) from exc
             self._tasks = [t for t in self._tasks if t.is_alive()]
             self._tasks.append(task)
         return task
@@ -474,15 +474,15 @@ class ThreadGroup:
 # If a fork bypasses Python's hooks, `ForkGuard` detects it when the child uses an inherited object.
 
 # The methods to call in a forked child, each with the id of the process that registered it.
-_in_child: list[tuple[int, weakref.WeakMethod[Callable[[], None]]]] = []
+_fork_callbacks: list[tuple[int, weakref.WeakMethod[Callable[[], None]]]] = []
 _hook_installed = False
 
 
 def after_fork_in_child(method: Callable[[], None]) -> None:
     """Register a bound method to be called in each child forked while its object is alive."""
     _install_hook()
-    _in_child[:] = [entry for entry in _in_child if entry[1]() is not None]
-    _in_child.append((os.getpid(), weakref.WeakMethod(method)))
+    _fork_callbacks[:] = [entry for entry in _fork_callbacks if entry[1]() is not None]
+    _fork_callbacks.append((os.getpid(), weakref.WeakMethod(method)))
 
 
 def _install_hook() -> None:
@@ -495,14 +495,14 @@ def _install_hook() -> None:
 def _run_child_hooks() -> None:
     """Call and remove the fork callbacks that were inherited from a parent process."""
     pid = os.getpid()
-    foreign = [ref for owner, ref in _in_child if owner != pid]
-    _in_child[:] = [entry for entry in _in_child if entry[0] == pid]
-    for ref in foreign:
+    inherited = [ref for owner, ref in _fork_callbacks if owner != pid]
+    _fork_callbacks[:] = [entry for entry in _fork_callbacks if entry[0] == pid]
+    for ref in inherited:
         if (method := ref()) is not None:
             method()
 
 
-def _memory_of_this_process() -> mmap.mmap | None:
+def _map_wipe_on_fork_byte() -> mmap.mmap | None:
     """Return a one-byte mapping that reads 1 in this process and 0 in a forked child.
 
     Return None if the system does not support `MADV_WIPEONFORK`.
@@ -527,21 +527,22 @@ class ForkGuard:
     possible, the guard reads a byte of memory that the kernel clears on fork.
     """
 
-    __slots__ = ("_memory", "_pid", "_what")
+    __slots__ = ("_description", "_pid", "_wipe_on_fork_byte")
 
     def __init__(self, what: str) -> None:
         _install_hook()
         self._pid = os.getpid()
-        self._memory = _memory_of_this_process()
-        self._what = what
+        self._wipe_on_fork_byte = _map_wipe_on_fork_byte()
+        self._description = what
 
     def check(self) -> None:
         """Raise `ForkedProcessError` unless this is the process that created the guard."""
-        memory = self._memory
+        memory = self._wipe_on_fork_byte
         if not (os.getpid() == self._pid if memory is None else memory[0]):
             _run_child_hooks()  # in case the fork bypassed Python's hooks
             raise ForkedProcessError(
-                f"{self._what} was made in process {self._pid} and cannot be used in its forked"
+                f"{self._description} was made in process {self._pid} and cannot be used in its"
+                " forked"
                 f" child {os.getpid()}: create it after the fork (gunicorn: in post_fork, without"
                 " preload_app; uWSGI: with --lazy-apps)"
             )

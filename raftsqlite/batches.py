@@ -11,13 +11,13 @@ import sqlite3
 from collections.abc import Generator, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from raft.encoding.entries import MOST_ENTRIES, pack_entries, unpack_entries
+from raft.encoding.entries import MAX_BATCH_ENTRIES, pack_entries, unpack_entries
 from raft.errors import ProtocolError
 from raft.types import NO_INDEX, NO_TERM, Log, LogType
 
 # Maximum number of entries in a row. Reading one entry requires decoding its whole row.
-_MOST_TOGETHER = 256
-_MOST_BYTES = 1 << 20  # bytes of entry data per row; a single entry may exceed it
+_MAX_ROW_ENTRIES = 256
+_MAX_ROW_BYTES = 1 << 20  # bytes of entry data per row; a single entry may exceed it
 
 
 class _Row(NamedTuple):
@@ -25,7 +25,7 @@ class _Row(NamedTuple):
     last: int
     entries: bytes
 
-    def logs(self) -> list[Log]:
+    def decode(self) -> list[Log]:
         """Decode the row's log entries.
 
         If the row is corrupt, return placeholder entries that fail `Log.is_intact`.
@@ -36,7 +36,7 @@ class _Row(NamedTuple):
                 return logs
         except (ProtocolError, TypeError):
             pass
-        last = min(self.last, self.first + MOST_ENTRIES - 1)
+        last = min(self.last, self.first + MAX_BATCH_ENTRIES - 1)
         return [Log(index, NO_TERM) for index in range(self.first, last + 1)]
 
 
@@ -51,11 +51,11 @@ def insert(connection: sqlite3.Connection, batch: Sequence[Log]) -> int:
     return len(packed)
 
 
-def cut(logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
+def split_into_rows(logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
     """Split `logs` into batches of consecutive entries that each fit in one row."""
     size = sum([len(log.data) for log in logs])
-    is_one = 0 < len(logs) <= _MOST_TOGETHER and size <= _MOST_BYTES
-    if is_one and logs[-1].index - logs[0].index == len(logs) - 1:
+    fits_one_row = 0 < len(logs) <= _MAX_ROW_ENTRIES and size <= _MAX_ROW_BYTES
+    if fits_one_row and logs[-1].index - logs[0].index == len(logs) - 1:
         yield logs
         return
     batch: list[Log] = []
@@ -63,7 +63,7 @@ def cut(logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
     for log in logs:
         size += len(log.data)
         is_next = bool(batch) and log.index == batch[-1].index + 1
-        if batch and not (is_next and len(batch) < _MOST_TOGETHER and size <= _MOST_BYTES):
+        if batch and not (is_next and len(batch) < _MAX_ROW_ENTRIES and size <= _MAX_ROW_BYTES):
             yield batch
             batch, size = [], len(log.data)
         batch.append(log)
@@ -74,23 +74,23 @@ def cut(logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
 def remove(connection: sqlite3.Connection, first: int, last: int) -> None:
     """Delete the entries from `first` to `last`, inclusive. Call this inside a transaction."""
     begin, kept = first, []
-    before, after = _row_with(connection, first), _row_with(connection, last)
+    before, after = _find_row(connection, first), _find_row(connection, last)
     if before is not None:
         begin = before.first
-        kept.append([log for log in before.logs() if log.index < first])
+        kept.append([log for log in before.decode() if log.index < first])
     if after is not None:
-        kept.append([log for log in after.logs() if log.index > last])
+        kept.append([log for log in after.decode() if log.index > last])
     connection.execute("DELETE FROM batches WHERE first BETWEEN ? AND ?", (begin, last))
     for batch in filter(None, kept):
         insert(connection, batch)
 
 
-def _row_with(connection: sqlite3.Connection, index: int) -> _Row | None:
-    found = connection.execute(
+def _find_row(connection: sqlite3.Connection, index: int) -> _Row | None:
+    row = connection.execute(
         "SELECT first, last, entries FROM batches WHERE first <= ? ORDER BY first DESC LIMIT 1",
         (index,),
     ).fetchone()
-    return _Row(*found) if found and found[1] >= index else None
+    return _Row(*row) if row and row[1] >= index else None
 
 
 def read(connection: sqlite3.Connection, first: int, last: int) -> Generator[Log]:
@@ -105,14 +105,14 @@ def read(connection: sqlite3.Connection, first: int, last: int) -> Generator[Log
     )
     try:
         for row in rows:
-            for log in _Row(*row).logs():
+            for log in _Row(*row).decode():
                 if first <= log.index <= last:
                     yield log
     finally:
         rows.close()
 
 
-def first_and_last(connection: sqlite3.Connection) -> tuple[int, int]:
+def index_range(connection: sqlite3.Connection) -> tuple[int, int]:
     """Return the first and the last index; both are `NO_INDEX` if the table is empty."""
     first, last = connection.execute(
         "SELECT min(first), (SELECT last FROM batches ORDER BY first DESC LIMIT 1) FROM batches"
@@ -123,7 +123,7 @@ def first_and_last(connection: sqlite3.Connection) -> tuple[int, int]:
 # ---- schema migration (see `raftsqlite.schema.MIGRATIONS`) ----
 
 
-def room_to_pack(connection: sqlite3.Connection) -> int:
+def space_needed_to_pack(connection: sqlite3.Connection) -> int:
     """Return an upper bound on the extra disk space that `pack_log` needs, in bytes.
 
     The packed entries are written to the write-ahead log and then to the database file, which still
@@ -131,14 +131,16 @@ def room_to_pack(connection: sqlite3.Connection) -> int:
     takes up to 1.005 times the space of the old rows, plus 14 bytes per small entry.
     """
     (count,) = connection.execute("SELECT count(*) FROM log").fetchone()
-    pages, spare, size = (
+    pages, free_pages, size = (
         connection.execute(f"PRAGMA {name}").fetchone()[0]
         for name in ("page_count", "freelist_count", "page_size")
     )
-    return 2 * int(1.01 * (pages - spare) * size + 16 * count) + _SMALL_CHANGE
+    return 2 * int(1.01 * (pages - free_pages) * size + 16 * count) + _MIGRATION_OVERHEAD_BYTES
 
 
-_SMALL_CHANGE = 1 << 20  # bytes added to the migration's space estimate, for fixed overhead
+_MIGRATION_OVERHEAD_BYTES = (
+    1 << 20
+)  # bytes added to the migration's space estimate, for fixed overhead
 
 
 def pack_log(connection: sqlite3.Connection) -> None:
@@ -149,11 +151,11 @@ def pack_log(connection: sqlite3.Connection) -> None:
     )
     columns = "idx, term, type, data, extensions, appended_at, checksum"
     rows = connection.execute(f"SELECT {columns} FROM log ORDER BY idx")
-    while logs := [_log_from_row(row) for row in rows.fetchmany(_MOST_TOGETHER)]:
-        for batch in cut(logs):
+    while logs := [_log_from_row(row) for row in rows.fetchmany(_MAX_ROW_ENTRIES)]:
+        for batch in split_into_rows(logs):
             insert(connection, batch)
     connection.execute("DROP TABLE log")
-    connection.execute(_VIEW)
+    connection.execute(_CREATE_LOG_VIEW)
 
 
 _ROW_TYPES = (int, int, int, bytes, bytes, int, int)
@@ -170,7 +172,7 @@ def _log_from_row(row: tuple[Any, ...]) -> Log:
     return Log(index, term, log_type, data, extensions, appended_at, checksum)
 
 
-def _number(width: int, start: str) -> str:
+def _integer_sql(width: int, start: str) -> str:
     """Return an SQL expression that decodes a big-endian integer from the `entries` blob.
 
     The integer has `width` bytes and begins at position `start`. SQL cannot convert bytes to an
@@ -185,7 +187,7 @@ def _number(width: int, start: str) -> str:
 
 # `at` is the zero-based position of an entry in its row. The byte offsets follow the layout in
 # `raft.encoding.entries`. LIMIT -1 sets no limit, but SQLite drops the ORDER BY without it.
-_VIEW = f"""
+_CREATE_LOG_VIEW = f"""
 CREATE VIEW log AS
 WITH RECURSIVE
   digits (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM digits WHERE n < 16),
@@ -197,14 +199,14 @@ WITH RECURSIVE
   ),
   numbers AS (
     SELECT first + at AS idx, entries, 13 + 29 * size AS start,
-      {_number(8, "13 + 8 * at")} AS term,
-      {_number(1, "13 + 8 * size + at")} AS type,
-      CASE at WHEN 0 THEN 0 ELSE {_number(4, "9 + 9 * size + 4 * at")} END AS data_start,
-      {_number(4, "13 + 9 * size + 4 * at")} AS data_end,
-      {_number(4, "9 + 13 * size + 4 * at")} AS extensions_start,
-      {_number(4, "13 + 13 * size + 4 * at")} AS extensions_end,
-      {_number(8, "13 + 17 * size + 8 * at")} AS appended_at,
-      {_number(4, "13 + 25 * size + 4 * at")} AS checksum
+      {_integer_sql(8, "13 + 8 * at")} AS term,
+      {_integer_sql(1, "13 + 8 * size + at")} AS type,
+      CASE at WHEN 0 THEN 0 ELSE {_integer_sql(4, "9 + 9 * size + 4 * at")} END AS data_start,
+      {_integer_sql(4, "13 + 9 * size + 4 * at")} AS data_end,
+      {_integer_sql(4, "9 + 13 * size + 4 * at")} AS extensions_start,
+      {_integer_sql(4, "13 + 13 * size + 4 * at")} AS extensions_end,
+      {_integer_sql(8, "13 + 17 * size + 8 * at")} AS appended_at,
+      {_integer_sql(4, "13 + 25 * size + 4 * at")} AS checksum
     FROM places JOIN batches USING (first)
   )
 SELECT idx, term, type, substr(entries, start + data_start, data_end - data_start) AS data,

@@ -13,7 +13,7 @@ import sqlite_utils
 from raftsqlite.store import SQLiteStore
 
 
-class Tables(sqlite_utils.Database):
+class ReadOnlyDatabase(sqlite_utils.Database):
     """A read-only sqlite-utils view of a store. The store stays locked until `close`."""
 
     def __init__(self, store: SQLiteStore) -> None:
@@ -46,7 +46,7 @@ def tables(folder: str | os.PathLike[str]) -> sqlite_utils.Database:
     path = Path(folder)
     store = SQLiteStore(path / "raft.db" if path.is_dir() else path, read_only=True)
     try:
-        return Tables(store)
+        return ReadOnlyDatabase(store)
     except BaseException:
         store.close()
         raise

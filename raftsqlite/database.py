@@ -17,18 +17,24 @@ from typing import Any
 from raft.errors import StoreClosedError, StoreError, StoreReadOnlyError
 from raft.logs import get_logger
 from raft.runtime import ForkGuard, after_fork_in_child
-from raft.util.files import check_directory, check_link, make_directories, warn_of_others
-from raftsqlite.high_water_mark import Mark, Position, begin_mark
-from raftsqlite.locking import FilesInPlace, LockFile, close_for_good, leaves_doubt, translated
+from raft.util.files import check_directory, check_not_symlink, make_directories, warn_if_insecure
+from raftsqlite.high_water_mark import HighWaterMark, StorePosition, create_mark_file
+from raftsqlite.locking import (
+    FileIdentityCheck,
+    LockFile,
+    close_and_release,
+    is_outcome_unknown,
+    translate_errors,
+)
 from raftsqlite.schema import (
-    OwnConnection,
+    UninstrumentedConnection,
     check_content,
-    make_blank,
+    create_empty_file,
     open_database,
     open_read_only,
-    position_of,
-    publish,
-    remove_all,
+    read_position,
+    remove_database_files,
+    rename_durably,
 )
 from raftsqlite.wal import check_write_ahead_log
 
@@ -36,10 +42,10 @@ _log = get_logger(__name__)
 
 # Stored in `_failure` while a write runs, so that an interrupted write counts as failed.
 _INTERRUPTED = RuntimeError("the write was interrupted")
-_BACKUP_PAGES = 256  # pages that a backup copies per step
+_BACKUP_STEP_PAGES = 256  # pages that a backup copies per step
 # Seconds that a backup releases the lock between steps. Without this delay, the next step would
 # take the lock again before any waiting thread had woken up.
-_BACKUP_PAUSE = 0.001
+_BACKUP_STEP_DELAY = 0.001
 
 
 class Database:
@@ -57,18 +63,20 @@ class Database:
         lock_timeout: float = 0.0,
         on_locked: Callable[[str], None] = lambda path: None,
     ) -> None:
-        check_link(path)
+        check_not_symlink(path)
         self.path = os.path.realpath(os.fspath(path))
         self._unsafe_no_sync = unsafe_no_sync
         self.is_read_only = read_only
         self._fork_guard = ForkGuard(f"the SQLiteStore of {self.path}")
-        self._lock = threading.Lock()  # guards the connection, `mark` and all fields below
+        self._lock = (
+            threading.Lock()
+        )  # guards the connection, `high_water_mark` and all fields below
         # Notified when a backup finishes, and when running backups must abort.
         self._backups_changed = threading.Condition(self._lock)
         self._is_closed = False
         self._failure: BaseException | None = None  # the write error that blocks further writes
-        self._backups = 0  # backups in progress; closing the connection waits for them
-        self._interrupts_backups = False
+        self._active_backups = 0  # backups in progress; closing the connection waits for them
+        self._abort_backups = False
 
         if not read_only:
             make_directories(os.path.dirname(self.path))
@@ -78,17 +86,17 @@ class Database:
         self._lock_file = LockFile(
             self.path + ".lock", self.path, read_only=read_only, timeout=lock_timeout
         )
-        self.mark = Mark(self.path, is_kept=not (unsafe_no_sync or read_only))
+        self.high_water_mark = HighWaterMark(self.path, enabled=not (unsafe_no_sync or read_only))
         # Register before opening: a large file takes seconds to open, and a fork may come first.
-        after_fork_in_child(self._on_fork)
+        after_fork_in_child(self._after_fork)
         try:
             on_locked(self.path)  # the lock file is held, and the database is still untouched
             self._connection: sqlite3.Connection | None = self._open(check_content)
-            self._files = FilesInPlace(self.path)
-            warn_of_others(os.path.dirname(self.path), self.path, self.path + "-wal")
+            self._file_check = FileIdentityCheck(self.path)
+            warn_if_insecure(os.path.dirname(self.path), self.path, self.path + "-wal")
         except BaseException:
             self._is_closed = True
-            self.mark.close()
+            self.high_water_mark.close()
             self._lock_file.release()
             raise
 
@@ -99,13 +107,13 @@ class Database:
             "read-only": self.is_read_only,
             "failed": self._failure not in (None, _INTERRUPTED),
         }
-        return " ".join([self.path, *(name for name, is_so in states.items() if is_so)])
+        return " ".join([self.path, *(name for name, applies in states.items() if applies)])
 
-    def look_soon(self) -> None:
+    def request_file_check(self) -> None:
         """Make the next write verify that the database files were not removed or replaced."""
-        self._files.look_soon()
+        self._file_check.request_check()
 
-    def check_process(self) -> None:
+    def check_not_forked(self) -> None:
         """Raise `ForkedProcessError` in a forked child."""
         self._fork_guard.check()
 
@@ -126,26 +134,27 @@ class Database:
 
         The caller must hold `lock`, and must close its cursors before releasing it.
         """
-        with translated("cannot read the store", self.path):
+        with translate_errors("cannot read the store", self.path):
             yield self._usable_connection()
 
     @contextmanager
-    def writing(self, what: str) -> Iterator[sqlite3.Connection]:
+    def writing(self, error_prefix: str) -> Iterator[sqlite3.Connection]:
         """Yield the connection for writing. The caller must hold `lock`.
 
         If the block raises, the transaction is rolled back. If the state of the disk is then
         unknown, later writes are rejected until `reopen`.
         """
-        with translated(what, self.path):
+        with translate_errors(error_prefix, self.path):
             connection = self._usable_connection()
             if self.is_read_only:
-                raise StoreReadOnlyError(f"{what}: {self.path} was opened for reading only")
+                raise StoreReadOnlyError(f"{error_prefix}: {self.path} was opened for reading only")
             if self._failure is not None:
                 raise StoreError(
-                    f"{what}: an earlier write to {self.path} failed ({self._failure!r}), so"
+                    f"{error_prefix}: an earlier write to {self.path} failed ({self._failure!r}),"
+                    " so"
                     " writes are rejected until reopen() is called"
                 )
-            self._files.check_when_due()
+            self._file_check.check_if_due()
             self._failure = _INTERRUPTED  # cleared below if the write completes
             try:
                 yield connection
@@ -154,7 +163,7 @@ class Database:
             except BaseException as exc:
                 if connection.in_transaction:
                     connection.execute("ROLLBACK")
-                self._failure = exc if leaves_doubt(exc) else None
+                self._failure = exc if is_outcome_unknown(exc) else None
                 raise
             self._failure = None
 
@@ -177,22 +186,22 @@ class Database:
             raise FileExistsError(f"{target_path} exists; a backup never replaces a file")
         # Use a unique temporary name, so that concurrent backups to the same path cannot publish
         # each other's partial files.
-        unfinished = f"{target_path}.{os.getpid()}-{threading.get_native_id()}.new"
-        remove_all(unfinished)
+        temp_path = f"{target_path}.{os.getpid()}-{threading.get_native_id()}.new"
+        remove_database_files(temp_path)
         try:
-            with translated(f"cannot back up the store {self.path}", target_path):
-                self._copy_to(unfinished)
-            publish(unfinished, target_path)
-            if self.mark.position == Position():
+            with translate_errors(f"cannot back up the store {self.path}", target_path):
+                self._copy_to(temp_path)
+            rename_durably(temp_path, target_path)
+            if self.high_water_mark.position == StorePosition():
                 # An empty store without a mark file would be rejected as an incomplete copy.
-                begin_mark(target_path)
+                create_mark_file(target_path)
         except BaseException:
-            remove_all(unfinished)
+            remove_database_files(temp_path)
             raise
 
     def _copy_to(self, path: str) -> None:
-        make_blank(path)
-        target = OwnConnection(path, isolation_level=None)
+        create_empty_file(path)
+        target = UninstrumentedConnection(path, isolation_level=None)
         try:
             target.execute("PRAGMA journal_mode = OFF")
             target.execute("PRAGMA synchronous = OFF")  # the whole file is synced at the end
@@ -200,19 +209,19 @@ class Database:
             # failure to write the backup.
             with self._lock:
                 connection = self._usable_connection()
-                self._backups += 1
+                self._active_backups += 1
                 try:
-                    connection.backup(target, pages=_BACKUP_PAGES, progress=self._let_others_in)
+                    connection.backup(target, pages=_BACKUP_STEP_PAGES, progress=self._yield_lock)
                 finally:
-                    self._backups -= 1
+                    self._active_backups -= 1
                     self._backups_changed.notify_all()
         finally:
             target.close()
 
-    def _let_others_in(self, _status: int, _remaining: int, _total: int) -> None:
+    def _yield_lock(self, _status: int, _remaining: int, _total: int) -> None:
         """Release the lock briefly between backup steps, to let other threads use the store."""
-        self._backups_changed.wait_for(lambda: self._interrupts_backups, _BACKUP_PAUSE)
-        if self._interrupts_backups:
+        self._backups_changed.wait_for(lambda: self._abort_backups, _BACKUP_STEP_DELAY)
+        if self._abort_backups:
             raise StoreClosedError(f"{self.path} was closed during the backup")
 
     def reopen(self) -> None:
@@ -220,13 +229,14 @@ class Database:
         self._fork_guard.check()
         with self._lock:
             if not self._is_closed:
-                self._files.check()  # a missing file would otherwise be replaced by an empty store
+                # A missing file would otherwise be replaced by an empty store.
+                self._file_check.check()
                 self._close_connection()
             # Check again: `close` may have run while `_close_connection` waited for a backup.
             if self._is_closed:
                 raise StoreClosedError(f"{self.path} was closed")
             self._connection = self._open()
-            self._files = FilesInPlace(self.path)
+            self._file_check = FileIdentityCheck(self.path)
             self._failure = None
 
     def close(self) -> None:
@@ -239,7 +249,7 @@ class Database:
             try:
                 self._close_connection()
             finally:
-                self.mark.close()
+                self.high_water_mark.close()
                 self._lock_file.release()
 
     def _open(
@@ -249,22 +259,22 @@ class Database:
 
         `check` runs additional checks on the new connection, except in read-only mode.
         """
-        with translated("cannot open the store", self.path):
+        with translate_errors("cannot open the store", self.path):
             if self.is_read_only:
                 connection = open_read_only(self.path)
-                self._warn_of_losses(connection)
+                self._warn_if_data_lost(connection)
                 return connection
             check_write_ahead_log(self.path + "-wal")
             connection = open_database(self.path, unsafe_no_sync=self._unsafe_no_sync)
             try:
                 check(connection, self.path)
-                self.mark.check(position_of(connection))
+                self.high_water_mark.check(read_position(connection))
             except BaseException:
-                close_for_good(connection)
+                close_and_release(connection)
                 raise
             return connection
 
-    def _warn_of_losses(self, connection: sqlite3.Connection) -> None:
+    def _warn_if_data_lost(self, connection: sqlite3.Connection) -> None:
         """Log a warning if the store has lost data that was once durable.
 
         This is not an error in read-only mode, because an operator may need to compare the
@@ -272,7 +282,7 @@ class Database:
         """
         try:
             check_write_ahead_log(self.path + "-wal")
-            self.mark.look(position_of(connection))
+            self.high_water_mark.check_read_only(read_position(connection))
         except (StoreError, sqlite3.Error, OSError) as exc:
             _log.warning("store may have lost entries path=%s cause=%s", self.path, exc)
 
@@ -281,12 +291,12 @@ class Database:
 
         The caller holds the lock. A new connection must not be opened until this one is closed.
         """
-        self._interrupts_backups = True
+        self._abort_backups = True
         self._backups_changed.notify_all()
         # The wait is short: each backup aborts at its next step, and no other thread can block it.
-        while self._backups:
+        while self._active_backups:
             self._backups_changed.wait()
-        self._interrupts_backups = False
+        self._abort_backups = False
         connection, self._connection = self._connection, None
         if connection is None:
             return
@@ -297,7 +307,7 @@ class Database:
             _log.warning("rollback failed path=%s", self.path, exc_info=True)
         if not self.is_read_only:
             try:
-                self._files.check()
+                self._file_check.check()
             except StoreError as exc:
                 # Closing would make SQLite delete the write-ahead log of whichever database is now
                 # at this path.
@@ -305,17 +315,17 @@ class Database:
                     "store files were removed, skipping close path=%s cause=%s", self.path, exc
                 )
                 return
-            self._files.log_is_removed()
-        close_for_good(connection)
+            self._file_check.forget_wal()
+        close_and_release(connection)
 
-    def _on_fork(self) -> None:
+    def _after_fork(self) -> None:
         """Close the inherited lock file and mark file in a forked child.
 
-        The connection is left open on purpose; see `never_finalize`.
+        The connection is left open on purpose; see `prevent_finalization`.
         """
         if not self._is_closed:
-            self.mark.close()
-            self._lock_file.abandon()
+            self.high_water_mark.close()
+            self._lock_file.close_without_unlock()
 
     def _usable_connection(self) -> sqlite3.Connection:
         if self._connection is None:

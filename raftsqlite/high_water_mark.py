@@ -20,14 +20,14 @@ from raft.errors import StoreError
 from raft.logs import get_logger
 from raft.types import NO_INDEX
 from raft.util.files import open_file, sync
-from raftsqlite.locking import REBUILD
+from raftsqlite.locking import REBUILD_ADVICE
 
 _log = get_logger(__name__)
 
 _RECORD = struct.Struct(">QQI")  # sequence, last index, and a CRC32 of both
 
 
-class Position(NamedTuple):
+class StorePosition(NamedTuple):
     """A point in the write history of a store. Later positions compare greater.
 
     `sequence` counts key writes and truncations of the log's tail. While it stays the same, the
@@ -38,27 +38,27 @@ class Position(NamedTuple):
     last_index: int = NO_INDEX
 
 
-class Mark:
+class HighWaterMark:
     """The high-water mark of one store, kept in `<store_path>.mark`. Use under the store's lock.
 
     The mark is disabled for a store that does not sync its commits, because it could get ahead of
     them.
     """
 
-    def __init__(self, store_path: str, *, is_kept: bool) -> None:
-        self.position = Position()  # the store's current position
+    def __init__(self, store_path: str, *, enabled: bool) -> None:
+        self.position = StorePosition()  # the store's current position
         self._store_path = store_path
         self._path = store_path + ".mark"
-        self._is_kept = is_kept
+        self._enabled = enabled
         self._descriptor: int | None = None  # opened by the first call to `check`
 
-    def check(self, position: Position) -> None:
+    def check(self, position: StorePosition) -> None:
         """Verify the position of a store that was just opened, and record it as the new mark.
 
         Raises `StoreError` if the store is behind the mark, which means that it has lost data.
         """
-        if self._is_kept:
-            self.check_blank(position)
+        if self._enabled:
+            self.check_not_empty_copy(position)
         try:
             marked = self._read()
         except OSError as exc:
@@ -66,39 +66,39 @@ class Mark:
                 f"cannot read {self._path}, the high-water mark of {self._store_path}: {exc}."
                 " Let this process read and write the file"
             ) from exc
-        _compare(self._store_path, position, marked)
+        _check_not_behind(self._store_path, position, marked)
         self.advance(position)
 
-    def check_blank(self, position: Position) -> None:
+    def check_not_empty_copy(self, position: StorePosition) -> None:
         """Raise `StoreError` if the store is empty and has no mark file.
 
         Such a store is a copy that was taken without its write-ahead log.
         """
-        if position == Position() and not os.path.exists(self._path):
+        if position == StorePosition() and not os.path.exists(self._path):
             raise StoreError(
                 f"{self._store_path} is empty and {self._path} is missing, so this is a copy of an"
                 f" open store without its write-ahead log {self._store_path}-wal, which held all"
                 " the data. Use backup() to copy an open store, or copy all files of a stopped one."
                 " If the store never held data, remove it; otherwise"
-                f" {REBUILD}"
+                f" {REBUILD_ADVICE}"
             )
 
-    def look(self, position: Position) -> None:
+    def check_read_only(self, position: StorePosition) -> None:
         """Raise `StoreError` if the store is behind the mark or the mark cannot be read.
 
         Unlike `check`, this writes nothing.
         """
-        self.check_blank(position)
+        self.check_not_empty_copy(position)
         try:
             with open(open_file(self._path), "rb") as file:
-                marked = _unpacked(file.read(_RECORD.size))
+                marked = _decode_record(file.read(_RECORD.size))
         except FileNotFoundError:
             return
         except OSError as exc:
             raise StoreError(f"cannot read {self._path}: {exc}") from exc
-        _compare(self._store_path, position, marked)
+        _check_not_behind(self._store_path, position, marked)
 
-    def advance(self, position: Position) -> None:
+    def advance(self, position: StorePosition) -> None:
         """Record `position` as the new mark. Everything up to it must already be durable."""
         self.position = position
         if self._descriptor is None:
@@ -117,16 +117,16 @@ class Mark:
         if descriptor is not None:
             os.close(descriptor)
 
-    def _read(self) -> Position:
+    def _read(self) -> StorePosition:
         """Return the recorded position, or the zero position if there is no valid record."""
-        if not self._is_kept:
-            return Position()
+        if not self._enabled:
+            return StorePosition()
         if self._descriptor is None:
             self._descriptor = open_file(self._path, os.O_RDWR | os.O_CREAT)
-        return _unpacked(os.pread(self._descriptor, _RECORD.size, 0))
+        return _decode_record(os.pread(self._descriptor, _RECORD.size, 0))
 
 
-def begin_mark(store_path: str) -> None:
+def create_mark_file(store_path: str) -> None:
     """Durably create the mark file of a new store, so that every store has one from the start.
 
     An existing mark file is kept, because it may be the evidence that an earlier store was lost.
@@ -136,25 +136,25 @@ def begin_mark(store_path: str) -> None:
     except FileExistsError:
         return
     try:
-        os.pwrite(descriptor, _RECORD.pack(*Position(), _crc(Position())), 0)
+        os.pwrite(descriptor, _RECORD.pack(*StorePosition(), _crc(StorePosition())), 0)
         sync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def _unpacked(record: bytes) -> Position:
+def _decode_record(record: bytes) -> StorePosition:
     if len(record) < _RECORD.size:
-        return Position()
+        return StorePosition()
     sequence, last_index, crc = _RECORD.unpack(record)
-    position = Position(sequence, last_index)
-    return position if crc == _crc(position) else Position()
+    position = StorePosition(sequence, last_index)
+    return position if crc == _crc(position) else StorePosition()
 
 
-def _crc(position: Position) -> int:
+def _crc(position: StorePosition) -> int:
     return zlib.crc32(b"%d %d" % position)
 
 
-def _compare(store_path: str, position: Position, marked: Position) -> None:
+def _check_not_behind(store_path: str, position: StorePosition, marked: StorePosition) -> None:
     if position < marked:
         raise StoreError(
             f"{store_path} has lost acknowledged entries or votes: it ends at entry"
@@ -162,5 +162,5 @@ def _compare(store_path: str, position: Position, marked: Position) -> None:
             f" {marked.last_index} (sequence {marked.sequence}). If this directory was copied from"
             " another server, delete the copy and do not remove any server. If no peer is left and"
             f" you restored an older copy on purpose, remove only {store_path}.mark; otherwise"
-            f" {REBUILD}"
+            f" {REBUILD_ADVICE}"
         )

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _log = get_logger(__name__)
 
-REBUILD = (
+REBUILD_ADVICE = (
     "rebuild this node from its peers. First remove the server from the cluster, then empty its"
     " directory, start it and add it again. An emptied server that is still a member could help"
     " elect a leader that lacks acknowledged entries"
@@ -51,7 +51,7 @@ class LockFile:
         try:
             self._descriptor = open_file(path, os.O_RDWR | os.O_CREAT)
         except OSError as exc:
-            if not read_only or exc.errno not in _MAY_NOT_WRITE:
+            if not read_only or exc.errno not in _NOT_WRITABLE_ERRNOS:
                 raise
             is_for_reading = True
             try:
@@ -61,13 +61,13 @@ class LockFile:
         else:
             is_for_reading = False
         try:
-            self._lock(store_path, timeout)
+            self._acquire(store_path, timeout)
         except BlockingIOError as exc:
-            owner = self._owner()
-            self.abandon()
+            owner = self._read_owner()
+            self.close_without_unlock()
             raise locked_error(store_path, owner, timeout) from exc
         except OSError as exc:
-            self.abandon()
+            self.close_without_unlock()
             raise StoreError(
                 f"cannot lock {path}: {exc}. The store needs a local file system with flock"
             ) from exc
@@ -82,12 +82,12 @@ class LockFile:
         except OSError as exc:
             _log.warning("cannot write process id to lock file path=%s cause=%s", path, exc)
 
-    def _owner(self) -> str:
+    def _read_owner(self) -> str:
         return os.pread(self._descriptor, 100, 0).decode(errors="replace").strip()
 
-    def _lock(self, store_path: str, timeout: float) -> None:
+    def _acquire(self, store_path: str, timeout: float) -> None:
         began = THREADS.monotonic()
-        is_noted = False
+        has_warned = False
         while True:
             try:
                 return fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -95,15 +95,15 @@ class LockFile:
                 waited = THREADS.monotonic() - began
                 if waited >= timeout:
                     raise
-            if waited > _LONG_WAIT and not is_noted:
-                is_noted = True
+            if waited > _LOCK_WARNING_DELAY and not has_warned:
+                has_warned = True
                 _log.warning(
                     "waiting for another process to close the store path=%s owner=%s seconds=%g",
                     store_path,
-                    self._owner(),
+                    self._read_owner(),
                     timeout,
                 )
-            time.sleep(_LOCK_PAUSE)  # poll, because `flock` has no timeout
+            time.sleep(_LOCK_RETRY_DELAY)  # poll, because `flock` has no timeout
 
     def release(self) -> None:
         """Unlock and close the lock file.
@@ -113,9 +113,9 @@ class LockFile:
         """
         if self._descriptor >= 0:
             fcntl.flock(self._descriptor, fcntl.LOCK_UN)
-        self.abandon()
+        self.close_without_unlock()
 
-    def abandon(self) -> None:
+    def close_without_unlock(self) -> None:
         """Close the descriptor without unlocking.
 
         A forked child uses this, because unlocking there would also release the parent's lock.
@@ -124,61 +124,61 @@ class LockFile:
             os.close(self._descriptor)
 
 
-class FilesInPlace:
+class FileIdentityCheck:
     """Detects that the files of an open store have been removed or replaced.
 
     Writes to a removed file still succeed, but are lost when the process exits. A check takes a few
     microseconds and releases the GIL, so it does not run on every write.
     """
 
-    period = 0.02  # minimum seconds between checks
+    check_interval = 0.02  # minimum seconds between checks
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._due = 0.0  # monotonic time from which the next write runs a check
-        self._found = {name: _identity(name) for name in (path, path + "-wal")}
+        self._next_check_at = 0.0  # monotonic time from which the next write runs a check
+        self._identities = {name: _file_identity(name) for name in (path, path + "-wal")}
 
-    def log_is_removed(self) -> None:
+    def forget_wal(self) -> None:
         """Stop tracking the write-ahead log, which SQLite deletes when the connection closes."""
-        del self._found[self._path + "-wal"]
+        del self._identities[self._path + "-wal"]
 
-    def look_soon(self) -> None:
-        """Make the next call to `check_when_due` run the check, regardless of the interval."""
-        self._due = 0.0
+    def request_check(self) -> None:
+        """Make the next call to `check_if_due` run the check, regardless of the interval."""
+        self._next_check_at = 0.0
 
-    def check_when_due(self) -> None:
-        """Run `check`, unless the last check was less than `period` seconds ago."""
-        if THREADS.monotonic() >= self._due:
+    def check_if_due(self) -> None:
+        """Run `check`, unless the last check was less than `check_interval` seconds ago."""
+        if THREADS.monotonic() >= self._next_check_at:
             self.check()
 
     def check(self) -> None:
         """Raise `StoreError` if the database or its write-ahead log was removed or replaced."""
-        self._due = THREADS.monotonic() + self.period
-        for name, identity in self._found.items():
-            if identity is not None and _identity(name) != identity:
-                self._due = 0.0
+        self._next_check_at = THREADS.monotonic() + self.check_interval
+        for name, identity in self._identities.items():
+            if identity is not None and _file_identity(name) != identity:
+                self._next_check_at = 0.0
                 raise StoreError(
                     f"{name} was removed or replaced while the store {self._path} was open. Writes"
                     " are rejected, because they would be lost when this process exits. Existing"
                     " data is still readable: call backup(path) to save it, or put the files back;"
-                    f" otherwise {REBUILD}"
+                    f" otherwise {REBUILD_ADVICE}"
                 )
 
 
-def _identity(path: str) -> tuple[int, int] | None:
+def _file_identity(path: str) -> tuple[int, int] | None:
     """Return the device and inode numbers of `path`, or None if `stat` fails."""
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except OSError:
         return None
-    return found.st_dev, found.st_ino
+    return status.st_dev, status.st_ino
 
 
-_LOCK_PAUSE = 0.02  # seconds between attempts to acquire the lock file
-_LONG_WAIT = 0.5  # seconds of waiting for the lock file before a warning is logged
+_LOCK_RETRY_DELAY = 0.02  # seconds between attempts to acquire the lock file
+_LOCK_WARNING_DELAY = 0.5  # seconds of waiting for the lock file before a warning is logged
 # Environment variables that the Flask and Django reloaders set in their child process.
-_RELOADERS = ("WERKZEUG_RUN_MAIN", "RUN_MAIN")
-_MAY_NOT_WRITE = (errno.EROFS, errno.EACCES, errno.EPERM)
+_RELOADER_ENV_VARS = ("WERKZEUG_RUN_MAIN", "RUN_MAIN")
+_NOT_WRITABLE_ERRNOS = (errno.EROFS, errno.EACCES, errno.EPERM)
 
 
 def locked_error(store_path: str, owner: str, waited: float = 0.0) -> StoreLockedError:
@@ -188,7 +188,7 @@ def locked_error(store_path: str, owner: str, waited: float = 0.0) -> StoreLocke
     hint = ""
     if owner == f"process {os.getpid()}":
         hint = " It is open in this process: close the other SQLiteStore first."
-    elif owner == f"process {os.getppid()}" or any(map(os.environ.get, _RELOADERS)):
+    elif owner == f"process {os.getppid()}" or any(map(os.environ.get, _RELOADER_ENV_VARS)):
         hint = (
             " A reloader (flask --debug, runserver) runs a program twice, in a parent and a child:"
             " open the store in the child alone, where WERKZEUG_RUN_MAIN or RUN_MAIN is 'true', or"
@@ -204,7 +204,7 @@ def locked_error(store_path: str, owner: str, waited: float = 0.0) -> StoreLocke
     )
 
 
-def never_finalize(connection: sqlite3.Connection) -> None:
+def prevent_finalization(connection: sqlite3.Connection) -> None:
     """Leak a reference to `connection`, so that only an explicit `close()` can close it.
 
     Neither the parent nor a forked child then closes the connection on exit, and the next opener
@@ -214,13 +214,13 @@ def never_finalize(connection: sqlite3.Connection) -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(connection))
 
 
-def close_for_good(connection: sqlite3.Connection) -> None:
-    """Close `connection`, and drop the reference that `never_finalize` leaked."""
+def close_and_release(connection: sqlite3.Connection) -> None:
+    """Close `connection`, and drop the reference that `prevent_finalization` leaked."""
     connection.close()
     ctypes.pythonapi.Py_DecRef(ctypes.py_object(connection))
 
 
-_FAULTS_OF_THE_CALLER = (
+_CALLER_ERRORS = (
     sqlite3.IntegrityError,
     sqlite3.ProgrammingError,
     sqlite3.DataError,
@@ -228,19 +228,19 @@ _FAULTS_OF_THE_CALLER = (
 )
 
 
-def leaves_doubt(error: BaseException) -> bool:
+def is_outcome_unknown(error: BaseException) -> bool:
     """Return True if a write that raised `error` has an unknown outcome.
 
     That is the case after a disk error, and after an exception that can be raised at any point,
     such as `MemoryError` or `KeyboardInterrupt`.
     """
     if isinstance(error, sqlite3.Error):
-        return not isinstance(error, _FAULTS_OF_THE_CALLER)
+        return not isinstance(error, _CALLER_ERRORS)
     return isinstance(error, MemoryError) or not isinstance(error, Exception)
 
 
 @contextmanager
-def translated(what: str, path: str) -> Iterator[None]:
+def translate_errors(error_prefix: str, path: str) -> Iterator[None]:
     """Translate `sqlite3` exceptions in the block into `StoreError` or one of its subclasses.
 
     An integer that is too large for SQLite raises `ValueError`.
@@ -248,25 +248,25 @@ def translated(what: str, path: str) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as exc:
-        raise _translate(exc, what, path) from exc
+        raise _translate(exc, error_prefix, path) from exc
     except UnicodeDecodeError as exc:  # SQLite's error message quotes bytes of the corrupt schema
-        raise StoreError(f"{what}: the schema in {path}{_CURE}") from exc
+        raise StoreError(f"{error_prefix}: the schema in {path}{_CORRUPTION_ADVICE}") from exc
     except OverflowError as exc:
-        raise ValueError(f"{what}: a number does not fit into 63 bits") from exc
+        raise ValueError(f"{error_prefix}: a number does not fit into 63 bits") from exc
 
 
-_CURE = f" is damaged or is not a database: {REBUILD}"
+_CORRUPTION_ADVICE = f" is damaged or is not a database: {REBUILD_ADVICE}"
 
 
-def _translate(error: sqlite3.Error, what: str, path: str) -> Exception:
+def _translate(error: sqlite3.Error, error_prefix: str, path: str) -> Exception:
     # The low byte of an extended result code is the primary result code.
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
     if code == sqlite3.SQLITE_FULL:
-        return DiskFullError(f"{what}: no space left for {path}")
+        return DiskFullError(f"{error_prefix}: no space left for {path}")
     if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
         return locked_error(path, "a program that does not use the lock file")
     name = getattr(error, "sqlite_errorname", "")
-    cure = ""
+    advice = ""
     if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-        cure = f". The file{_CURE}"
-    return StoreError(f"{what}: {error} ({name or type(error).__name__}) in {path}{cure}")
+        advice = f". The file{_CORRUPTION_ADVICE}"
+    return StoreError(f"{error_prefix}: {error} ({name or type(error).__name__}) in {path}{advice}")

@@ -16,13 +16,13 @@ from raft.util.files import open_file
 
 _log = get_logger(__name__)
 
-_STEP = 1 << 20  # bytes per write when the reserve file is filled with zeros
+_WRITE_CHUNK_BYTES = 1 << 20  # bytes per write when the reserve file is filled with zeros
 
 
 def free_bytes(path: str) -> int:
     """Return the bytes available to unprivileged users on the file system that holds `path`."""
-    found = os.statvfs(os.path.dirname(path))
-    return found.f_bavail * found.f_frsize
+    status = os.statvfs(os.path.dirname(path))
+    return status.f_bavail * status.f_frsize
 
 
 def _allocate(descriptor: int, size: int) -> None:
@@ -37,11 +37,11 @@ def _allocate(descriptor: int, size: int) -> None:
                 raise
         else:
             return
-    for start in range(0, size, _STEP):
-        os.pwrite(descriptor, bytes(min(_STEP, size - start)), start)
+    for start in range(0, size, _WRITE_CHUNK_BYTES):
+        os.pwrite(descriptor, bytes(min(_WRITE_CHUNK_BYTES, size - start)), start)
 
 
-class Reserve:
+class DiskReserve:
     """Manages the reserve file of one store. Not thread-safe.
 
     `size` and `low_water` are in bytes. A `size` of 0 reserves nothing. A `low_water` of 0 disables
@@ -54,14 +54,14 @@ class Reserve:
         self._path = path
         self._size = size
         self._low_water = low_water
-        self._free = free
+        self._get_free_bytes = free
         self._is_full = False
         self.is_full()
 
-    def hold(self) -> None:
+    def allocate(self) -> None:
         """Create the reserve file, unless the disk is full or the reserve is disabled."""
         if self._low_water and not self._is_full:
-            self._hold()
+            self._create_file()
 
     def is_full(self) -> bool:
         """Return True if the disk is almost full.
@@ -71,23 +71,23 @@ class Reserve:
         """
         if not self._low_water:
             return False
-        left = self._free(self._path)
+        free = self._get_free_bytes(self._path)
         if self._is_full:
-            if left >= self._low_water + self._size and self._hold():
+            if free >= self._low_water + self._size and self._create_file():
                 self._is_full = False
-                _log.info("disk is no longer full path=%s free=%d", self._path, left)
-        elif left < self._low_water:
+                _log.info("disk is no longer full path=%s free=%d", self._path, free)
+        elif free < self._low_water:
             self._is_full = True
-            self._give_up()
+            self._delete_file()
             _log.error(
                 "disk is almost full, rejecting client entries path=%s free=%d below=%d",
                 self._path,
-                left,
+                free,
                 self._low_water,
             )
         return self._is_full
 
-    def _hold(self) -> bool:
+    def _create_file(self) -> bool:
         """Allocate the reserve file at its full size. Return False if that fails."""
         if not self._size:
             return True
@@ -99,11 +99,11 @@ class Reserve:
                 os.close(descriptor)
         except OSError as exc:
             _log.warning("cannot reserve disk space path=%s cause=%s", self._path, exc)
-            self._give_up()
+            self._delete_file()
             return False
         return True
 
-    def _give_up(self) -> None:
+    def _delete_file(self) -> None:
         try:
             os.unlink(self._path)
         except FileNotFoundError:

@@ -22,8 +22,8 @@ from raft.errors import DiskFullError, StoreError, StoreVersionError
 from raft.logs import get_logger
 from raft.util.files import check_file, make_directories, open_file, sync, sync_directory
 from raftsqlite import batches
-from raftsqlite.high_water_mark import Position, begin_mark
-from raftsqlite.locking import REBUILD, close_for_good, never_finalize
+from raftsqlite.high_water_mark import StorePosition, create_mark_file
+from raftsqlite.locking import REBUILD_ADVICE, close_and_release, prevent_finalization
 from raftsqlite.reserve import free_bytes
 
 _log = get_logger(__name__)
@@ -31,7 +31,7 @@ _log = get_logger(__name__)
 APPLICATION_ID = 0x72616674  # ASCII "raft"; identifies a database as a store of this library
 
 # Size of the SQLite file header, and the offsets of user_version and application_id in it.
-_HEADER_BYTES, _VERSION_AT, _APPLICATION_AT = 100, 60, 68
+_HEADER_BYTES, _USER_VERSION_OFFSET, _APPLICATION_ID_OFFSET = 100, 60, 68
 
 _WAL_LIMIT = 16 << 20  # bytes; SQLite truncates a larger WAL to this size when it resets the WAL
 
@@ -55,8 +55,8 @@ def _add_checksums(connection: sqlite3.Connection) -> None:
     connection.execute("ALTER TABLE stable ADD COLUMN checksum INTEGER NOT NULL DEFAULT 0")
     rows = connection.execute("SELECT kind, key, value FROM stable").fetchall()
     for kind, key, value in rows:
-        if not _has_types_of_a_key(kind, key, value):
-            raise _damaged_key(key, "the store")
+        if not _has_valid_key_types(kind, key, value):
+            raise _corrupt_key_error(key, "the store")
         connection.execute(
             "UPDATE stable SET checksum = ? WHERE kind = ? AND key = ?",
             (key_checksum(kind, key, value), kind, key),
@@ -83,15 +83,15 @@ def open_database(path: str, *, unsafe_no_sync: bool) -> sqlite3.Connection:
     _check_access(path)
     _check_header(path)
     connection = _connect(path)
-    never_finalize(connection)
+    prevent_finalization(connection)
     try:
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
-        _check_ours(connection, path)
-        _set_up(connection, "OFF" if unsafe_no_sync else "FULL")
+        _validate_store(connection, path)
+        _configure(connection, "OFF" if unsafe_no_sync else "FULL")
         _migrate(connection, path)
         _checkpoint_all(connection, path)
     except BaseException:
-        close_for_good(connection)
+        close_and_release(connection)
         raise
     sync_directory(os.path.dirname(path))  # make the WAL's directory entry durable
     return connection
@@ -108,24 +108,24 @@ def open_read_only(path: str) -> sqlite3.Connection:
     _check_header(path)
     wal = path + "-wal"
     if not os.path.exists(wal) or not os.path.getsize(wal):
-        return _checked(_connect(f"file:{quote(path)}?mode=ro&immutable=1"), path)
+        return _validate_read_only(_connect(f"file:{quote(path)}?mode=ro&immutable=1"), path)
     if os.access(os.path.dirname(path), os.W_OK):
-        return _checked(_connect(f"file:{quote(path)}?mode=ro"), path)
+        return _validate_read_only(_connect(f"file:{quote(path)}?mode=ro"), path)
     with tempfile.TemporaryDirectory(prefix="raft-") as directory:
         copy = os.path.join(directory, "copy.db")
         shutil.copyfile(path, copy)
         shutil.copyfile(wal, copy + "-wal")
         # After the first read SQLite has all its files open, so the directory can be deleted.
-        return _checked(_connect(f"file:{quote(copy)}?mode=ro"), path)
+        return _validate_read_only(_connect(f"file:{quote(copy)}?mode=ro"), path)
 
 
-def _checked(connection: sqlite3.Connection, path: str) -> sqlite3.Connection:
+def _validate_read_only(connection: sqlite3.Connection, path: str) -> sqlite3.Connection:
     """Verify that a read-only connection is to a store with the current schema, and return it."""
-    never_finalize(connection)
+    prevent_finalization(connection)
     try:
-        _check_ours(connection, path, oldest=len(MIGRATIONS))
+        _validate_store(connection, path, min_version=len(MIGRATIONS))
     except BaseException:
-        close_for_good(connection)
+        close_and_release(connection)
         raise
     return connection
 
@@ -138,12 +138,12 @@ def key_checksum(kind: str, key: bytes, value: bytes | int) -> int:
 
 def check_key(kind: str, key: bytes, value: bytes | int, checksum: int, path: str) -> None:
     """Raise `StoreError` if a row of the `stable` table has wrong types or a wrong checksum."""
-    is_typed = _has_types_of_a_key(kind, key, value)
+    is_typed = _has_valid_key_types(kind, key, value)
     if not is_typed or checksum != key_checksum(kind, key, value):
-        raise _damaged_key(key, path)
+        raise _corrupt_key_error(key, path)
 
 
-def _has_types_of_a_key(kind: object, key: object, value: object) -> bool:
+def _has_valid_key_types(kind: object, key: object, value: object) -> bool:
     """Return True if the columns of a `stable` row have the expected types.
 
     SQLite allows any type in any column, so the schema does not guarantee this.
@@ -151,8 +151,8 @@ def _has_types_of_a_key(kind: object, key: object, value: object) -> bool:
     return tuple(map(type, (kind, key, value))) in ((str, bytes, bytes), (str, bytes, int))
 
 
-def _damaged_key(key: object, where: str) -> StoreError:
-    return StoreError(f"the key {key!r} in {where} is damaged: {REBUILD}")
+def _corrupt_key_error(key: object, where: str) -> StoreError:
+    return StoreError(f"the key {key!r} in {where} is damaged: {REBUILD_ADVICE}")
 
 
 def check_content(connection: sqlite3.Connection, path: str) -> None:
@@ -171,19 +171,19 @@ def _check_pages(connection: sqlite3.Connection, path: str) -> None:
     (fault,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
     if fault != "ok":
         what = fault.splitlines()[-1]  # skip the heading line of SQLite's report
-        raise StoreError(f"{path} is damaged ({what}): {REBUILD}")
+        raise StoreError(f"{path} is damaged ({what}): {REBUILD_ADVICE}")
 
 
-SEQUENCE = ("store", b"sequence")
-"""The kind and key of the row that stores `Position.sequence` for the high-water mark."""
+SEQUENCE_KEY = ("store", b"sequence")
+"""The kind and key of the row that stores `StorePosition.sequence` for the high-water mark."""
 
 
-def position_of(connection: sqlite3.Connection) -> Position:
+def read_position(connection: sqlite3.Connection) -> StorePosition:
     """Return the store's current position: its sequence number and last log index."""
     (sequence,) = connection.execute(
-        "SELECT (SELECT value FROM stable WHERE kind = ? AND key = ?)", SEQUENCE
+        "SELECT (SELECT value FROM stable WHERE kind = ? AND key = ?)", SEQUENCE_KEY
     ).fetchone()
-    return Position(sequence or 0, batches.first_and_last(connection)[1])
+    return StorePosition(sequence or 0, batches.index_range(connection)[1])
 
 
 # Free-threaded Python delays freeing objects that another thread created, and SQLite keeps a closed
@@ -191,7 +191,7 @@ def position_of(connection: sqlite3.Connection) -> Position:
 _CACHED_STATEMENTS = 0 if sysconfig.get_config_var("Py_GIL_DISABLED") else 256
 
 
-class OwnConnection(sqlite3.Connection):
+class UninstrumentedConnection(sqlite3.Connection):
     """A real SQLite connection, created without `sqlite3.connect` to avoid instrumentation.
 
     The proxy that OpenTelemetry returns from `sqlite3.connect` cannot be the target of a backup,
@@ -200,7 +200,7 @@ class OwnConnection(sqlite3.Connection):
 
 
 def _connect(path: str) -> sqlite3.Connection:
-    connection = OwnConnection(
+    connection = UninstrumentedConnection(
         path,
         uri=path.startswith("file:"),  # file paths are absolute, so only a URI has this prefix
         timeout=0,  # fail at once if another process has the database locked
@@ -208,8 +208,8 @@ def _connect(path: str) -> sqlite3.Connection:
         check_same_thread=False,  # the store's lock serializes access
         cached_statements=_CACHED_STATEMENTS,
     )
-    # A crafted schema can be gigabytes long. `_check_ours` lifts this limit after validation.
-    connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _LONGEST_SCHEMA)
+    # A crafted schema can be gigabytes long. `_validate_store` lifts this limit after validation.
+    connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _MAX_SCHEMA_BYTES)
     # The file is not validated yet, so do not let its schema call unsafe SQL functions.
     connection.execute("PRAGMA trusted_schema = OFF")
     # One flipped bit can turn a BLOB into invalid TEXT. Decode leniently, so that the code that
@@ -218,7 +218,7 @@ def _connect(path: str) -> sqlite3.Connection:
     return connection
 
 
-def _set_up(connection: sqlite3.Connection, synchronous: str) -> None:
+def _configure(connection: sqlite3.Connection, synchronous: str) -> None:
     (mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
     if mode != "wal":
         raise StoreError(
@@ -235,16 +235,18 @@ def _set_up(connection: sqlite3.Connection, synchronous: str) -> None:
     connection.execute("PRAGMA temp_store = MEMORY")
 
 
-def _check_ours(connection: sqlite3.Connection, path: str, oldest: int = 0) -> None:
+def _validate_store(connection: sqlite3.Connection, path: str, min_version: int = 0) -> None:
     """Raise `StoreError` unless the database is a store that this library created.
 
-    `oldest` is the lowest acceptable schema version. In a crafted file, a cycle of pages can yield
-    rows forever, so the number of SQLite instructions is limited.
+    `min_version` is the lowest acceptable schema version. In a crafted file, a cycle of pages can
+    yield rows forever, so the number of SQLite instructions is limited.
     """
     calls = itertools.count()
-    connection.set_progress_handler(lambda: next(calls) >= _MOST_STEPS // _STEPS, _STEPS)
+    connection.set_progress_handler(
+        lambda: next(calls) >= _MAX_VM_STEPS // _PROGRESS_INTERVAL_STEPS, _PROGRESS_INTERVAL_STEPS
+    )
     try:
-        _check_version(connection, path, oldest)
+        _check_version(connection, path, min_version)
         _check_schema(connection, path)
     except sqlite3.OperationalError as exc:
         if exc.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT:
@@ -252,25 +254,25 @@ def _check_ours(connection: sqlite3.Connection, path: str, oldest: int = 0) -> N
         raise StoreError(f"cannot open {path}: reading its schema exceeded the step limit") from exc
     finally:
         connection.set_progress_handler(None, 0)
-    connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _LONGEST_VALUE)
+    connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _MAX_VALUE_BYTES)
 
 
 # Limit on SQLite VM instructions while a schema is validated. A valid file needs a few hundred.
-_MOST_STEPS = 10_000_000
-_STEPS = 10_000  # SQLite VM instructions between calls to the progress handler
-_LONGEST_SCHEMA = 1 << 20  # maximum bytes per string or blob until the schema is validated
-_LONGEST_VALUE = 2**31 - 1  # bytes; SQLite lowers this to its compile-time limit
+_MAX_VM_STEPS = 10_000_000
+_PROGRESS_INTERVAL_STEPS = 10_000  # SQLite VM instructions between calls to the progress handler
+_MAX_SCHEMA_BYTES = 1 << 20  # maximum bytes per string or blob until the schema is validated
+_MAX_VALUE_BYTES = 2**31 - 1  # bytes; SQLite lowers this to its compile-time limit
 
 
-def _check_version(connection: sqlite3.Connection, path: str, oldest: int) -> None:
+def _check_version(connection: sqlite3.Connection, path: str, min_version: int) -> None:
     (application,) = connection.execute("PRAGMA application_id").fetchone()
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     if application != APPLICATION_ID:
         raise StoreError(f"{path} is an SQLite database, but not a store of this library")
-    _refuse_newer(version, path)
-    if version < oldest:
+    _reject_newer_version(version, path)
+    if version < min_version:
         raise StoreError(
-            f"{path} has schema version {version}, expected {oldest}: open it once without"
+            f"{path} has schema version {version}, expected {min_version}: open it once without"
             " read_only to migrate it"
         )
 
@@ -286,41 +288,45 @@ def _check_schema(connection: sqlite3.Connection, path: str) -> None:
     try:
         for step in MIGRATIONS[:version]:
             step(expected)
-        wanted = _schema_of(expected)
+        wanted = _read_schema(expected)
     finally:
         expected.close()
-    found = _schema_of(connection)
-    ours = {table for _, _, table, _ in wanted}
-    added = [each for each in found - wanted if not _is_harmless(each, ours)]
-    if wanted - found or added:
-        names = sorted({name for _, name, _, _ in (wanted - found) | {*added}})
+    actual = _read_schema(connection)
+    store_tables = {table for _, _, table, _ in wanted}
+    added = [each for each in actual - wanted if not _is_unrelated_table(each, store_tables)]
+    if wanted - actual or added:
+        names = sorted({name for _, name, _, _ in (wanted - actual) | {*added}})
         raise StoreError(
             f"{path} has an unexpected schema (differences: {', '.join(names)}), so another program"
-            f" may have modified it. Its data was not used; {REBUILD}"
+            f" may have modified it. Its data was not used; {REBUILD_ADVICE}"
         )
 
 
-def _is_harmless(each: tuple[str, str, str, str], ours: set[str]) -> bool:
+def _is_unrelated_table(definition: tuple[str, str, str, str], store_tables: set[str]) -> bool:
     """Return True if a schema object is another application's ordinary table or index."""
-    kind, _, table, sql = each
-    return kind in ("table", "index") and table not in ours and not sql.startswith("createvirtual")
+    kind, _, table, sql = definition
+    return (
+        kind in ("table", "index")
+        and table not in store_tables
+        and not sql.startswith("createvirtual")
+    )
 
 
-def _schema_of(connection: sqlite3.Connection) -> set[tuple[str, str, str, str]]:
+def _read_schema(connection: sqlite3.Connection) -> set[tuple[str, str, str, str]]:
     """Return (type, name, table, SQL) for each schema object, with the SQL normalized."""
     query = "SELECT type, name, tbl_name, sql FROM sqlite_master LIMIT 1000"
     return {
-        (str(kind), str(name), str(table), _QUOTES.sub("", str(sql)).lower())
+        (str(kind), str(name), str(table), _QUOTES_AND_SPACES.sub("", str(sql)).lower())
         for kind, name, table, sql in connection.execute(query)
     }
 
 
-_QUOTES = re.compile(r"[\s\[\]\"`;]")
+_QUOTES_AND_SPACES = re.compile(r"[\s\[\]\"`;]")
 
 
 def connect_in_memory() -> sqlite3.Connection:
     """Return a connection to a new, private in-memory database."""
-    return OwnConnection(":memory:", isolation_level=None)
+    return UninstrumentedConnection(":memory:", isolation_level=None)
 
 
 def _check_access(path: str) -> None:
@@ -343,11 +349,16 @@ def _check_header(path: str) -> None:
     """
     with open(open_file(path), "rb") as file:
         header = file.read(_HEADER_BYTES)
-    if int.from_bytes(header[_APPLICATION_AT : _APPLICATION_AT + 4], "big") == APPLICATION_ID:
-        _refuse_newer(int.from_bytes(header[_VERSION_AT : _VERSION_AT + 4], "big"), path)
+    if (
+        int.from_bytes(header[_APPLICATION_ID_OFFSET : _APPLICATION_ID_OFFSET + 4], "big")
+        == APPLICATION_ID
+    ):
+        _reject_newer_version(
+            int.from_bytes(header[_USER_VERSION_OFFSET : _USER_VERSION_OFFSET + 4], "big"), path
+        )
 
 
-def _refuse_newer(version: int, path: str) -> None:
+def _reject_newer_version(version: int, path: str) -> None:
     if version > len(MIGRATIONS):
         raise StoreVersionError(
             f"{path} has version {version}, this library knows up to {len(MIGRATIONS)}: upgrade"
@@ -362,7 +373,7 @@ def _migrate(connection: sqlite3.Connection, path: str) -> None:
         _check_pages(connection, path)
         _checkpoint_all(connection, path)  # recover a leftover WAL, as the older version would have
         if batches.pack_log in MIGRATIONS[version:]:
-            _check_room(batches.room_to_pack(connection), path)
+            _check_free_space(batches.space_needed_to_pack(connection), path)
     for step in range(version, len(MIGRATIONS)):
         if version:  # do not log the initial setup of a new file
             _log.info("migrating store path=%s version=%d", path, step + 1)
@@ -377,7 +388,7 @@ def _migrate(connection: sqlite3.Connection, path: str) -> None:
             raise
 
 
-def _check_room(needed: int, path: str) -> None:
+def _check_free_space(needed: int, path: str) -> None:
     """Raise `DiskFullError` if fewer than `needed` bytes are free for a migration.
 
     A migration that runs out of space may already be partly durable.
@@ -412,35 +423,37 @@ def _create_database(path: str) -> None:
             " remove both if this node is to be rebuilt from its peers"
         )
     make_directories(os.path.dirname(path))
-    unfinished = path + ".new"
-    remove_all(unfinished)  # left over from a crash; safe to delete while the lock file is held
-    make_blank(unfinished)
-    connection = _connect(unfinished)
+    temp_path = path + ".new"
+    remove_database_files(
+        temp_path
+    )  # left over from a crash; safe to delete while the lock file is held
+    create_empty_file(temp_path)
+    connection = _connect(temp_path)
     try:
         # Must be set before the first table is created.
         connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
         connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-        _migrate(connection, unfinished)
+        _migrate(connection, temp_path)
         connection.execute("PRAGMA journal_mode = WAL")
     finally:
         connection.close()
-    begin_mark(path)
+    create_mark_file(path)
     sync_directory(os.path.dirname(path))
-    publish(unfinished, path)
+    rename_durably(temp_path, path)
 
 
-def publish(unfinished: str, path: str) -> None:
-    """Sync the file `unfinished`, rename it to `path`, and sync the directory."""
-    descriptor = os.open(unfinished, os.O_RDONLY)
+def rename_durably(temp_path: str, path: str) -> None:
+    """Sync the file `temp_path`, rename it to `path`, and sync the directory."""
+    descriptor = os.open(temp_path, os.O_RDONLY)
     try:
         sync(descriptor)
     finally:
         os.close(descriptor)
-    os.rename(unfinished, path)
+    os.rename(temp_path, path)
     sync_directory(os.path.dirname(path))
 
 
-def remove(path: str) -> None:
+def remove_if_exists(path: str) -> None:
     """Remove a file if it exists."""
     try:
         os.unlink(path)
@@ -449,16 +462,16 @@ def remove(path: str) -> None:
 
 
 _SUFFIXES = ("", "-journal", "-wal", "-shm")
-_JOURNAL = _SUFFIXES[1]
+_JOURNAL_SUFFIX = _SUFFIXES[1]
 
 
-def remove_all(path: str) -> None:
+def remove_database_files(path: str) -> None:
     """Remove a database file and its -journal, -wal and -shm files."""
     for suffix in _SUFFIXES:
-        remove(path + suffix)
+        remove_if_exists(path + suffix)
 
 
-def make_blank(path: str) -> None:
+def create_empty_file(path: str) -> None:
     """Create an empty file with mode 0600. SQLite gives its auxiliary files the same mode."""
     os.close(open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL))
 
@@ -471,8 +484,8 @@ def _check_files(path: str) -> None:
     """
     for name in (path, path + "-wal", path + "-shm"):
         check_file(name)
-    if os.path.lexists(path + _JOURNAL):
+    if os.path.lexists(path + _JOURNAL_SUFFIX):
         raise StoreError(
-            f"{path + _JOURNAL} exists, but a store never has a rollback journal, so another"
+            f"{path + _JOURNAL_SUFFIX} exists, but a store never has a rollback journal, so another"
             " program created it. The store was not opened. Check the file's origin, and remove it"
         )

@@ -15,33 +15,33 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from raft.errors import ForkedProcessError, KeyNotFoundError, LogMovedError, LogNotFoundError
-from raft.futures import aside
+from raft.futures import run_uninterrupted
 from raft.types import NO_INDEX, SEGMENT_LOG_KEY, Log, check_entries, check_type
 from raftsqlite import batches
 from raftsqlite.database import Database
-from raftsqlite.high_water_mark import Mark, Position
-from raftsqlite.reserve import Reserve, free_bytes
-from raftsqlite.schema import SEQUENCE, check_content, check_key, key_checksum, position_of
-from raftsqlite.wal import lengthen
+from raftsqlite.high_water_mark import HighWaterMark, StorePosition
+from raftsqlite.reserve import DiskReserve, free_bytes
+from raftsqlite.schema import SEQUENCE_KEY, check_content, check_key, key_checksum, read_position
+from raftsqlite.wal import preallocate_wal
 
 T = TypeVar("T")
 
 # Upserts for one key and for two keys. A single statement is atomic without BEGIN and COMMIT.
-_SET, _SET_TWO = (
+_UPSERT_KEY, _UPSERT_TWO_KEYS = (
     f"INSERT INTO stable (kind, key, value, checksum) VALUES {rows} ON CONFLICT (kind, key)"
     " DO UPDATE SET value = excluded.value, checksum = excluded.checksum"
     for rows in ("(?, ?, ?, ?)", "(?, ?, ?, ?), (?, ?, ?, ?)")
 )
-_GET = "SELECT value, checksum FROM stable WHERE kind = ? AND key = ?"
+_SELECT_KEY = "SELECT value, checksum FROM stable WHERE kind = ? AND key = ?"
 _BYTES, _UINT64 = "bytes", "uint64"  # values of the `kind` column in the `stable` table
-_COMMIT_INDEX = ("store", b"commit_index")
+_COMMIT_INDEX_KEY = ("store", b"commit_index")
 
-_LONGEST_WAIT = 86400.0  # largest allowed `lock_timeout`, in seconds
+_MAX_LOCK_TIMEOUT = 86400.0  # largest allowed `lock_timeout`, in seconds
 
-_FRAME = 4096 + 24  # bytes per WAL frame: a page and its frame header
-_CHECKPOINT_AT = 4 << 20  # bytes written to the WAL that trigger a checkpoint
+_WAL_FRAME_BYTES = 4096 + 24  # bytes per WAL frame: a page and its frame header
+_CHECKPOINT_BYTES = 4 << 20  # bytes written to the WAL that trigger a checkpoint
 _VACUUM_PAGES = 128  # maximum pages that one `maintain` call returns to the file system
-_SPARE_PAGES = 4096  # free pages that vacuuming keeps for future entries
+_RETAINED_FREE_PAGES = 4096  # free pages that vacuuming keeps for future entries
 
 
 class SQLiteStore:
@@ -80,24 +80,27 @@ class SQLiteStore:
         low_water_bytes: int = 16 << 20,
         lock_timeout: float = 0.0,
     ) -> None:
-        if not 0.0 <= lock_timeout <= _LONGEST_WAIT:
-            raise ValueError(f"lock_timeout must be 0 to {_LONGEST_WAIT:g} s, not {lock_timeout}")
+        if not 0.0 <= lock_timeout <= _MAX_LOCK_TIMEOUT:
+            raise ValueError(
+                f"lock_timeout must be 0 to {_MAX_LOCK_TIMEOUT:g} s, not {lock_timeout}"
+            )
         low_water = 0 if read_only else low_water_bytes
 
-        # On a full disk, creating the `Reserve` frees its space so that the database can be opened.
-        def look_for_room(path: str) -> None:
-            self._reserve = Reserve(path + ".reserve", reserve_bytes, low_water)
+        # On a full disk, creating the `DiskReserve` frees its space so that the database can be
+        # opened.
+        def create_reserve(path: str) -> None:
+            self._reserve = DiskReserve(path + ".reserve", reserve_bytes, low_water)
 
-        def open_whole() -> Database:
+        def open_and_reserve() -> Database:
             database = Database(
                 path,
                 unsafe_no_sync=unsafe_no_sync,
                 read_only=read_only,
                 lock_timeout=lock_timeout,
-                on_locked=look_for_room,
+                on_locked=create_reserve,
             )
             try:
-                self._reserve.hold()
+                self._reserve.allocate()
             except BaseException:
                 database.close()
                 raise
@@ -105,12 +108,14 @@ class SQLiteStore:
 
         # If Ctrl-C interrupts the constructor, the caller has no store to close, so `undo` closes
         # it.
-        self._database = aside(open_whole, undo=Database.close)
+        self._database = run_uninterrupted(open_and_reserve, undo=Database.close)
         # The fields below are guarded by the database lock.
         self._staged_commit_index = NO_INDEX
         self._wal_bytes = 0  # estimated bytes written to the WAL since the last checkpoint
-        self._is_wal_short = True  # the WAL is not yet preallocated to the checkpoint size
-        self._may_have_spare_space = True  # pages may have been freed since the last vacuum
+        self._needs_wal_preallocation = (
+            True  # the WAL is not yet preallocated to the checkpoint size
+        )
+        self._may_need_vacuum = True  # pages may have been freed since the last vacuum
 
     def __repr__(self) -> str:
         return f"<SQLiteStore {self._database}>"
@@ -119,16 +124,16 @@ class SQLiteStore:
 
     def first_index(self) -> int:
         """Return the index of the first stored entry, or 0 if the log is empty."""
-        return self._first_and_last()[0]
+        return self._index_range()[0]
 
     def last_index(self) -> int:
         """Return the index of the last stored entry, or 0 if the log is empty."""
-        return self._first_and_last()[1]
+        return self._index_range()[1]
 
-    def _first_and_last(self) -> tuple[int, int]:
+    def _index_range(self) -> tuple[int, int]:
         with self._database.lock, self._database.reading() as connection:
-            found = batches.first_and_last(connection)
-        if not found[1] and self._database.read_row(_GET, (_BYTES, SEGMENT_LOG_KEY)):
+            found = batches.index_range(connection)
+        if not found[1] and self._database.read_row(_SELECT_KEY, (_BYTES, SEGMENT_LOG_KEY)):
             raise LogMovedError(
                 f"the log has moved from {self._database.path} to a SegmentLog: pass that"
                 " SegmentLog to the node as its log store"
@@ -145,9 +150,9 @@ class SQLiteStore:
         The result has at least one entry, and stops at a gap. A corrupt entry is returned, but
         fails `Log.is_intact`. Raises `LogNotFoundError` if there is no entry at `first`.
         """
-        found: list[Log] = []
+        entries: list[Log] = []
         size = 0
-        ends = (_within_63_bits(first), _within_63_bits(last))
+        ends = (_clamp_index(first), _clamp_index(last))
         with (
             self._database.lock,
             self._database.reading() as connection,
@@ -155,12 +160,12 @@ class SQLiteStore:
         ):
             for log in logs:
                 size += log.size()
-                if log.index != first + len(found) or (found and size > max_bytes):
+                if log.index != first + len(entries) or (entries and size > max_bytes):
                     break
-                found.append(log)
-        if not found:
+                entries.append(log)
+        if not entries:
             raise LogNotFoundError(f"log entry {first} not found")
-        return found
+        return entries
 
     def store_log(self, log: Log) -> None:
         """Store one entry durably."""
@@ -172,8 +177,8 @@ class SQLiteStore:
             return
         check_entries(logs)
         with self._database.lock, self._database.writing("cannot store log entries") as connection:
-            sequence, last = self._database.mark.position
-            rows = list(batches.cut(logs))
+            sequence, last = self._database.high_water_mark.position
+            rows = list(batches.split_into_rows(logs))
             if len(rows) == 1 and logs[0].index > last and not self._staged_commit_index:
                 # A single statement needs no BEGIN or COMMIT.
                 size = batches.insert(connection, logs)
@@ -184,19 +189,21 @@ class SQLiteStore:
                         batches.remove(connection, row[0].index, row[-1].index)
                 size = _append(connection, rows, self._staged_commit_index)
                 connection.execute("COMMIT")
-            self._count_appended(size)
-            self._database.mark.advance(Position(sequence, max(last, logs[-1].index)))
+            self._record_append(size)
+            self._database.high_water_mark.advance(
+                StorePosition(sequence, max(last, logs[-1].index))
+            )
 
     def delete_range(self, first: int, last: int) -> None:
         """Delete the entries from `first` to `last`, inclusive, in one transaction.
 
         This blocks other threads, so delete a long prefix in several calls, oldest entries first.
         """
-        first, last = _within_63_bits(first), _within_63_bits(last)
+        first, last = _clamp_index(first), _clamp_index(last)
         if first > last:
             return
         with self._database.lock, self._database.writing("cannot delete log entries") as connection:
-            lowest, highest = batches.first_and_last(connection)
+            lowest, highest = batches.index_range(connection)
             if not highest or last < lowest or first > highest:
                 return
             if last < highest:
@@ -204,35 +211,37 @@ class SQLiteStore:
                 batches.remove(connection, first, last)
                 connection.execute("COMMIT")
             else:
-                with _sequenced(connection, self._database.mark):
+                with _sequenced_transaction(connection, self._database.high_water_mark):
                     if first <= lowest:
                         # Without a WHERE clause, SQLite clears the table without visiting each row.
                         connection.execute("DELETE FROM batches")
                     else:
                         batches.remove(connection, first, last)
-            self._may_have_spare_space = True
-            self._wal_bytes += _deletion_bytes(min(last, highest) - max(first, lowest) + 1)
+            self._may_need_vacuum = True
+            self._wal_bytes += _estimate_deletion_bytes(min(last, highest) - max(first, lowest) + 1)
 
     def replace_suffix(self, first: int, logs: Sequence[Log]) -> None:
         """Delete all entries from `first` on and store `logs`, in one durable transaction."""
         check_entries(logs)
-        first = _within_63_bits(first)
+        first = _clamp_index(first)
         with (
             self._database.lock,
             self._database.writing("cannot replace log entries") as connection,
         ):
-            highest = batches.first_and_last(connection)[1]
-            with _sequenced(connection, self._database.mark):
+            highest = batches.index_range(connection)[1]
+            with _sequenced_transaction(connection, self._database.high_water_mark):
                 batches.remove(connection, first, max(first, highest))
-                size = _append(connection, list(batches.cut(logs)), self._staged_commit_index)
-            self._may_have_spare_space = True
-            self._wal_bytes += _deletion_bytes(max(0, highest - first + 1))
-            self._count_appended(size)
+                size = _append(
+                    connection, list(batches.split_into_rows(logs)), self._staged_commit_index
+                )
+            self._may_need_vacuum = True
+            self._wal_bytes += _estimate_deletion_bytes(max(0, highest - first + 1))
+            self._record_append(size)
 
-    def _count_appended(self, size: int) -> None:
+    def _record_append(self, size: int) -> None:
         self._staged_commit_index = NO_INDEX
         # Estimate the WAL growth: the pages filled, plus the rewritten pages at the B-tree's edge.
-        self._wal_bytes += size + size // 16 + 2 * _FRAME
+        self._wal_bytes += size + size // 16 + 2 * _WAL_FRAME_BYTES
 
     # ---- CommitTrackingLogStore ----
 
@@ -244,7 +253,7 @@ class SQLiteStore:
     def get_commit_index(self) -> int:
         """Return the durable commit index, capped at the last index, or 0 if there is none."""
         try:
-            index = int(self._get(*_COMMIT_INDEX))
+            index = int(self._get(*_COMMIT_INDEX_KEY))
         except KeyNotFoundError:
             return NO_INDEX
         return min(index, self.last_index())
@@ -277,15 +286,15 @@ class SQLiteStore:
             self._database.lock,
             self._database.writing(f"cannot store the key {key!r}") as connection,
         ):
-            position = self._database.mark.position
+            position = self._database.high_water_mark.position
             position = position._replace(sequence=position.sequence + 1)
-            rows = (*_key_row(kind, key, value), *_key_row(*SEQUENCE, position.sequence))
-            connection.execute(_SET_TWO, rows)
-            self._database.mark.advance(position)
-            self._wal_bytes += 2 * _FRAME
+            rows = (*_key_row(kind, key, value), *_key_row(*SEQUENCE_KEY, position.sequence))
+            connection.execute(_UPSERT_TWO_KEYS, rows)
+            self._database.high_water_mark.advance(position)
+            self._wal_bytes += 2 * _WAL_FRAME_BYTES
 
     def _get(self, kind: str, key: bytes) -> Any:
-        row = self._database.read_row(_GET, (kind, key))
+        row = self._database.read_row(_SELECT_KEY, (kind, key))
         if row is None:
             raise KeyNotFoundError(f"no value for the key {key!r}")
         value, checksum = row
@@ -296,42 +305,45 @@ class SQLiteStore:
 
     def maintain(self) -> None:
         """Run one pending maintenance step: checkpoint, preallocate the WAL, or vacuum."""
-        is_due = self._wal_bytes >= _CHECKPOINT_AT or self._may_have_spare_space
-        is_due |= self._is_wal_short and self._wal_bytes > 0
+        is_due = self._wal_bytes >= _CHECKPOINT_BYTES or self._may_need_vacuum
+        is_due |= self._needs_wal_preallocation and self._wal_bytes > 0
         if self._database.is_read_only or not is_due:
             return
         with self._database.lock, self._database.writing("cannot maintain the store") as connection:
-            if self._wal_bytes >= _CHECKPOINT_AT:
+            if self._wal_bytes >= _CHECKPOINT_BYTES:
                 # A passive checkpoint keeps the WAL's size. Overwriting is cheaper than growing it
                 # again.
                 _, frames, copied = connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-                self._wal_bytes = (frames - copied) * _FRAME
+                self._wal_bytes = (frames - copied) * _WAL_FRAME_BYTES
                 return
-            if self._is_wal_short and self._wal_bytes:
-                self._is_wal_short = not lengthen(self._database.path + "-wal", _CHECKPOINT_AT)
+            if self._needs_wal_preallocation and self._wal_bytes:
+                self._needs_wal_preallocation = not preallocate_wal(
+                    self._database.path + "-wal", _CHECKPOINT_BYTES
+                )
                 return
             (free,) = connection.execute("PRAGMA freelist_count").fetchone()
-            spare = min(free - _SPARE_PAGES, _VACUUM_PAGES)
+            spare = min(free - _RETAINED_FREE_PAGES, _VACUUM_PAGES)
             if spare <= 0:
-                self._may_have_spare_space = False
+                self._may_need_vacuum = False
                 return
             # Use `executescript`, because `execute` stops after the first step and frees only one
             # page.
             connection.executescript(f"PRAGMA incremental_vacuum({spare})")
-            self._wal_bytes += 2 * spare * _FRAME
+            self._wal_bytes += 2 * spare * _WAL_FRAME_BYTES
 
     def is_full(self) -> bool:
         """Return True if the disk is almost full. Call this only from the thread that writes."""
-        self._database.check_process()
+        self._database.check_not_forked()
         try:
             return self._reserve.is_full()
         except FileNotFoundError:
-            self._database.look_soon()  # the directory was removed; the next write reports that
+            # The directory was removed; the next write reports that.
+            self._database.request_file_check()
             return False
 
     def stats(self) -> dict[str, int]:
         """Return sizes in bytes: used and free space in the file, the WAL, and free disk space."""
-        return self._aside(self._stats)
+        return self._run_uninterrupted(self._stats)
 
     def _stats(self) -> dict[str, int]:
         with self._database.lock, self._database.reading() as connection:
@@ -355,7 +367,7 @@ class SQLiteStore:
         Opening a store for writing already runs this check. Log entries are verified by their
         checksums when they are read.
         """
-        self._aside(self._check)
+        self._run_uninterrupted(self._check)
 
     def _check(self) -> None:
         with self._database.lock, self._database.reading() as connection:
@@ -372,30 +384,30 @@ class SQLiteStore:
             FileExistsError: `path` already exists.
             StoreClosedError: the store was closed or reopened during the backup.
         """
-        self._aside(partial(self._database.backup, path))
+        self._run_uninterrupted(partial(self._database.backup, path))
 
     def reopen(self) -> None:
         """Recover from a failed write by reopening the file and making its contents durable.
 
         The failed write may or may not have taken effect. If this method raises, retry it later.
         """
-        self._aside(self._database.reopen)
+        self._run_uninterrupted(self._database.reopen)
         with self._database.lock, self._database.reading():
             self._staged_commit_index = NO_INDEX
             self._wal_bytes = 0
-            self._is_wal_short = True
+            self._needs_wal_preallocation = True
 
     def close(self) -> None:
         """Close the database and release its lock file. Idempotent."""
-        self._aside(self._database.close)
+        self._run_uninterrupted(self._database.close)
 
-    def _aside(self, work: Callable[[], T]) -> T:
+    def _run_uninterrupted(self, work: Callable[[], T]) -> T:
         """Run `work` where no signal handler can interrupt it, and return its result.
 
         Check for a fork first, because a forked child must never wait for another thread.
         """
-        self._database.check_process()
-        return aside(work)
+        self._database.check_not_forked()
+        return run_uninterrupted(work)
 
     def __del__(self) -> None:
         # An exception from a signal handler may have ended a `with` block before `close` could run.
@@ -419,20 +431,20 @@ class SQLiteStore:
 
 
 @contextmanager
-def _sequenced(connection: sqlite3.Connection, mark: Mark) -> Iterator[None]:
+def _sequenced_transaction(connection: sqlite3.Connection, mark: HighWaterMark) -> Iterator[None]:
     """Run the block in a transaction that also increments the store's sequence number.
 
     Use this when truncating the log's tail, so that the high-water mark still moves forward.
     """
     connection.execute("BEGIN IMMEDIATE")
     yield
-    connection.execute(_SET, _key_row(*SEQUENCE, mark.position.sequence + 1))
-    position = position_of(connection)
+    connection.execute(_UPSERT_KEY, _key_row(*SEQUENCE_KEY, mark.position.sequence + 1))
+    position = read_position(connection)
     connection.execute("COMMIT")
     mark.advance(position)
 
 
-def _within_63_bits(index: int) -> int:
+def _clamp_index(index: int) -> int:
     """Clamp `index` to the range from -1 to 2**63 - 1, so that it fits an SQLite integer.
 
     No entry is stored at either bound.
@@ -454,10 +466,10 @@ def _append(
     size = sum([batches.insert(connection, row) for row in rows])
     if commit_index and rows:
         index = min(commit_index, max(row[-1].index for row in rows))
-        connection.execute(_SET, _key_row(*_COMMIT_INDEX, index))
+        connection.execute(_UPSERT_KEY, _key_row(*_COMMIT_INDEX_KEY, index))
     return size
 
 
-def _deletion_bytes(entries: int) -> int:
+def _estimate_deletion_bytes(entries: int) -> int:
     """Estimate the WAL bytes written by deleting `entries` entries. Freed pages are not written."""
-    return (4 + entries // 16) * _FRAME
+    return (4 + entries // 16) * _WAL_FRAME_BYTES

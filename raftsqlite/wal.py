@@ -20,20 +20,22 @@ from array import array
 
 from raft.errors import StoreError
 from raft.util.files import open_file, sync
-from raftsqlite.locking import REBUILD
+from raftsqlite.locking import REBUILD_ADVICE
 
 # WAL header: magic, version, page size, checkpoint count, two salts, and a two-word checksum.
-_HEADER = struct.Struct(">8I")
+_WAL_HEADER = struct.Struct(">8I")
 # Frame header: page number, database size after the commit (0 in other frames), two salts, and the
 # two-word cumulative checksum.
-_FRAME = struct.Struct(">6I")
-_CHECKED = 8  # leading bytes of a frame header that the frame's checksum covers
+_FRAME_HEADER = struct.Struct(">6I")
+_CHECKSUMMED_HEADER_BYTES = 8  # leading bytes of a frame header that the frame's checksum covers
 _MAGIC = 0x377F0682  # if the file sets the lowest bit, checksums use big-endian words
 _PAGE_SIZES = frozenset(1 << bits for bits in range(9, 17))
 _MASK = 0xFFFFFFFF
-_STEP = 1 << 20  # bytes of zeros that `lengthen` appends per call; takes a few milliseconds
+_PREALLOCATE_STEP_BYTES = (
+    1 << 20
+)  # bytes of zeros that `preallocate_wal` appends per call; takes a few milliseconds
 
-Sum = tuple[int, int]
+Checksum = tuple[int, int]
 
 
 def check_write_ahead_log(path: str) -> None:
@@ -45,25 +47,27 @@ def check_write_ahead_log(path: str) -> None:
     """
     try:
         with open(open_file(path), "rb") as file:
-            header = file.read(_HEADER.size)
-            if len(header) < _HEADER.size or not file.peek(1):
+            header = file.read(_WAL_HEADER.size)
+            if len(header) < _WAL_HEADER.size or not file.peek(1):
                 return
-            magic, _, page_size, _, *salts, first, second = _HEADER.unpack(header)
-            is_big = bool(magic & 1)
-            header_sum = _checksum(header[:-8], is_big, (0, 0))
-            is_sound = magic & ~1 == _MAGIC and page_size in _PAGE_SIZES
-            if not is_sound or header_sum != (first, second):
-                raise _damaged(path, 0)  # not a torn write: the header is synced before any frame
+            magic, _, page_size, _, *salts, first, second = _WAL_HEADER.unpack(header)
+            big_endian = bool(magic & 1)
+            header_sum = _checksum(header[:-8], big_endian, (0, 0))
+            is_valid = magic & ~1 == _MAGIC and page_size in _PAGE_SIZES
+            if not is_valid or header_sum != (first, second):
+                raise _corrupt_wal_error(
+                    path, 0
+                )  # not a torn write: the header is synced before any frame
             with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-                frames = _Frames(data, page_size, tuple(salts), is_big)
-                bad, before = frames.first_bad(header_sum)
-                if frames.goes_on_behind(bad, before):
-                    raise _damaged(path, frames.start(bad))
+                frames = _WalFrames(data, page_size, tuple(salts), big_endian)
+                bad, before = frames.first_invalid(header_sum)
+                if frames.has_later_transaction(bad, before):
+                    raise _corrupt_wal_error(path, frames.offset(bad))
     except FileNotFoundError:
         pass
 
 
-def lengthen(path: str, size: int) -> bool:
+def preallocate_wal(path: str, size: int) -> bool:
     """Extend the write-ahead log towards `size` bytes, by appending up to 1 MiB of zeros.
 
     Return True if no further call is needed: the file has reached `size`, or the disk is full. The
@@ -76,7 +80,9 @@ def lengthen(path: str, size: int) -> bool:
     try:
         length = os.fstat(descriptor).st_size
         if length < size:
-            length += os.pwrite(descriptor, bytes(min(size - length, _STEP)), length)
+            length += os.pwrite(
+                descriptor, bytes(min(size - length, _PREALLOCATE_STEP_BYTES)), length
+            )
             sync(descriptor)
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
@@ -87,67 +93,73 @@ def lengthen(path: str, size: int) -> bool:
     return length >= size
 
 
-def _damaged(path: str, position: int) -> StoreError:
+def _corrupt_wal_error(path: str, position: int) -> StoreError:
     return StoreError(
         f"the write-ahead log {path} is damaged at byte {position}, and durable entries or votes"
-        f" after that offset are lost. Nothing was changed; {REBUILD}"
+        f" after that offset are lost. Nothing was changed; {REBUILD_ADVICE}"
     )
 
 
-class _Frames:
+class _WalFrames:
     """The frames of a write-ahead log, including stale ones from before its last reset."""
 
     def __init__(
-        self, data: mmap.mmap, page_size: int, salts: tuple[int, ...], is_big: bool
+        self, data: mmap.mmap, page_size: int, salts: tuple[int, ...], big_endian: bool
     ) -> None:
         self._data = data
         self._salts = salts
-        self._is_big = is_big
-        self._size = _FRAME.size + page_size
-        self.count = (len(data) - _HEADER.size) // self._size
+        self._big_endian = big_endian
+        self._frame_size = _FRAME_HEADER.size + page_size
+        self.count = (len(data) - _WAL_HEADER.size) // self._frame_size
 
-    def start(self, number: int) -> int:
+    def offset(self, number: int) -> int:
         """Return the byte offset of frame `number`."""
-        return _HEADER.size + number * self._size
+        return _WAL_HEADER.size + number * self._frame_size
 
-    def first_bad(self, before: Sum) -> tuple[int, Sum]:
+    def first_invalid(self, before: Checksum) -> tuple[int, Checksum]:
         """Return the number of the first frame that SQLite rejects, and the checksum before it."""
         for number in range(self.count):
             _, salts, found = self._header(number)
-            if salts != self._salts or found != self._sum(number, before):
+            if salts != self._salts or found != self._frame_checksum(number, before):
                 return number, before
             before = found
         return self.count, before
 
-    def goes_on_behind(self, bad: int, before: Sum) -> bool:
+    def has_later_transaction(self, bad: int, before: Checksum) -> bool:
         """Return True if a transaction began after a commit at or beyond frame `bad`.
 
         That proves that the bad frame was once durable.
         """
         numbers = range(bad + 1, self.count)
-        if numbers and self._continues_a_commit(bad + 1, self._sum(bad, before)):
+        if numbers and self._follows_commit(bad + 1, self._frame_checksum(bad, before)):
             return True  # the bad frame is a commit, and only its salts or checksum are corrupt
-        return any(self._continues_a_commit(n, self._header(n - 1)[2]) for n in numbers)
+        return any(self._follows_commit(n, self._header(n - 1)[2]) for n in numbers)
 
-    def _continues_a_commit(self, number: int, before: Sum) -> bool:
+    def _follows_commit(self, number: int, before: Checksum) -> bool:
         """Return True if frame `number` follows a commit frame and continues its checksum."""
         commit, _, _ = self._header(number - 1)
         _, salts, found = self._header(number)
-        return commit != 0 and salts == self._salts and found == self._sum(number, before)
+        return (
+            commit != 0 and salts == self._salts and found == self._frame_checksum(number, before)
+        )
 
-    def _header(self, number: int) -> tuple[int, tuple[int, ...], Sum]:
-        _, commit, *salts, first, second = _FRAME.unpack_from(self._data, self.start(number))
+    def _header(self, number: int) -> tuple[int, tuple[int, ...], Checksum]:
+        _, commit, *salts, first, second = _FRAME_HEADER.unpack_from(
+            self._data, self.offset(number)
+        )
         return commit, tuple(salts), (first, second)
 
-    def _sum(self, number: int, before: Sum) -> Sum:
-        start = self.start(number)
-        page = self._data[start + _FRAME.size : start + self._size]
-        return _checksum(self._data[start : start + _CHECKED] + page, self._is_big, before)
+    def _frame_checksum(self, number: int, before: Checksum) -> Checksum:
+        start = self.offset(number)
+        page = self._data[start + _FRAME_HEADER.size : start + self._frame_size]
+        return _checksum(
+            self._data[start : start + _CHECKSUMMED_HEADER_BYTES] + page, self._big_endian, before
+        )
 
 
-def _checksum(data: bytes, is_big: bool, before: Sum) -> Sum:
+def _checksum(data: bytes, big_endian: bool, before: Checksum) -> Checksum:
     words = array("I", data)
-    if is_big != (sys.byteorder == "big"):
+    if big_endian != (sys.byteorder == "big"):
         words.byteswap()
     first, second = before
     for even, odd in zip(words[::2], words[1::2], strict=True):

@@ -13,6 +13,7 @@ from tests.test_porting import exported_names, snake_case
 ROOT = Path(__file__).parents[1]
 PRODUCT = [path for folder in ("raft", "raftsqlite") for path in (ROOT / folder).rglob("*.py")]
 USERS = [
+    *(ROOT / "raft").rglob("*.html"),
     *(ROOT / "examples").rglob("*.py"),
     *(ROOT / "benchmarks").rglob("*.py"),
     *(ROOT / "docs").rglob("*.md"),
@@ -28,7 +29,6 @@ ADAPTERS = (
 )
 CALLED_BY_OTHERS = {
     "readall": "io.RawIOBase calls it",
-    "Command": "Django finds it in `management.commands.raft`",
     "RaftConfig": "Django finds it in `apps`",
     "run_from_argv": "Django calls it",
     "get_cookie_secure": "Flask calls it",

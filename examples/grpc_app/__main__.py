@@ -13,7 +13,7 @@ from pathlib import Path
 
 from examples.kv.tour import free_address
 
-_END_SECONDS = 10.0
+_STOP_TIMEOUT = 10.0
 
 
 class Server:
@@ -37,7 +37,7 @@ class Server:
         """Stop the process."""
         self.process.terminate()
         try:
-            self.process.wait(_END_SECONDS)
+            self.process.wait(_STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()

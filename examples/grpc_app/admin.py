@@ -15,7 +15,7 @@ from google.protobuf.json_format import MessageToJson
 
 from examples.grpc_app.rpc import connect, find_method
 
-_SECONDS = 30.0
+_RPC_TIMEOUT = 30.0
 
 
 def main(arguments: list[str]) -> str:
@@ -34,7 +34,7 @@ def main(arguments: list[str]) -> str:
         try:
             answer = call(
                 request(**dict(zip(fields, values, strict=False))),
-                timeout=_SECONDS,
+                timeout=_RPC_TIMEOUT,
                 wait_for_ready=True,
             )
         except grpc.RpcError as error:

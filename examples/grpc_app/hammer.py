@@ -18,10 +18,10 @@ import grpc
 
 from examples.grpc_app.rpc import connect, find_method
 
-_REPORT_SECONDS = 1.0
-_CALL_SECONDS = 5.0
-_PAUSE = 0.1
-_AGAIN = (
+_REPORT_INTERVAL = 1.0
+_RPC_TIMEOUT = 5.0
+_RETRY_DELAY = 0.1
+_RETRYABLE_CODES = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.UNKNOWN,
@@ -46,16 +46,16 @@ def main(addresses: list[str]) -> None:
             request = operation(id=str(uuid.uuid4()))
             while True:
                 try:
-                    total = count(request, timeout=_CALL_SECONDS, wait_for_ready=True).count
+                    total = count(request, timeout=_RPC_TIMEOUT, wait_for_ready=True).count
                     break
                 except grpc.RpcError as error:
-                    if error.code() not in _AGAIN:
+                    if error.code() not in _RETRYABLE_CODES:
                         raise
                     # The increment may have been applied. Retrying with the same id is safe.
                     retries += 1
-                    pause.wait(_PAUSE)
+                    pause.wait(_RETRY_DELAY)
             counted += 1
-            if time.monotonic() > reported + _REPORT_SECONDS:
+            if time.monotonic() > reported + _REPORT_INTERVAL:
                 reported = time.monotonic()
                 print(f"counted={counted} total={total} retries={retries}", flush=True)
     print(f"counted={counted} total={total} retries={retries}", flush=True)

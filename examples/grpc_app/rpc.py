@@ -16,11 +16,11 @@ from raft import NotAppliedError, OutcomeUnknownError, RaftError
 COUNTER = "example.Counter"
 """The counter's service name. Its health status is SERVING only on the leader."""
 
-_TO_THE_LEADER = {
+_LEADER_ROUTING_CONFIG = {
     "loadBalancingConfig": [{"round_robin": {}}],
     "healthCheckConfig": {"serviceName": COUNTER},
 }
-_CODES = (
+_STATUS_CODES = (
     (ValueError, grpc.StatusCode.INVALID_ARGUMENT),  # a retry cannot succeed
     (NotAppliedError, grpc.StatusCode.UNAVAILABLE),  # nothing changed, so a retry is safe
     (OutcomeUnknownError, grpc.StatusCode.UNKNOWN),  # check the state before retrying
@@ -33,14 +33,14 @@ def make_handler(service: object) -> grpc.GenericRpcHandler:
 
     A `RaftError` raised by a method is converted to a gRPC status with the same message.
     """
-    described = DESCRIPTOR.services_by_name[type(service).__name__]
+    descriptor = DESCRIPTOR.services_by_name[type(service).__name__]
 
     def serve(method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContext], Any]:
         def answer(request: Any, context: grpc.ServicerContext) -> Any:
             try:
                 return method(request)
             except RaftError as error:
-                code = next(code for kind, code in _CODES if isinstance(error, kind))
+                code = next(code for kind, code in _STATUS_CODES if isinstance(error, kind))
                 context.abort(code, str(error))
 
         return answer
@@ -51,18 +51,18 @@ def make_handler(service: object) -> grpc.GenericRpcHandler:
             GetMessageClass(method.input_type).FromString,
             GetMessageClass(method.output_type).SerializeToString,
         )
-        for method in described.methods
+        for method in descriptor.methods
     }
-    return grpc.method_handlers_generic_handler(described.full_name, handlers)
+    return grpc.method_handlers_generic_handler(descriptor.full_name, handlers)
 
 
 def find_method(channel: grpc.Channel, service: str, name: str) -> tuple[type[Any], Any]:
     """Return an RPC's request class and a callable stub. Raises `KeyError` for an unknown RPC."""
-    described = DESCRIPTOR.services_by_name[service]
-    method = described.methods_by_name[name]
+    descriptor = DESCRIPTOR.services_by_name[service]
+    method = descriptor.methods_by_name[name]
     request = GetMessageClass(method.input_type)
     call = channel.unary_unary(
-        f"/{described.full_name}/{name}",
+        f"/{descriptor.full_name}/{name}",
         request.SerializeToString,
         GetMessageClass(method.output_type).FromString,
     )
@@ -80,5 +80,5 @@ def connect(addresses: Sequence[str]) -> grpc.Channel:
         ("grpc.max_reconnect_backoff_ms", 1000),  # reconnect quickly to a restarted server
     ]
     if len(addresses) > 1:
-        options.append(("grpc.service_config", json.dumps(_TO_THE_LEADER)))
+        options.append(("grpc.service_config", json.dumps(_LEADER_ROUTING_CONFIG)))
     return grpc.insecure_channel("ipv4:" + ",".join(addresses), options)

@@ -27,9 +27,9 @@ from raft.folder import open_node
 from raft.runtime import QueueEmpty
 from raft.sessions import ExactlyOnce
 
-_THREADS = 16
-_WATCHERS = 100  # maximum clients watching the health service; each uses a thread
-_CHANGE_SECONDS = 10.0
+_SERVER_THREADS = 16
+_MAX_HEALTH_WATCHERS = 100  # maximum clients watching the health service; each uses a thread
+_ADMIN_TIMEOUT = 10.0
 
 
 class Counter:
@@ -52,36 +52,36 @@ class Admin:
 
     def add_voter(self, new: messages.Member) -> messages.Nothing:
         """Add a server, and make it a voter once it has caught up with the log."""
-        self._node.add_voter(new.id, new.address, timeout=_CHANGE_SECONDS, catch_up=True).result(
-            _CHANGE_SECONDS
+        self._node.add_voter(new.id, new.address, timeout=_ADMIN_TIMEOUT, catch_up=True).result(
+            _ADMIN_TIMEOUT
         )
         return messages.Nothing()
 
     def add_nonvoter(self, new: messages.Member) -> messages.Nothing:
         """Add a server as a non-voter."""
-        self._node.add_nonvoter(new.id, new.address).result(_CHANGE_SECONDS)
+        self._node.add_nonvoter(new.id, new.address).result(_ADMIN_TIMEOUT)
         return messages.Nothing()
 
     def demote_voter(self, member: messages.Member) -> messages.Nothing:
         """Demote a voter to a non-voter."""
-        self._node.demote_voter(member.id).result(_CHANGE_SECONDS)
+        self._node.demote_voter(member.id).result(_ADMIN_TIMEOUT)
         return messages.Nothing()
 
     def remove_server(self, member: messages.Member) -> messages.Nothing:
         """Remove a server."""
-        self._node.remove_server(member.id).result(_CHANGE_SECONDS)
+        self._node.remove_server(member.id).result(_ADMIN_TIMEOUT)
         return messages.Nothing()
 
     def transfer_leadership(self, member: messages.Member) -> messages.Nothing:
         """Transfer leadership to the given server, or to any voter if the id is empty."""
         if not member.id:
-            self._node.leadership_transfer().result(_CHANGE_SECONDS)
+            self._node.leadership_transfer().result(_ADMIN_TIMEOUT)
             return messages.Nothing()
         servers = self._node.get_configuration().result().servers
         address = next((each.address for each in servers if each.id == member.id), "")
         if not address:
             raise NoSuchServerError(f"no member has the id {member.id!r}")
-        self._node.leadership_transfer_to_server(member.id, address).result(_CHANGE_SECONDS)
+        self._node.leadership_transfer_to_server(member.id, address).result(_ADMIN_TIMEOUT)
         return messages.Nothing()
 
     def get_configuration(self, _: messages.Nothing) -> messages.Configuration:
@@ -110,10 +110,11 @@ def run(node: Raft, address: str) -> None:
     # Use the blocking mode. In the default mode, `set` hangs forever if a client disconnects during
     # the call.
     health = HealthServicer(
-        experimental_non_blocking=False, experimental_thread_pool=ThreadPoolExecutor(_WATCHERS)
+        experimental_non_blocking=False,
+        experimental_thread_pool=ThreadPoolExecutor(_MAX_HEALTH_WATCHERS),
     )
     health.set(COUNTER, HealthCheckResponse.NOT_SERVING)
-    server = grpc.server(ThreadPoolExecutor(_THREADS), options=(("grpc.so_reuseport", 0),))
+    server = grpc.server(ThreadPoolExecutor(_SERVER_THREADS), options=(("grpc.so_reuseport", 0),))
     add_HealthServicer_to_server(health, server)
     server.add_generic_rpc_handlers((make_handler(Counter(node)), make_handler(Admin(node))))
     server.add_insecure_port(address)

@@ -66,13 +66,13 @@ from raft.types import ServerAddress, ServerID, check_address
 Credentials = tuple[grpc.ServerCredentials, grpc.ChannelCredentials]
 
 _SERVICE = "raft.Transport"
-_MOST_CALLS = 64  # concurrent inbound calls; each peer needs at most six
-_CHUNK = 256 * 1024  # bytes of snapshot data per message
-_MOST_TEXT = 2000  # characters of an error message sent to a peer
+_MAX_CONCURRENT_CALLS = 64  # concurrent inbound calls; each peer needs at most six
+_CHUNK_SIZE = 256 * 1024  # bytes of snapshot data per message
+_MAX_ERROR_LENGTH = 2000  # characters of an error message sent to a peer
 # Seconds for the peer to make a snapshot durable. Keepalive pings detect a dead peer during this
 # wait.
-_INSTALL_SECONDS = 600.0
-_CLOSE_SECONDS = 5.0
+_INSTALL_TIMEOUT = 600.0
+_CLOSE_TIMEOUT = 5.0
 _OPTIONS = (
     ("grpc.max_receive_message_length", MAX_FRAME + 1),
     ("grpc.max_send_message_length", MAX_FRAME + 1),
@@ -150,7 +150,9 @@ class GRPCTransport(Calls):
         self._identity = Identity()
         self._delivery = Delivery(THREADS)
         self._server = grpc.server(
-            _DaemonThreads(), options=_SERVER_OPTIONS, maximum_concurrent_rpcs=_MOST_CALLS
+            _DaemonThreadExecutor(),
+            options=_SERVER_OPTIONS,
+            maximum_concurrent_rpcs=_MAX_CONCURRENT_CALLS,
         )
         handlers = {
             "Call": grpc.unary_unary_rpc_method_handler(self._on_call),
@@ -224,7 +226,7 @@ class GRPCTransport(Calls):
             channels = list(self._channels.values())
         for channel in channels:
             channel.close()
-        self._server.stop(0).wait(_CLOSE_SECONDS)
+        self._server.stop(0).wait(_CLOSE_TIMEOUT)
 
     # ---- outbound calls ----
 
@@ -244,7 +246,7 @@ class GRPCTransport(Calls):
             call = channel.unary_unary(f"/{_SERVICE}/Call")
             data = call(_pack(request), timeout, self._metadata(server_id))
         except (grpc.RpcError, ValueError) as error:
-            raise self._explain(error, address) from error
+            raise self._translate_error(error, address) from error
         return _unpack(data, kind)
 
     def append_entries_pipeline(
@@ -256,8 +258,10 @@ class GRPCTransport(Calls):
             call = self._channel(address).stream_stream(f"/{_SERVICE}/Pipeline")
             answers = call(iter(outbox), metadata=self._metadata(server_id))
         except ValueError as error:
-            raise self._explain(error, address) from error
-        return _Pipeline(outbox, answers, self._timeout, lambda e: self._explain(e, address))
+            raise self._translate_error(error, address) from error
+        return _Pipeline(
+            outbox, answers, self._timeout, lambda e: self._translate_error(e, address)
+        )
 
     def install_snapshot(
         self,
@@ -278,13 +282,13 @@ class GRPCTransport(Calls):
             send = self._channel(address).stream_unary(f"/{_SERVICE}/InstallSnapshot")
             call = send.future(iter(outbox), metadata=self._metadata(server_id))
         except ValueError as error:
-            raise self._explain(error, address) from error
+            raise self._translate_error(error, address) from error
         call.add_done_callback(lambda _: outbox.end())
         try:
             outbox.put(_pack(request), timeout)
-            self._send_all(reader, request.size, outbox, call, timeout)
+            self._send_chunks(reader, request.size, outbox, call, timeout)
             outbox.end()
-            return _unpack(call.result(_INSTALL_SECONDS), InstallSnapshotResponse)
+            return _unpack(call.result(_INSTALL_TIMEOUT), InstallSnapshotResponse)
         except SnapshotError:
             # End the stream instead of canceling it, so that the peer also detects the wrong size.
             outbox.end()
@@ -292,15 +296,15 @@ class GRPCTransport(Calls):
                 call.exception(timeout)
             raise
         except (grpc.RpcError, grpc.FutureTimeoutError, grpc.FutureCancelledError) as error:
-            raise self._explain(error, address) from error
+            raise self._translate_error(error, address) from error
         finally:
             call.cancel()
 
-    def _send_all(
+    def _send_chunks(
         self, reader: SnapshotReader, size: int, outbox: _Outbox, call: grpc.Future, timeout: float
     ) -> None:
         left = size
-        while chunk := reader.read(_CHUNK):
+        while chunk := reader.read(_CHUNK_SIZE):
             left -= len(chunk)
             if left < 0:
                 raise SnapshotError(f"the snapshot is longer than its size of {size} bytes")
@@ -343,7 +347,7 @@ class GRPCTransport(Calls):
         cluster_id = self._identity.cluster_id() or ""
         return ("raft-server-bin", server_id.encode()), ("raft-cluster-bin", cluster_id.encode())
 
-    def _explain(self, error: Exception, address: ServerAddress) -> TransportError:
+    def _translate_error(self, error: Exception, address: ServerAddress) -> TransportError:
         """Convert a gRPC error to the corresponding `TransportError`."""
         if self._is_closed:
             return TransportShutdownError("transport is closed")
@@ -356,19 +360,21 @@ class GRPCTransport(Calls):
     # ---- inbound calls ----
 
     def _on_call(self, data: bytes, context: grpc.ServicerContext) -> bytes:
-        return self._answer(data, context, _outcomes_of(context))
+        return self._handle_request(data, context, _make_outcome_queue(context))
 
     def _on_pipeline(
         self, requests: Iterator[bytes], context: grpc.ServicerContext
     ) -> Iterator[bytes]:
-        outcomes = _outcomes_of(context)
+        outcomes = _make_outcome_queue(context)
         for data in requests:
-            yield self._answer(data, context, outcomes)
+            yield self._handle_request(data, context, outcomes)
 
     def _on_snapshot(self, pieces: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
-        return self._answer(next(pieces, b""), context, _outcomes_of(context), pieces)
+        return self._handle_request(
+            next(pieces, b""), context, _make_outcome_queue(context), pieces
+        )
 
-    def _answer(
+    def _handle_request(
         self,
         data: bytes,
         context: grpc.ServicerContext,
@@ -377,31 +383,31 @@ class GRPCTransport(Calls):
     ) -> bytes:
         """Deliver a request to the node, and return the encoded response or error."""
         try:
-            cluster_id = self._admit(context)
+            cluster_id = self._check_identity(context)
             request = _unpack(data, cast(type[Any], Request))
             incoming = None
             if isinstance(request, InstallSnapshotRequest):
                 if pieces is None:
                     raise ProtocolError("InstallSnapshot must be sent on a streaming call")
-                incoming = _Incoming(pieces, request.size)
+                incoming = _IncomingSnapshot(pieces, request.size)
             is_awaited = isinstance(request, AppendEntriesRequest | ForwardRequest)
             rpc = RPC(
                 request,
                 lambda response, error: outcomes.put((response, error)),
-                cast(BinaryIO, incoming and io.BufferedReader(incoming, _CHUNK)),
+                cast(BinaryIO, incoming and io.BufferedReader(incoming, _CHUNK_SIZE)),
                 cluster_id,
                 is_awaited,
             )
             self._delivery.deliver(rpc, self._timeout)
-            response, error = self._wait(outcomes, incoming)
+            response, error = self._wait_for_response(outcomes, incoming)
             if response is None:
                 raise error
             return _pack(response)
         except Exception as error:  # noqa: BLE001 - every error is sent to the caller
-            text = describe(error)[:_MOST_TEXT]
+            text = describe(error)[:_MAX_ERROR_LENGTH]
             return bytes([ERROR_FRAME]) + dumps([error_kind(error), text])
 
-    def _admit(self, context: grpc.ServicerContext) -> str | None:
+    def _check_identity(self, context: grpc.ServicerContext) -> str | None:
         """Reject a call meant for another server or cluster. Return the caller's cluster id."""
         named = dict(context.invocation_metadata())
         wanted, theirs = (
@@ -412,7 +418,9 @@ class GRPCTransport(Calls):
         check_caller(self._identity.cluster_id(), theirs, context.peer())
         return theirs or None
 
-    def _wait(self, outcomes: queue.SimpleQueue[Any], incoming: _Incoming | None) -> Any:
+    def _wait_for_response(
+        self, outcomes: queue.SimpleQueue[Any], incoming: _IncomingSnapshot | None
+    ) -> Any:
         """Wait for the node's response, until the call ends or an inbound snapshot stalls."""
         before = -1
         while True:
@@ -420,9 +428,9 @@ class GRPCTransport(Calls):
                 return outcomes.get(timeout=self._timeout)
             except queue.Empty:
                 if incoming is not None and incoming.is_waiting:
-                    if incoming.left == before:
+                    if incoming.remaining == before:
                         raise RPCTimeoutError("timed out waiting for snapshot data") from None
-                    before = incoming.left
+                    before = incoming.remaining
 
 
 def _is_loopback(host: str) -> bool:
@@ -432,7 +440,7 @@ def _is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def _outcomes_of(context: grpc.ServicerContext) -> queue.SimpleQueue[Any]:
+def _make_outcome_queue(context: grpc.ServicerContext) -> queue.SimpleQueue[Any]:
     """Return a queue for the handler's (response, error) pair.
 
     When the gRPC call ends, an error is put on the queue to unblock the handler.
@@ -444,7 +452,7 @@ def _outcomes_of(context: grpc.ServicerContext) -> queue.SimpleQueue[Any]:
     return outcomes
 
 
-class _DaemonThreads(Executor):
+class _DaemonThreadExecutor(Executor):
     """An executor that runs each call on a new daemon thread, so calls never block process exit."""
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -468,25 +476,25 @@ class _Outbox:
 
     def __init__(self) -> None:
         self._messages: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._room = threading.Semaphore(2)
+        self._free_slots = threading.Semaphore(2)
 
     def __iter__(self) -> Iterator[bytes]:
         while (message := self._messages.get()) is not None:
             yield message
-            self._room.release()
+            self._free_slots.release()
 
     def put(self, message: bytes, timeout: float) -> None:
         """Enqueue a message. Raises `RPCTimeoutError` if the queue stays full for `timeout`
         seconds.
         """
-        if not self._room.acquire(timeout=timeout):
+        if not self._free_slots.acquire(timeout=timeout):
             raise RPCTimeoutError(f"nothing could be sent for {timeout:g} s")
         self._messages.put(message)
 
     def end(self) -> None:
         """End the stream, and wake a sender that is blocked in `put`."""
         self._messages.put(None)
-        self._room.release()
+        self._free_slots.release()
 
 
 class _Pipeline:
@@ -502,27 +510,29 @@ class _Pipeline:
         self._outbox = outbox
         self._call = call
         self._timeout = timeout
-        self._explain = explain
+        self._translate_error = explain
         self._is_closed = False
-        self._answers: queue.SimpleQueue[bytes | Exception] = queue.SimpleQueue()
-        threading.Thread(target=self._listen, name="raft-grpc-answers", daemon=True).start()
+        self._responses: queue.SimpleQueue[bytes | Exception] = queue.SimpleQueue()
+        threading.Thread(
+            target=self._receive_responses, name="raft-grpc-answers", daemon=True
+        ).start()
 
     def append_entries(self, request: AppendEntriesRequest) -> None:
         """Send a request. Blocks for up to the transport's timeout if the send queue is full."""
         if not self._call.is_active():
-            raise self._reason(ConnectionError("the stream has ended"))
+            raise self._to_transport_error(ConnectionError("the stream has ended"))
         self._outbox.put(_pack(request), self._timeout)
 
     def receive(self, timeout: float | None = None) -> AppendEntriesResponse:
         """Return the next response. After `RPCTimeoutError`, a later call can still receive it."""
         limit = self._timeout if timeout is None else timeout
         try:
-            answer = self._answers.get(timeout=limit)
+            answer = self._responses.get(timeout=limit)
         except queue.Empty:
             raise RPCTimeoutError(f"no response within {limit:g} s") from None
         if isinstance(answer, Exception):
-            self._answers.put(answer)  # requeue the error, so that later calls fail too
-            raise self._reason(answer)
+            self._responses.put(answer)  # requeue the error, so that later calls fail too
+            raise self._to_transport_error(answer)
         return _unpack(answer, AppendEntriesResponse)
 
     def close(self) -> None:
@@ -530,33 +540,33 @@ class _Pipeline:
         self._is_closed = True
         self._call.cancel()
 
-    def _listen(self) -> None:
+    def _receive_responses(self) -> None:
         error: Exception = ConnectionError("the stream has ended")
         try:
             for answer in self._call:
-                self._answers.put(answer)
+                self._responses.put(answer)
         except grpc.RpcError as caught:
             error = caught
-        self._answers.put(error)
+        self._responses.put(error)
         self._outbox.end()
 
-    def _reason(self, error: Exception) -> TransportError:
+    def _to_transport_error(self, error: Exception) -> TransportError:
         if self._is_closed:
             return PipelineShutdownError("append pipeline closed")
-        return self._explain(error)
+        return self._translate_error(error)
 
 
-class _Incoming(io.RawIOBase):
+class _IncomingSnapshot(io.RawIOBase):
     """A readable stream of the snapshot data that a peer is sending.
 
     The final chunk is returned only after checking that no extra data follows it.
     """
 
     def __init__(self, pieces: Iterator[bytes], size: int) -> None:
-        self.left = size  # bytes not yet received
+        self.remaining = size  # bytes not yet received
         self.is_waiting = False
-        self._pieces = pieces
-        self._rest = memoryview(b"")
+        self._chunks = pieces
+        self._unread = memoryview(b"")
 
     def readable(self) -> bool:
         """Return True, because the stream supports reading."""
@@ -564,20 +574,24 @@ class _Incoming(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         """Read into `buffer`, returning 0 at EOF. Raises `TransportError` on a broken stream."""
-        if not self._rest and self.left:
-            self._rest = memoryview(self._next())
-            self.left -= len(self._rest)
-            if not self._rest or self.left < 0 or (not self.left and self._next()):
+        if not self._unread and self.remaining:
+            self._unread = memoryview(self._next_chunk())
+            self.remaining -= len(self._unread)
+            if (
+                not self._unread
+                or self.remaining < 0
+                or (not self.remaining and self._next_chunk())
+            ):
                 raise ProtocolError("the snapshot does not have the size that was announced")
-        count = min(len(buffer), len(self._rest))
-        buffer[:count] = self._rest[:count]
-        self._rest = self._rest[count:]
+        count = min(len(buffer), len(self._unread))
+        buffer[:count] = self._unread[:count]
+        self._unread = self._unread[count:]
         return count
 
-    def _next(self) -> bytes:
+    def _next_chunk(self) -> bytes:
         self.is_waiting = True
         try:
-            return next(self._pieces, b"")
+            return next(self._chunks, b"")
         except grpc.RpcError as error:
             raise ConnectionLostError("the sender aborted the snapshot transfer") from error
         finally:

@@ -27,8 +27,8 @@ from raft.snapshots import FileSnapshotStore
 from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
 
-ANNOUNCE_SECONDS = 60.0  # how long a node keeps trying to register its addresses
-RETRY_SECONDS = 0.2
+ANNOUNCE_TIMEOUT = 60.0  # how long a node keeps trying to register its addresses
+RETRY_DELAY = 0.2
 
 _log = logging.getLogger("kv")
 
@@ -59,14 +59,14 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
 
 
 def announce(node: Raft, machine: KVMachine, options: argparse.Namespace) -> None:
-    """Register this node's addresses with the cluster, retrying for up to `ANNOUNCE_SECONDS`.
+    """Register this node's addresses with the cluster, retrying for up to `ANNOUNCE_TIMEOUT`.
 
     The leader applies the command directly. Any other node sends a `/join` request.
     """
-    give_up = time.monotonic() + ANNOUNCE_SECONDS
+    deadline = time.monotonic() + ANNOUNCE_TIMEOUT
     body = {"id": options.id, "raft": options.raft, "http": options.http}
     pause = threading.Event()
-    while machine.members().get(options.id) != options.http and time.monotonic() < give_up:
+    while machine.members().get(options.id) != options.http and time.monotonic() < deadline:
         _, leader_id = node.leader_with_id()
         try:
             if leader_id == options.id:
@@ -76,7 +76,7 @@ def announce(node: Raft, machine: KVMachine, options: argparse.Namespace) -> Non
                 post_join(address, body, read_token(options))
         except (RaftError, OSError, ValueError, http.client.HTTPException) as error:
             _log.info("failed to register with the cluster, retrying error=%s", error)
-        pause.wait(RETRY_SECONDS)
+        pause.wait(RETRY_DELAY)
 
 
 def read_token(options: argparse.Namespace) -> str:

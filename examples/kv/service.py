@@ -35,9 +35,9 @@ from raft import (
 MAX_BODY = 1024 * 1024
 MAX_KEY = 512  # characters
 ANSWER_SECONDS = 5.0  # how long a request waits for its command to be applied
-CHANGE_SECONDS = 30.0  # how long a request waits for a membership change
-QUEUE_SECONDS = 2.0  # how long a request waits for space in the leader's queue
-_DEEPEST = 100  # maximum nesting depth of JSON arrays and objects
+MEMBERSHIP_TIMEOUT = 30.0  # how long a request waits for a membership change
+ENQUEUE_TIMEOUT = 2.0  # how long a request waits for space in the leader's queue
+_MAX_DEPTH = 100  # maximum nesting depth of JSON arrays and objects
 APPLIED_HEADER = "X-Raft-Applied-Index"
 
 
@@ -66,15 +66,17 @@ def create_app(node: Raft, machine: KVMachine, token: str) -> Flask:
     app.add_url_rule("/dump", view_func=views.dump)
     app.add_url_rule("/join", view_func=views.join, methods=["POST"])
     app.add_url_rule("/leave", view_func=views.leave, methods=["POST"])
-    app.register_error_handler(BadInputError, lambda error: problem(400, str(error)))
-    app.register_error_handler(NotAllowedError, lambda error: problem(error.status, str(error)))
+    app.register_error_handler(BadInputError, lambda error: error_response(400, str(error)))
+    app.register_error_handler(
+        NotAllowedError, lambda error: error_response(error.status, str(error))
+    )
     app.register_error_handler(RequestEntityTooLarge, views.too_large)
     app.register_error_handler(HTTPException, views.http_error)
     app.register_error_handler(RaftError, views.raft_error)
     return app
 
 
-def problem(status: int, message: str, **more: Any) -> Response:
+def error_response(status: int, message: str, **more: Any) -> Response:
     """Return a JSON error response with the given status code."""
     response = jsonify(error=message, **more)
     response.status_code = status
@@ -101,9 +103,9 @@ class Views:
         if wanted not in ("0", "1"):
             raise BadInputError("consistent must be 0 or 1")
         if wanted == "1":
-            wait(lambda: self._node.read_barrier(QUEUE_SECONDS), ANSWER_SECONDS)
+            wait(lambda: self._node.read_barrier(ENQUEUE_TIMEOUT), ANSWER_SECONDS)
         found, value, applied = self._machine.read(key)
-        response = jsonify(value) if found else problem(404, f"no such key: {key}")
+        response = jsonify(value) if found else error_response(404, f"no such key: {key}")
         response.headers[APPLIED_HEADER] = str(applied)
         return response
 
@@ -156,28 +158,35 @@ class Views:
         cannot cost the cluster its quorum.
         """
         self._check_caller()
-        node_id, raft_address, http = fields("id", "raft", "http")
+        node_id, raft_address, http = required_fields("id", "raft", "http")
         server = self._node.get_configuration().result().server(node_id)
         if server != Server(node_id, raft_address):
             wait(
                 lambda: self._node.add_voter(
-                    node_id, raft_address, timeout=CHANGE_SECONDS, catch_up=True
+                    node_id, raft_address, timeout=MEMBERSHIP_TIMEOUT, catch_up=True
                 ),
-                CHANGE_SECONDS,
+                MEMBERSHIP_TIMEOUT,
             )
         # Record the address only after the node has joined, because clients are redirected to it if
         # the node becomes the leader.
-        wait(lambda: self._node.apply(encode_member(node_id, http), QUEUE_SECONDS), ANSWER_SECONDS)
+        wait(
+            lambda: self._node.apply(encode_member(node_id, http), ENQUEUE_TIMEOUT), ANSWER_SECONDS
+        )
         return jsonify(joined=node_id)
 
     def leave(self) -> Response:
         """Remove a node and forget its HTTP address."""
         self._check_caller()
-        (node_id,) = fields("id")
+        (node_id,) = required_fields("id")
         if self._node.get_configuration().result().server(node_id) is None:
-            return problem(404, f"no such server: {node_id}")
-        wait(lambda: self._node.apply(encode_member(node_id, None), QUEUE_SECONDS), ANSWER_SECONDS)
-        wait(lambda: self._node.remove_server(node_id, timeout=CHANGE_SECONDS), CHANGE_SECONDS)
+            return error_response(404, f"no such server: {node_id}")
+        wait(
+            lambda: self._node.apply(encode_member(node_id, None), ENQUEUE_TIMEOUT), ANSWER_SECONDS
+        )
+        wait(
+            lambda: self._node.remove_server(node_id, timeout=MEMBERSHIP_TIMEOUT),
+            MEMBERSHIP_TIMEOUT,
+        )
         return jsonify(left=node_id)
 
     def _check_caller(self) -> None:
@@ -195,26 +204,26 @@ class Views:
         if isinstance(error, NotLeaderError):
             http = self._machine.members().get(error.leader_id)
             if http:
-                response = problem(
+                response = error_response(
                     421, "not the leader", leader={"id": error.leader_id, "http": http}
                 )
                 response.headers["Location"] = f"http://{http}{request.full_path.rstrip('?')}"
                 return response
         if isinstance(error, NotAppliedError | CatchUpError):
-            response = problem(503, f"not applied, try again: {error}")
+            response = error_response(503, f"not applied, try again: {error}")
             response.headers["Retry-After"] = "1"
             return response
         if isinstance(error, OutcomeUnknownError):
-            return problem(504, f"outcome unknown, it may or may not take effect: {error}")
-        return problem(500, str(error))
+            return error_response(504, f"outcome unknown, it may or may not take effect: {error}")
+        return error_response(500, str(error))
 
     def too_large(self, _: HTTPException) -> Response:
         """Respond with 413 to a request whose body exceeds `MAX_BODY`."""
-        return problem(413, f"the body is larger than {MAX_BODY} bytes")
+        return error_response(413, f"the body is larger than {MAX_BODY} bytes")
 
     def http_error(self, error: HTTPException) -> Response:
         """Render Flask's own HTTP errors as JSON."""
-        return problem(error.code or 500, error.description or error.name)
+        return error_response(error.code or 500, error.description or error.name)
 
 
 def wait(send: Callable[[], Future[Any]], seconds: float) -> None:
@@ -237,19 +246,19 @@ def read_json() -> Any:
         raise BadInputError('the body is empty: send a JSON value, such as 1 or "text"')
     try:
         value = json.loads(
-            body.decode("utf-8"), parse_constant=_refuse_constant, parse_float=_finite
+            body.decode("utf-8"), parse_constant=_reject_constant, parse_float=_parse_finite_float
         )
-        _check_depth(value, _DEEPEST)
+        _check_depth(value, _MAX_DEPTH)
     except (ValueError, RecursionError) as exc:
         raise BadInputError(f"the body is not UTF-8 JSON: {exc}") from exc
     return value
 
 
-def _refuse_constant(name: str) -> NoReturn:
+def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not JSON")
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     number = float(text)
     if math.isinf(number):
         raise ValueError(f"{text} is too large for a number")
@@ -259,7 +268,7 @@ def _finite(text: str) -> float:
 def _check_depth(value: object, left: int) -> None:
     """Reject a value that is nested so deeply that later responses might fail to serialize it."""
     if not left:
-        raise ValueError(f"arrays and objects are nested more than {_DEEPEST} levels deep")
+        raise ValueError(f"arrays and objects are nested more than {_MAX_DEPTH} levels deep")
     if isinstance(value, dict):
         value = list(value.values())
     if isinstance(value, list):
@@ -267,7 +276,7 @@ def _check_depth(value: object, left: int) -> None:
             _check_depth(item, left - 1)
 
 
-def fields(*names: str) -> list[str]:
+def required_fields(*names: str) -> list[str]:
     """Return the named fields of the JSON request body. Each must be a non-empty string."""
     body = read_json()
     values = [body.get(name) for name in names] if isinstance(body, dict) else []

@@ -27,10 +27,10 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-WAIT_SECONDS = 30.0
-POLL_SECONDS = 0.05
+WAIT_TIMEOUT = 30.0
+POLL_INTERVAL = 0.05
 WRITE_TIMEOUT = 3.0
-REFUSED, NO_ANSWER = -1, 0  # pseudo status codes for requests that got no HTTP response
+REFUSED, NO_RESPONSE = -1, 0  # pseudo status codes for requests that got no HTTP response
 
 
 def say(text: str) -> None:
@@ -38,7 +38,7 @@ def say(text: str) -> None:
     print(text, flush=True)
 
 
-_given: deque[int] = deque(maxlen=100)  # the most recently allocated ports
+_recent_ports: deque[int] = deque(maxlen=100)  # the most recently allocated ports
 
 
 def free_address() -> str:
@@ -49,14 +49,14 @@ def free_address() -> str:
     id, so that concurrent callers are unlikely to get the same port.
     """
     for port in random.sample(range(20_000 + os.getpid() % 8, 32_000, 8), 200):
-        if port in _given:
+        if port in _recent_ports:
             continue
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))
             except OSError:
                 continue
-            _given.append(port)
+            _recent_ports.append(port)
             return f"127.0.0.1:{port}"
     raise SystemExit("no port from 20000 to 32000 is free on 127.0.0.1")
 
@@ -64,8 +64,8 @@ def free_address() -> str:
 def call(method: str, url: str, body: Any = None, timeout: float = 5.0) -> tuple[int, Any]:
     """Make an HTTP request, and return the status code and the decoded JSON body.
 
-    The status is `REFUSED` if the connection was refused, and `NO_ANSWER` if the request failed in
-    any other way without a response.
+    The status is `REFUSED` if the connection was refused, and `NO_RESPONSE` if the request failed
+    in any other way without a response.
     """
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(f"http://{url}", data=data, method=method)
@@ -73,7 +73,7 @@ def call(method: str, url: str, body: Any = None, timeout: float = 5.0) -> tuple
         return exchange(request, timeout)
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", error)
-        return (REFUSED if isinstance(reason, ConnectionRefusedError) else NO_ANSWER), None
+        return (REFUSED if isinstance(reason, ConnectionRefusedError) else NO_RESPONSE), None
 
 
 def exchange(request: urllib.request.Request, timeout: float) -> tuple[int, Any]:
@@ -86,20 +86,20 @@ def exchange(request: urllib.request.Request, timeout: float) -> tuple[int, Any]
             return error.code, json.loads(error.read() or b"null")
 
 
-def wait_for(what: str, condition: Callable[[], T | None], seconds: float = WAIT_SECONDS) -> T:
+def wait_for(what: str, condition: Callable[[], T | None], seconds: float = WAIT_TIMEOUT) -> T:
     """Poll `condition` until it returns a truthy value, and return that value. Exit on timeout."""
-    give_up = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     pause = threading.Event()
-    while time.monotonic() < give_up:
+    while time.monotonic() < deadline:
         found = condition()
         if found:
             return found
-        pause.wait(POLL_SECONDS)
+        pause.wait(POLL_INTERVAL)
     raise SystemExit(f"gave up after {seconds:.0f} s waiting for {what}")
 
 
 @contextmanager
-def uninterrupted() -> Iterator[None]:
+def defer_sigint() -> Iterator[None]:
     """Defer Ctrl-C until the block ends, so that a child process being started is not orphaned."""
     if threading.current_thread() is not threading.main_thread():
         yield  # only the main thread receives KeyboardInterrupt
@@ -131,7 +131,7 @@ class Process:
         command = [sys.executable, "-m", "examples.kv.node", "--id", self.id]
         command += ["--raft", self.raft, "--http", self.http, "--data", str(self.folder / self.id)]
         command += ["--bootstrap"] if self.first else ["--join", str(self.join)]
-        with (self.folder / f"{self.id}.log").open("ab") as log, uninterrupted():
+        with (self.folder / f"{self.id}.log").open("ab") as log, defer_sigint():
             self.child = subprocess.Popen(
                 [*command, "--verbose"], stdout=log, stderr=log, start_new_session=True
             )
@@ -146,17 +146,17 @@ class Process:
             self.child.kill()
             self.child.wait()
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         """Send SIGTERM to request a graceful shutdown, without waiting for it."""
         if self.child is not None and self.child.poll() is None:
             self.child.send_signal(signal.SIGTERM)
 
     def stop(self) -> None:
         """Shut the process down gracefully, and wait for it to exit."""
-        self.ask_to_stop()
-        self.wait_for_end()
+        self.request_stop()
+        self.wait_for_exit()
 
-    def wait_for_end(self) -> None:
+    def wait_for_exit(self) -> None:
         """Wait for the process to exit, and kill it if it is still running after 15 seconds."""
         if self.child is not None:
             try:
@@ -215,7 +215,7 @@ class Writer:
                 self.acknowledged[key] = number
                 self.times.append(time.monotonic())
                 continue
-            if status in (NO_ANSWER, 504):
+            if status in (NO_RESPONSE, 504):
                 self.unknown[key] = number  # the write may or may not have been applied
             elif status not in (REFUSED, 421, 503):
                 self.failure = f"PUT {key} failed with status {status}: {answer}"
@@ -225,7 +225,7 @@ class Writer:
     def _next_target(self, status: int, answer: Any) -> str:
         if status == 421:
             return str(answer["leader"]["http"])
-        self._stop.wait(POLL_SECONDS)
+        self._stop.wait(POLL_INTERVAL)
         return random.choice(self._nodes).http
 
 
@@ -242,11 +242,11 @@ class Tour:
     def run(self) -> None:
         """Run all steps of the demo in order."""
         self.start_three()
-        self.write_some()
+        self.start_writing()
         killed = self.kill_the_leader()
-        self.bring_back(killed)
+        self.restart_node(killed)
         self.grow_to_four()
-        self.check_everything()
+        self.verify_writes()
 
     def leader(self, other_than: Process | None = None) -> Process | None:
         """Return the node that a majority of the nodes report as the leader, or None."""
@@ -276,7 +276,7 @@ class Tour:
             counts.add(sum(1 for s in servers if s["http"] and s["suffrage"] == "voter"))
         return counts.pop() if len(counts) == 1 else 0
 
-    def write_some(self) -> None:
+    def start_writing(self) -> None:
         say("2. A client starts writing continuously through the Flask views.")
         self.writer.start()
         wait_for("200 writes", lambda: len(self.writer.acknowledged) >= 200)
@@ -294,7 +294,7 @@ class Tour:
         say(f"   {successor.id} is the new leader. No write was acknowledged for {gap:.2f} s.")
         return leader
 
-    def bring_back(self, node: Process) -> None:
+    def restart_node(self, node: Process) -> None:
         say(f"4. Restarting {node.id} from its data on disk.")
         node.start()
         wait_for(f"{node.id} to catch up", lambda: self.has_caught_up(node))
@@ -316,7 +316,7 @@ class Tour:
         wait_for(f"{fourth.id} to catch up", lambda: self.has_caught_up(fourth))
         say("   Four members, all caught up.")
 
-    def check_everything(self) -> None:
+    def verify_writes(self) -> None:
         self.writer.stop()
         if self.writer.failure:
             raise SystemExit(self.writer.failure)
@@ -340,11 +340,11 @@ class Tour:
         """Stop the writer and all node processes."""
         self.writer.stop()
         for node in self.nodes:
-            node.ask_to_stop()  # signal all nodes first, so that they shut down in parallel
+            node.request_stop()  # signal all nodes first, so that they shut down in parallel
         for node in self.nodes:
-            node.wait_for_end()
+            node.wait_for_exit()
 
-    def keep(self) -> None:
+    def print_next_steps(self) -> None:
         """Print commands that the user can try against the running cluster."""
         node = self.leader() or self.nodes[0]
         other = next(other for other in self.nodes if other is not node)
@@ -373,7 +373,7 @@ def main() -> int:
     finally:
         if done and keep:
             tour.writer.stop()
-            tour.keep()
+            tour.print_next_steps()
         else:
             tour.stop()
             if done:

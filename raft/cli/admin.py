@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from raft.client import RaftClient
 from raft.config import ReloadableConfig
-from raft.engine.diagnostics.network_hints import advise
+from raft.engine.diagnostics.network_hints import add_advice
 from raft.errors import (
     CatchUpError,
     CatchUpInProgressError,
@@ -29,47 +29,47 @@ from raft.errors import (
 from raft.ipc.admin import find_member
 from raft.runtime import THREADS
 from raft.service.operations import (
-    check_free,
+    check_id_unused,
     check_majority,
+    format_local_time,
     leader_peers,
-    moment,
-    present_address,
+    live_address,
     wait_for,
 )
 from raft.shared import Shared
 from raft.shared.client.connection import describe_sizes
 from raft.types import Peer, Server, ServerSuffrage, WriteTimes
 
-DONE, FAILED, NO_LEADER, TROUBLE = 0, 1, 3, 4
+EXIT_OK, EXIT_FAILED, EXIT_NO_LEADER, EXIT_UNHEALTHY = 0, 1, 3, 4
 """Exit statuses. Scripts rely on them, so they must not change. argparse uses 2 for usage errors.
 """
 
-_START_SECONDS = 2.0  # how long to wait for a node to respond; it may be restarting
-_CHANGE_SECONDS = 60.0  # how long a membership change waits for the previous change
-_ANSWER_SECONDS = 10.0  # how long a moved server has to respond at its new address
-_PAUSE = 0.2  # seconds between retries and status polls
-_PROGRESS_SECONDS = 1.0  # interval between progress lines while a new server catches up
-_NUMBERS = ("term", "last_log_index", "commit_index", "applied_index", "last_snapshot_index")
-NO_SOCKET = (
+_NODE_WAIT_TIMEOUT = 2.0  # how long to wait for a node to respond; it may be restarting
+_MEMBERSHIP_CHANGE_TIMEOUT = 60.0  # how long a membership change waits for the previous change
+_NEW_ADDRESS_TIMEOUT = 10.0  # how long a moved server has to respond at its new address
+_POLL_INTERVAL = 0.2  # seconds between retries and status polls
+_PROGRESS_INTERVAL = 1.0  # interval between progress lines while a new server catches up
+_INTEGER_STATS = ("term", "last_log_index", "commit_index", "applied_index", "last_snapshot_index")
+NO_SOCKET_MESSAGE = (
     "give --socket unix:///run/app/raft.sock, or set RAFT_SOCKET. For development, run `raft serve`"
     " in this folder"
 )
 
 
-class Answer(NamedTuple):
+class CommandResult(NamedTuple):
     """The result of a subcommand: its text output, its `--json` output and its exit status."""
 
     text: str
     data: dict[str, Any] | None = None  # None if there is no JSON output left to print
-    status: int = DONE
-    has_doubt: bool = False  # print the result even if the command succeeded with --quiet
+    status: int = EXIT_OK
+    has_warning: bool = False  # print the result even if the command succeeded with --quiet
 
 
 class UsageError(Exception):
     """Raised when arguments conflict or one would have no effect. The CLI exits with status 2."""
 
 
-def for_json(value: Any) -> Any:
+def to_jsonable(value: Any) -> Any:
     """Convert `value` to JSON-serializable types.
 
     Bytes become {"hex": ...}, or a hex string when used as a key. Dates become ISO 8601 strings,
@@ -81,24 +81,24 @@ def for_json(value: Any) -> Any:
         return {"hex": value.hex()}
     if isinstance(value, Mapping):
         return {
-            key.hex() if isinstance(key, bytes) else key: for_json(each)
+            key.hex() if isinstance(key, bytes) else key: to_jsonable(each)
             for key, each in value.items()
         }
     if isinstance(value, list | tuple | set | frozenset):
-        return [for_json(each) for each in value]
+        return [to_jsonable(each) for each in value]
     return value.isoformat() if isinstance(value, date) else str(value)
 
 
-def check_served(client: RaftClient) -> None:
+def check_node_reachable(client: RaftClient) -> None:
     """Raise `EnqueueTimeoutError` if no node is reachable at the client's address.
 
     This fails much sooner than a request with the client's default timeout would.
     """
     with suppress(ResultTimeoutError):  # the node is running, but too busy to respond in time
-        client.is_ready(_START_SECONDS)
+        client.is_ready(_NODE_WAIT_TIMEOUT)
 
 
-def status(client: RaftClient, _: argparse.Namespace) -> Answer:
+def status(client: RaftClient, _: argparse.Namespace) -> CommandResult:
     """Show the node's state, the current leader and the replication status of its peers."""
     stats, troubles, peers = client.stats(), client.explain(), client.peers()
     address, leader = client.leader_with_id()
@@ -111,10 +111,10 @@ def status(client: RaftClient, _: argparse.Namespace) -> Answer:
     data = {
         "id": stats["server_id"],
         "state": stats["state"],
-        **{name: int(stats[name]) for name in _NUMBERS},
+        **{name: int(stats[name]) for name in _INTEGER_STATS},
         "leader": {"id": leader, "address": address} if leader else None,
         "troubles": troubles,
-        "peers": [_plain(peer) for peer in peers],
+        "peers": [_peer_to_dict(peer) for peer in peers],
     }
     if versions := stats.get("fsm_versions"):  # older nodes do not report fsm_versions
         data |= {"versions": versions}
@@ -122,40 +122,43 @@ def status(client: RaftClient, _: argparse.Namespace) -> Answer:
     if "shared" in stats:
         # The query fails if the state machine is stuck, which `troubles` already reports.
         with suppress(RaftError, TimeoutError):
-            sizes = Shared(client, timeout=_START_SECONDS).sizes()
+            sizes = Shared(client, timeout=_NODE_WAIT_TIMEOUT).sizes()
             data |= {"shared": dict(sizes)}
             lines.append(describe_sizes(sizes))
     text = "\n".join([*lines, *troubles, *(f"  {peer}" for peer in peers)])
-    return Answer(text, data, DONE if leader else NO_LEADER, has_doubt=bool(troubles))
-
-
-def history(client: RaftClient, _: argparse.Namespace) -> Answer:
-    """Show the leader changes since this node started, and their causes."""
-    events = client.history()
-    lines = [f"{moment(event.at)}  term {event.term}  {event.text}" for event in events]
-    return Answer("\n".join(lines), {"events": [event._asdict() for event in events]})
-
-
-def ping(client: RaftClient, _: argparse.Namespace) -> Answer:
-    """Measure write latency, stage by stage."""
-    times = client.time_write()
-    return Answer(describe_write(times), times._asdict())
-
-
-def describe_write(times: WriteTimes) -> str:
-    """Format the total latency of a write and the time of each stage as one sentence."""
-    stored = [f"on the disk of {i} after {_ms(at)}" for i, at in times.stored.items()]
-    return (
-        f"A write takes {_ms(times.applied)}: it was in the log after {_ms(times.logged)},"
-        f" {', '.join(stored)}, committed after {_ms(times.committed)}, and then applied."
+    return CommandResult(
+        text, data, EXIT_OK if leader else EXIT_NO_LEADER, has_warning=bool(troubles)
     )
 
 
-def _ms(seconds: float) -> str:
+def history(client: RaftClient, _: argparse.Namespace) -> CommandResult:
+    """Show the leader changes since this node started, and their causes."""
+    events = client.history()
+    lines = [f"{format_local_time(event.at)}  term {event.term}  {event.text}" for event in events]
+    return CommandResult("\n".join(lines), {"events": [event._asdict() for event in events]})
+
+
+def ping(client: RaftClient, _: argparse.Namespace) -> CommandResult:
+    """Measure write latency, stage by stage."""
+    times = client.time_write()
+    return CommandResult(format_write_latency(times), times._asdict())
+
+
+def format_write_latency(times: WriteTimes) -> str:
+    """Format the total latency of a write and the time of each stage as one sentence."""
+    stored = [f"on the disk of {i} after {_format_ms(at)}" for i, at in times.stored.items()]
+    return (
+        f"A write takes {_format_ms(times.applied)}: it was in the log after"
+        f" {_format_ms(times.logged)},"
+        f" {', '.join(stored)}, committed after {_format_ms(times.committed)}, and then applied."
+    )
+
+
+def _format_ms(seconds: float) -> str:
     return f"{seconds * 1000:.1f} ms"
 
 
-def _plain(peer: Peer) -> dict[str, Any]:
+def _peer_to_dict(peer: Peer) -> dict[str, Any]:
     index, digest = peer.digest
     readable = {"suffrage": peer.suffrage.name.lower(), "digest": [index, digest.hex()]}
     return asdict(peer) | readable
@@ -164,57 +167,59 @@ def _plain(peer: Peer) -> dict[str, Any]:
 # ---- membership changes ----
 
 
-def add(client: RaftClient, options: argparse.Namespace) -> Answer:
+def add(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Add a server to the cluster, and make it a voter once it has caught up."""
-    check_free(client, options.id, options.address)
+    check_id_unused(client, options.id, options.address)
     data = {"id": options.id, "address": options.address}
     if not options.nonvoter:
-        _give_vote(client, options.id, options)
-        return Answer(f"{options.id} has a vote", data | {"suffrage": "voter"})
+        _catch_up_and_add_voter(client, options.id, options)
+        return CommandResult(f"{options.id} has a vote", data | {"suffrage": "voter"})
     if client.get_configuration().has_vote(options.id):
         raise RaftError(
             f"{options.id} has a vote already: to remove it, run `raft demote {options.id}`"
         )
-    client.add_nonvoter(options.id, options.address, timeout=_CHANGE_SECONDS)
+    client.add_nonvoter(options.id, options.address, timeout=_MEMBERSHIP_CHANGE_TIMEOUT)
     text = f"{options.id} was added as a non-voter"
-    return Answer(text, data | {"suffrage": "nonvoter"})
+    return CommandResult(text, data | {"suffrage": "nonvoter"})
 
 
-def _give_vote(client: RaftClient, server_id: str, options: argparse.Namespace) -> None:
+def _catch_up_and_add_voter(
+    client: RaftClient, server_id: str, options: argparse.Namespace
+) -> None:
     """Add a server as a voter, blocking until it has caught up with the log.
 
     If a catch-up is already in progress, for example from an interrupted command, retry until it
     ends. Raises `CatchUpError` if the leader gives up on the server.
     """
-    is_over = threading.Event()
+    done = threading.Event()
     if sys.stderr.isatty() and not options.quiet:
-        show = partial(_show_progress, client, server_id, is_over)
+        show = partial(_show_progress, client, server_id, done)
         threading.Thread(target=show, daemon=True).start()
     try:
-        while not is_over.is_set():
+        while not done.is_set():
             try:
                 # No timeout is needed: the leader gives up on a server that is unresponsive or too
                 # slow.
                 client.add_voter(server_id, options.address, catch_up=True)
-                is_over.set()
+                done.set()
             except CatchUpInProgressError:
-                is_over.wait(_PAUSE)
+                done.wait(_POLL_INTERVAL)
     except CatchUpError as error:
-        raise CatchUpError(advise(str(error))) from None
+        raise CatchUpError(add_advice(str(error))) from None
     finally:
-        is_over.set()
+        done.set()
 
 
-def _show_progress(client: RaftClient, server_id: str, is_over: threading.Event) -> None:
+def _show_progress(client: RaftClient, server_id: str, done: threading.Event) -> None:
     """Print a new server's replication lag to stderr every second until the event is set."""
     with suppress(RaftError, TimeoutError):  # the thread that adds the voter reports any failure
-        while not is_over.wait(_PROGRESS_SECONDS):
+        while not done.wait(_PROGRESS_INTERVAL):
             for peer in leader_peers(client):
                 if peer.id == server_id:
                     print(f"  {peer.lag or 0:,} entries behind ({peer.activity})", file=sys.stderr)
 
 
-def replace(client: RaftClient, options: argparse.Namespace) -> Answer:
+def replace(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Replace a server: add the new one as a voter, then remove the old one."""
     old, new = options.old, options.new
     members = client.get_configuration()
@@ -222,32 +227,32 @@ def replace(client: RaftClient, options: argparse.Namespace) -> Answer:
         raise RaftError(f"the old and new ids are both {old}: remove the server, then add it again")
     if not members.has_vote(old) and not (members.server(old) is None and members.has_vote(new)):
         raise RaftError(f"{old} is not a voter, so it cannot be replaced. See `raft add --help`")
-    taken = members.server(old)
-    if taken is not None and taken.address == options.address:
-        raise RaftError(f"{old} is at {taken.address}: remove it first, then add {new}")
+    old_server = members.server(old)
+    if old_server is not None and old_server.address == options.address:
+        raise RaftError(f"{old} is at {old_server.address}: remove it first, then add {new}")
     if members.server(new) != Server(new, options.address):
-        check_free(client, new, options.address)
-        _say(options, f"{new} is catching up before it becomes a voter")
-        _give_vote(client, new, options)
-        _say(options, f"{new} is a voter. Removing {old}")
+        check_id_unused(client, new, options.address)
+        _print_progress(options, f"{new} is catching up before it becomes a voter")
+        _catch_up_and_add_voter(client, new, options)
+        _print_progress(options, f"{new} is a voter. Removing {old}")
     if members.server(old) is not None:
         check_majority(client, old)
-        client.remove_server(old, timeout=_CHANGE_SECONDS)
+        client.remove_server(old, timeout=_MEMBERSHIP_CHANGE_TIMEOUT)
     text = f"{new} has replaced {old}: now stop {old}, and its web server"
-    return Answer(text, {"id": new, "address": options.address, "removed": old})
+    return CommandResult(text, {"id": new, "address": options.address, "removed": old})
 
 
-def _say(options: argparse.Namespace, text: str) -> None:
+def _print_progress(options: argparse.Namespace, text: str) -> None:
     if not (options.json or options.quiet):
         print(text, flush=True)
 
 
-def move(client: RaftClient, options: argparse.Namespace) -> Answer:
+def move(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Change the address of a server in the cluster configuration."""
     server_id, address = options.id, options.address
     server = find_member(client.get_configuration(), server_id)
     if not options.yes and not wait_for(
-        lambda: present_address(client, server_id) in ("", address), _START_SECONDS
+        lambda: live_address(client, server_id) in ("", address), _NODE_WAIT_TIMEOUT
     ):
         raise RaftError(
             f"{server_id} still answers at {server.address}. Stop it there, and start it at"
@@ -256,10 +261,10 @@ def move(client: RaftClient, options: argparse.Namespace) -> Answer:
         )
     has_vote = server.suffrage is ServerSuffrage.VOTER
     change = client.add_voter if has_vote else client.add_nonvoter
-    change(server_id, address, timeout=_CHANGE_SECONDS)
+    change(server_id, address, timeout=_MEMBERSHIP_CHANGE_TIMEOUT)
     # Ignore contact during a short grace period: a response that is still in flight comes from the
     # old address.
-    began, error = THREADS.monotonic() + _PAUSE, ""
+    began, error = THREADS.monotonic() + _POLL_INTERVAL, ""
 
     def is_there() -> bool:
         nonlocal error
@@ -270,54 +275,58 @@ def move(client: RaftClient, options: argparse.Namespace) -> Answer:
         error = peer.last_error
         return not peer.failures and (peer.last_contact or 0.0) < seconds
 
-    if not wait_for(is_there, _ANSWER_SECONDS):
+    if not wait_for(is_there, _NEW_ADDRESS_TIMEOUT):
         raise RaftError(
             f"{server_id} was moved to {address}, but does not respond there: {error}. Start"
             " it, or run this command again with the correct address"
         )
-    return Answer(f"{server_id} is at {address}", {"id": server_id, "address": address})
+    return CommandResult(f"{server_id} is at {address}", {"id": server_id, "address": address})
 
 
-def demote(client: RaftClient, options: argparse.Namespace) -> Answer:
+def demote(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Demote a voter to a non-voter."""
     check_majority(client, options.id)
-    client.demote_voter(options.id, timeout=_CHANGE_SECONDS)
-    return Answer(f"{options.id} has no vote", {"id": options.id, "suffrage": "nonvoter"})
+    client.demote_voter(options.id, timeout=_MEMBERSHIP_CHANGE_TIMEOUT)
+    return CommandResult(f"{options.id} has no vote", {"id": options.id, "suffrage": "nonvoter"})
 
 
-def remove(client: RaftClient, options: argparse.Namespace) -> Answer:
+def remove(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Remove a server from the cluster."""
     check_majority(client, options.id)
-    client.remove_server(options.id, timeout=_CHANGE_SECONDS)
+    client.remove_server(options.id, timeout=_MEMBERSHIP_CHANGE_TIMEOUT)
     text = f"{options.id} is removed: now stop it, and its web server"
-    return Answer(text, {"removed": options.id})
+    return CommandResult(text, {"removed": options.id})
 
 
-def transfer(client: RaftClient, options: argparse.Namespace) -> Answer:
+def transfer(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Transfer leadership to another server."""
     before = client.leader_with_id()[1]
     leader = client.leadership_transfer(options.id)
     text, data = f"the leader is {leader}", {"leader": leader}
     if leader == options.id or (not options.id and leader != before):
-        return Answer(text, data)
-    return Answer(f"{text}. The election of {options.id or 'another one'} failed", data, FAILED)
+        return CommandResult(text, data)
+    return CommandResult(
+        f"{text}. The election of {options.id or 'another one'} failed", data, EXIT_FAILED
+    )
 
 
-def compare(client: RaftClient, _: argparse.Namespace) -> Answer:
+def compare(client: RaftClient, _: argparse.Namespace) -> CommandResult:
     """Check that the state machines of all servers are consistent (detect divergence)."""
-    found = client.compare_replicas()
-    lines = [f"{i} has diverged from the other servers" for i in found.different]
-    lines += [f"{i} has not answered" for i in found.silent]
+    comparison = client.compare_replicas()
+    lines = [f"{i} has diverged from the other servers" for i in comparison.different]
+    lines += [f"{i} has not answered" for i in comparison.silent]
     if not lines:
-        lines = [f"all servers have the same state after entry {found.index}"]
-    status = TROUBLE if found.different else DONE
-    return Answer("\n".join(lines), found._asdict(), status, has_doubt=bool(found.silent))
+        lines = [f"all servers have the same state after entry {comparison.index}"]
+    status = EXIT_UNHEALTHY if comparison.different else EXIT_OK
+    return CommandResult(
+        "\n".join(lines), comparison._asdict(), status, has_warning=bool(comparison.silent)
+    )
 
 
 # ---- settings ----
 
 
-def read_setting(text: str) -> tuple[str, float]:
+def parse_setting(text: str) -> tuple[str, float]:
     """Parse a `name=value` setting. Raises `argparse.ArgumentTypeError` if it is invalid."""
     kinds = {each.name: int if each.type == "int" else float for each in fields(ReloadableConfig)}
     name, _, value = text.partition("=")
@@ -330,7 +339,7 @@ def read_setting(text: str) -> tuple[str, float]:
         raise argparse.ArgumentTypeError(f"{text}: {name} takes {wanted}") from None
 
 
-def config(client: RaftClient, options: argparse.Namespace) -> Answer:
+def config(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Show or change runtime settings; changes last until the node restarts."""
     changes, refusals = dict(options.settings), {}
     for name, value in options.settings:
@@ -342,19 +351,21 @@ def config(client: RaftClient, options: argparse.Namespace) -> Answer:
         refusals = client.reload_all(changes)
     elif changes:
         client.reload_config(dataclasses.replace(client.reloadable_config(), **changes))
-    found = asdict(client.reloadable_config())
-    lines = [f"{name}={value}" for name, value in found.items()]
+    current = asdict(client.reloadable_config())
+    lines = [f"{name}={value}" for name, value in current.items()]
     lines += [f"{server_id} has not confirmed this: {why}" for server_id, why in refusals.items()]
-    return Answer("\n".join(lines), found | {"refused": refusals}, FAILED if refusals else DONE)
+    return CommandResult(
+        "\n".join(lines), current | {"refused": refusals}, EXIT_FAILED if refusals else EXIT_OK
+    )
 
 
 # ---- snapshots ----
 
 
-def snapshot(client: RaftClient, _: argparse.Namespace) -> Answer:
+def snapshot(client: RaftClient, _: argparse.Namespace) -> CommandResult:
     """Take a snapshot, so that the log can be compacted."""
     try:
-        made = client.snapshot()
+        snapshot_id = client.snapshot()
     except NothingNewToSnapshotError:
-        return Answer("nothing was applied since the last snapshot", {"snapshot": None})
-    return Answer(f"took snapshot {made}", {"snapshot": made})
+        return CommandResult("nothing was applied since the last snapshot", {"snapshot": None})
+    return CommandResult(f"took snapshot {snapshot_id}", {"snapshot": snapshot_id})

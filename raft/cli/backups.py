@@ -10,37 +10,42 @@ from typing import Any
 
 from raft.backup import open_backup
 from raft.cli import pipes
-from raft.cli.admin import DONE, NO_LEADER, Answer, UsageError
+from raft.cli.admin import EXIT_NO_LEADER, EXIT_OK, CommandResult, UsageError
 from raft.client import RaftClient
 from raft.errors import RaftError, SnapshotError
-from raft.service.operations import moment
-from raft.types import SnapshotMeta, plain
+from raft.service.operations import format_local_time
+from raft.types import SnapshotMeta, sanitize_for_log
 
-_DOUBT = "No leader is known here, so the backup may be stale: see `raft doctor`"
+_STALE_BACKUP_WARNING = "No leader is known here, so the backup may be stale: see `raft doctor`"
 
 
-def backup(client: RaftClient, options: argparse.Namespace) -> Answer:
+def backup(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Back up the cluster state to a file; works on any server."""
-    is_output = pipes.is_output(options.file)
+    is_output = pipes.is_stdout(options.file)
     if is_output and options.json:
         raise UsageError("--json cannot be used when the backup is written to standard output")
-    with pipes.to_write(options.file) as place:
-        index = client.save_backup(place)
-    status = DONE if client.leader_with_id()[1] else NO_LEADER
+    with pipes.open_destination(options.file) as destination:
+        index = client.save_backup(destination)
+    status = EXIT_OK if client.leader_with_id()[1] else EXIT_NO_LEADER
     if is_output:
-        if status != DONE:
-            print(f"raft: the backup has the state up to entry {index}. {_DOUBT}", file=sys.stderr)
-        return Answer("", status=status)
+        if status != EXIT_OK:
+            print(
+                f"raft: the backup has the state up to entry {index}. {_STALE_BACKUP_WARNING}",
+                file=sys.stderr,
+            )
+        return CommandResult("", status=status)
     text = f"{options.file} has the state up to entry {index}"
-    return Answer(text if status == DONE else f"{text}. {_DOUBT}", {"index": index}, status)
+    return CommandResult(
+        text if status == EXIT_OK else f"{text}. {_STALE_BACKUP_WARNING}", {"index": index}, status
+    )
 
 
-def restore(client: RaftClient, options: argparse.Namespace) -> Answer:
+def restore(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Restore a backup, replacing the state on all servers."""
-    with pipes.to_read(options.file) as place:
-        is_named = isinstance(place, str)
+    with pipes.open_source(options.file) as source:
+        is_named = isinstance(source, str)
         name = options.file if is_named else "the backup"
-        with open_backup(place) as (new, _):
+        with open_backup(source) as (new, _):
             pass  # opening the backup verifies its integrity
         old = client.describe_state()
         text = f"{name} has {describe_state(new)}"
@@ -53,34 +58,36 @@ def restore(client: RaftClient, options: argparse.Namespace) -> Answer:
                 )
             folder = Path(options.file).parent if is_named else Path.cwd()
             path = str(folder / f"before-{old.id}.raft")
-            kept, said = _keep_state(client, path, is_needed=not options.yes)
-            text += f"\n{said}"
-        client.restore_backup(place)
-    data = {"backup": _plain(new), "replaced": old and _plain(old), "kept": kept}
+            kept, message = _back_up_current_state(client, path, required=not options.yes)
+            text += f"\n{message}"
+        client.restore_backup(source)
+    data = {"backup": _meta_to_dict(new), "replaced": old and _meta_to_dict(old), "kept": kept}
     text = f"all servers have the state of {name}\n{text}"
-    return Answer(text, data, has_doubt=old is not None and kept is None)
+    return CommandResult(text, data, has_warning=old is not None and kept is None)
 
 
-def inspect_backup(name: str) -> Answer:
+def inspect_backup(name: str) -> CommandResult:
     """Verify the integrity of a backup and return a summary of its metadata."""
-    with pipes.to_read(name) as place, open_backup(place) as (meta, _):
-        return Answer(f"backup is intact: {describe_state(meta)}", _plain(meta))
+    with pipes.open_source(name) as source, open_backup(source) as (meta, _):
+        return CommandResult(f"backup is intact: {describe_state(meta)}", _meta_to_dict(meta))
 
 
-def _plain(meta: SnapshotMeta) -> dict[str, Any]:
+def _meta_to_dict(meta: SnapshotMeta) -> dict[str, Any]:
     return asdict(meta) | {"configuration": str(meta.configuration)}
 
 
-def _keep_state(client: RaftClient, path: str, *, is_needed: bool) -> tuple[str | None, str]:
+def _back_up_current_state(
+    client: RaftClient, path: str, *, required: bool
+) -> tuple[str | None, str]:
     """Back up the current state to `path` before a restore overwrites it.
 
     Return the path and a message for the operator. If the backup fails, raise `RaftError` when
-    `is_needed` is set, and otherwise return None as the path.
+    `required` is set, and otherwise return None as the path.
     """
     try:
         client.save_backup(path)
     except SnapshotError as error:
-        if is_needed:
+        if required:
             raise RaftError(
                 f"cannot save the current state: {error}. Add --yes to overwrite it anyway"
             ) from None
@@ -90,7 +97,11 @@ def _keep_state(client: RaftClient, path: str, *, is_needed: bool) -> tuple[str 
 
 def describe_state(state: SnapshotMeta) -> str:
     """Format a snapshot's size, cluster id, last index and creation time for display."""
-    cluster = f" of cluster {plain(state.cluster_id)}" if state.cluster_id else ""
+    cluster = f" of cluster {sanitize_for_log(state.cluster_id)}" if state.cluster_id else ""
     stamp = state.id.rpartition("-")[2]  # a snapshot id ends with its Unix time in milliseconds
-    at = f", taken {moment(int(stamp) / 1000)}" if stamp.isdecimal() and len(stamp) < 15 else ""
+    at = (
+        f", taken {format_local_time(int(stamp) / 1000)}"
+        if stamp.isdecimal() and len(stamp) < 15
+        else ""
+    )
     return f"{state.size:,} bytes{cluster}, up to entry {state.index}{at}"

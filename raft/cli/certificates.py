@@ -23,12 +23,12 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.parse import quote
 
-from raft.cli.admin import Answer
+from raft.cli.admin import CommandResult
 from raft.cli.certificate_arguments import add_actions
 from raft.errors import InvalidConfigError, RaftError
 from raft.transport.certificates import certificate_ids, server_uri
 from raft.types import ServerID, check_name
-from raft.util.files import make_directories, open_file, sync, sync_directory, warn_of_others
+from raft.util.files import make_directories, open_file, sync, sync_directory, warn_if_insecure
 
 try:
     from cryptography import x509
@@ -39,7 +39,9 @@ except ImportError:
     sys.exit("this program needs the package cryptography: pip install 'raft-threads[tls]'")
 
 _PEM = serialization.Encoding.PEM
-_EARLIER = timedelta(hours=1)  # backdate the start of validity by this much to allow for clock skew
+_CLOCK_SKEW_ALLOWANCE = timedelta(
+    hours=1
+)  # backdate the start of validity by this much to allow for clock skew
 _AUTHORITY, _REVOKED, _SERVERS, _ISSUED = "authority", "revoked.crl", "servers", "issued"
 
 
@@ -48,7 +50,7 @@ class Authority:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        warn_of_others(folder)
+        warn_if_insecure(folder)
         self._key = _read_key(folder / f"{_AUTHORITY}.key")
         self._certificate = _read_certificate(folder / f"{_AUTHORITY}.crt")
 
@@ -63,15 +65,15 @@ class Authority:
         # are trusted during a rotation.
         number = x509.NameAttribute(NameOID.SERIAL_NUMBER, secrets.token_hex(4))
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name), number])
-        usage = _usage(key_cert_sign=True, crl_sign=True)
+        usage = _key_usage(key_cert_sign=True, crl_sign=True)
         certificate = (
-            _builder(subject, subject, key.public_key(), key.public_key(), days)
+            _certificate_builder(subject, subject, key.public_key(), key.public_key(), days)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(usage, critical=True)
             .sign(key, hashes.SHA256())
         )
-        _write(folder / f"{_AUTHORITY}.crt", certificate.public_bytes(_PEM))
-        _write(folder / f"{_AUTHORITY}.key", _key_bytes(key))
+        _write_atomically(folder / f"{_AUTHORITY}.crt", certificate.public_bytes(_PEM))
+        _write_atomically(folder / f"{_AUTHORITY}.key", _key_bytes(key))
         return cls(folder)
 
     def issue(self, server_id: ServerID, days: int) -> Path:
@@ -81,31 +83,31 @@ class Authority:
         make_directories(folder)
         key_file = folder / "server.key"
         if not key_file.exists():
-            _write(key_file, _key_bytes(ec.generate_private_key(ec.SECP256R1())))
+            _write_atomically(key_file, _key_bytes(ec.generate_private_key(ec.SECP256R1())))
         names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(server_uri(server_id))])
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         # Leave the subject empty: it is not used, and some server ids exceed its length limit.
         subject = x509.Name([])
         key, signer = _read_key(key_file).public_key(), self._key.public_key()
         certificate = (
-            _builder(subject, self._certificate.subject, key, signer, days)
+            _certificate_builder(subject, self._certificate.subject, key, signer, days)
             .add_extension(names, critical=True)
-            .add_extension(_usage(digital_signature=True), critical=True)
+            .add_extension(_key_usage(digital_signature=True), critical=True)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
             .sign(self._key, hashes.SHA256())
         )
         data = certificate.public_bytes(_PEM)
         make_directories(self._folder / _ISSUED)
-        _write(self._folder / _ISSUED / f"{certificate.serial_number:x}.crt", data)
-        _write(folder / "authority.crt", self._certificate.public_bytes(_PEM))
-        _write(folder / "server.crt", data)
+        _write_atomically(self._folder / _ISSUED / f"{certificate.serial_number:x}.crt", data)
+        _write_atomically(folder / "authority.crt", self._certificate.public_bytes(_PEM))
+        _write_atomically(folder / "server.crt", data)
         return folder
 
     def _server_folder(self, server_id: ServerID) -> Path:
         # Escape the id, including a dot, so that an id such as `..` cannot cause path traversal.
         return self._folder / _SERVERS / quote(server_id, safe="").replace(".", "%2E", 1)
 
-    def issued(self) -> Iterator[tuple[str, x509.Certificate]]:
+    def issued_certificates(self) -> Iterator[tuple[str, x509.Certificate]]:
         """Yield (server id, certificate) for every certificate that this CA has issued."""
         for path in sorted((self._folder / _ISSUED).glob("*.crt")):
             certificate = _read_certificate(path)
@@ -114,7 +116,7 @@ class Authority:
             ids = certificate_ids({"subjectAltName": [("URI", uri) for uri in uris]})
             yield ", ".join(sorted(ids)), certificate
 
-    def revoked(self) -> set[int]:
+    def revoked_serial_numbers(self) -> set[int]:
         """Return the serial numbers in the certificate revocation list."""
         path = self._folder / _REVOKED
         if not path.exists():
@@ -127,31 +129,33 @@ class Authority:
         The list is renewed for `days` days. The servers' private keys are deleted, so that `issue`
         generates new ones.
         """
-        issued = list(self.issued())
+        issued = list(self.issued_certificates())
         unknown = set(ids) - {server_id for server_id, _ in issued}
         if unknown:
             raise InvalidConfigError(f"no certificate was issued for {', '.join(sorted(unknown))}")
-        numbers = self.revoked()
+        numbers = self.revoked_serial_numbers()
         numbers |= {each.serial_number for server_id, each in issued if server_id in ids}
         now = datetime.now(UTC)
-        made = (
+        builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(self._certificate.subject)
-            .last_update(now - _EARLIER)
+            .last_update(now - _CLOCK_SKEW_ALLOWANCE)
             .next_update(now + timedelta(days=days))
-            .add_extension(_name_of(self._key.public_key()), critical=False)
+            .add_extension(_authority_key_identifier(self._key.public_key()), critical=False)
             .add_extension(x509.CRLNumber(int(now.timestamp())), critical=False)
         )
         for number in sorted(numbers):
             entry = x509.RevokedCertificateBuilder().serial_number(number).revocation_date(now)
-            made = made.add_revoked_certificate(entry.build())
-        _write(self._folder / _REVOKED, made.sign(self._key, hashes.SHA256()).public_bytes(_PEM))
+            builder = builder.add_revoked_certificate(entry.build())
+        _write_atomically(
+            self._folder / _REVOKED, builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM)
+        )
         for server_id in ids:
             (self._server_folder(server_id) / "server.key").unlink(True)
         return self._folder / _REVOKED
 
 
-def _usage(**wanted: bool) -> x509.KeyUsage:
+def _key_usage(**wanted: bool) -> x509.KeyUsage:
     names = (
         "digital_signature content_commitment key_encipherment data_encipherment key_agreement"
         " key_cert_sign crl_sign encipher_only decipher_only"
@@ -159,7 +163,7 @@ def _usage(**wanted: bool) -> x509.KeyUsage:
     return x509.KeyUsage(**{name: wanted.get(name, False) for name in names.split()})
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
@@ -173,14 +177,14 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _EARLIER)
+        .not_valid_before(now - _CLOCK_SKEW_ALLOWANCE)
         .not_valid_after(now + timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
-        .add_extension(_name_of(signer), critical=False)
+        .add_extension(_authority_key_identifier(signer), critical=False)
     )
 
 
-def _name_of(signer: ec.EllipticCurvePublicKey) -> x509.AuthorityKeyIdentifier:
+def _authority_key_identifier(signer: ec.EllipticCurvePublicKey) -> x509.AuthorityKeyIdentifier:
     """Return the authority key identifier (RFC 5280, 4.2.1.1), which strict TLS checks require."""
     return x509.AuthorityKeyIdentifier.from_issuer_public_key(signer)
 
@@ -188,7 +192,7 @@ def _name_of(signer: ec.EllipticCurvePublicKey) -> x509.AuthorityKeyIdentifier:
 # ---- files ----
 
 
-def _write(path: Path, data: bytes) -> None:
+def _write_atomically(path: Path, data: bytes) -> None:
     """Write a file atomically and durably, with access for its owner only."""
     new = path.with_name(path.name + ".new")
     with open(open_file(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), "wb") as file:
@@ -203,15 +207,15 @@ def _key_bytes(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
 
 
-def _read(path: Path) -> bytes:
+def _read_owned_file(path: Path) -> bytes:
     """Read a CA file, rejecting one that another user owns and could therefore have forged."""
-    with open(open_file(path, is_ours=True), "rb") as file:
+    with open(open_file(path, require_owner=True), "rb") as file:
         return file.read()
 
 
 def _read_key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
-        key = serialization.load_pem_private_key(_read(path), None)
+        key = serialization.load_pem_private_key(_read_owned_file(path), None)
     except FileNotFoundError as exc:
         raise InvalidConfigError(f"{path} does not exist: run `create` first") from exc
     except (ValueError, TypeError) as exc:
@@ -223,7 +227,7 @@ def _read_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 def _read_certificate(path: Path) -> x509.Certificate:
     try:
-        return x509.load_pem_x509_certificate(_read(path))
+        return x509.load_pem_x509_certificate(_read_owned_file(path))
     except ValueError as exc:
         raise InvalidConfigError(f"{path} does not hold a certificate: {exc}") from exc
 
@@ -231,19 +235,19 @@ def _read_certificate(path: Path) -> x509.Certificate:
 # ---- command line ----
 
 
-def run(options: argparse.Namespace) -> Answer:
+def run(options: argparse.Namespace) -> CommandResult:
     """Run the certificates subcommand selected by `options` (see `add_actions`)."""
     folder = options.folder
     if options.command == "create":
         Authority.create(folder, options.name, options.days)
-        return Answer(
+        return CommandResult(
             f"created a CA in {folder}: next, run `issue {folder} ID...`", {"folder": str(folder)}
         )
     authority = Authority(folder)
     if options.command == "issue":
         made = {each: str(authority.issue(each, options.days)) for each in options.ids}
         lines = [f"{i}: copy {path} to that server only" for i, path in made.items()]
-        return Answer("\n".join(lines), {"folders": made})
+        return CommandResult("\n".join(lines), {"folders": made})
     if options.command == "revoke":
         path = authority.revoke(options.ids, options.days)
         end = datetime.now(UTC) + timedelta(days=options.days)
@@ -252,19 +256,19 @@ def run(options: argparse.Namespace) -> Answer:
             f"the list expires on {end:%Y-%m-%d}, and servers then reject all peers: renew it\n"
             f"before that date with `revoke {folder}`"
         )
-        return Answer(text, {"file": str(path), "ends_at": end.timestamp()})
-    return _list(authority)
+        return CommandResult(text, {"file": str(path), "ends_at": end.timestamp()})
+    return _list_certificates(authority)
 
 
-def _list(authority: Authority) -> Answer:
-    revoked, lines, rows = authority.revoked(), [], []
-    for server_id, certificate in authority.issued():
+def _list_certificates(authority: Authority) -> CommandResult:
+    revoked, lines, rows = authority.revoked_serial_numbers(), [], []
+    for server_id, certificate in authority.issued_certificates():
         number, end = certificate.serial_number, certificate.not_valid_after_utc
         state = "revoked" if number in revoked else f"{(end - datetime.now(UTC)).days} days left"
         lines.append(f"{server_id}  {number:x}  {state}")
         row = {"id": server_id, "serial": f"{number:x}", "ends_at": end.timestamp()}
         rows.append(row | {"revoked": number in revoked})
-    return Answer("\n".join(lines), {"certificates": rows})
+    return CommandResult("\n".join(lines), {"certificates": rows})
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

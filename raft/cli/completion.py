@@ -16,13 +16,13 @@ from raft.client import RaftClient
 from raft.config import ReloadableConfig
 from raft.errors import RaftError
 from raft.shared import Shared
-from raft.shared.client.connection import Parts
+from raft.shared.client.connection import SharedConnection
 from raft.shared.client.discovery import connect, find_address
 from raft.types import Server, ServerSuffrage
 
-_PATIENCE = 1.0  # seconds that a completion request waits for the node
+_COMPLETION_TIMEOUT = 1.0  # seconds that a completion request waits for the node
 
-_Offer = Callable[[argparse.Namespace], Iterable[str]]
+_CandidateSource = Callable[[argparse.Namespace], Iterable[str]]
 
 
 def complete(parser: argparse.ArgumentParser) -> None:
@@ -30,19 +30,19 @@ def complete(parser: argparse.ArgumentParser) -> None:
     import argcomplete  # an optional dependency
 
     files = argcomplete.completers.FilesCompleter()
-    offers: dict[tuple[str, str], _Offer] = {
+    offers: dict[tuple[str, str], _CandidateSource] = {
         ("add", "id"): lambda options: _ids(_members(options), has_vote=False),
-        ("add", "address"): _address,
-        ("replace", "old"): _voters,
+        ("add", "address"): _member_address,
+        ("replace", "old"): _voter_ids,
         ("move", "id"): _all_ids,
-        ("demote", "id"): _voters,
+        ("demote", "id"): _voter_ids,
         ("remove", "id"): _all_ids,
-        ("transfer", "id"): _voters,
-        ("config", "settings"): _settings,
-        ("shared", "part"): lambda options: _parts(options, "dict/", "counter/"),
-        ("shared", "free"): lambda options: _parts(options, "lock/", "semaphore/"),
-        ("runs", "function"): _functions,
-        ("help", "topic"): lambda _: [*_commands(parser), *find_pages()],
+        ("transfer", "id"): _voter_ids,
+        ("config", "settings"): _setting_names,
+        ("shared", "part"): lambda options: _primitive_names(options, "dict/", "counter/"),
+        ("shared", "free"): lambda options: _primitive_names(options, "lock/", "semaphore/"),
+        ("runs", "function"): _function_names,
+        ("help", "topic"): lambda _: [*_subcommands(parser), *find_pages()],
     }
 
     def prepare(name: str, command: argparse.ArgumentParser) -> None:
@@ -51,24 +51,26 @@ def complete(parser: argparse.ArgumentParser) -> None:
             if argument.dest in ("file", "folder", "source"):
                 argument.completer = files
             elif (name, argument.dest) in offers:
-                argument.completer = _printable(offers[name, argument.dest])
-        for each in _commands(command).items():
+                argument.completer = _make_completer(offers[name, argument.dest])
+        for each in _subcommands(command).items():
             prepare(*each)
 
     prepare("", parser)
-    nothing: Any = _nothing  # argcomplete accepts any callable, though its annotation does not
+    nothing: Any = (
+        _no_completions  # argcomplete accepts any callable, though its annotation does not
+    )
     argcomplete.autocomplete(parser, always_complete_options=False, default_completer=nothing)
 
 
-def _commands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+def _subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
     return next((each.choices for each in parser._actions if isinstance(each.choices, dict)), {})
 
 
-def _nothing(**_: object) -> list[str]:
+def _no_completions(**_: object) -> list[str]:
     return []
 
 
-def _printable(offer: _Offer) -> Callable[..., list[str]]:
+def _make_completer(offer: _CandidateSource) -> Callable[..., list[str]]:
     """Wrap `offer` as an argcomplete completer that returns only printable words.
 
     This keeps escape sequences out of the terminal. If the node is unreachable, the completer
@@ -87,7 +89,7 @@ def _printable(offer: _Offer) -> Callable[..., list[str]]:
 def _connect(options: argparse.Namespace) -> RaftClient:
     """Connect to the node, and raise if it does not respond within the completion timeout."""
     client = connect((options.sockets or [find_address()])[-1])
-    client.is_ready(_PATIENCE)
+    client.is_ready(_COMPLETION_TIMEOUT)
     return client
 
 
@@ -104,28 +106,32 @@ def _all_ids(options: argparse.Namespace) -> list[str]:
     return [each.id for each in _members(options)]
 
 
-def _voters(options: argparse.Namespace) -> list[str]:
+def _voter_ids(options: argparse.Namespace) -> list[str]:
     return _ids(_members(options), has_vote=True)
 
 
-def _address(options: argparse.Namespace) -> list[str]:
+def _member_address(options: argparse.Namespace) -> list[str]:
     return [each.address for each in _members(options) if each.id == options.id]
 
 
-def _settings(options: argparse.Namespace) -> list[str]:
+def _setting_names(options: argparse.Namespace) -> list[str]:
     if options.action == "get":
         return []
     return [f"{each.name}=" for each in fields(ReloadableConfig)]
 
 
-def _functions(options: argparse.Namespace) -> list[str]:
+def _function_names(options: argparse.Namespace) -> list[str]:
     with _connect(options) as client:
-        return list(Parts(client, _PATIENCE).ask_runs("functions", is_consistent=False))
+        return list(
+            SharedConnection(client, _COMPLETION_TIMEOUT).query_runs(
+                "functions", is_consistent=False
+            )
+        )
 
 
-def _parts(options: argparse.Namespace, *kinds: str) -> list[str]:
+def _primitive_names(options: argparse.Namespace, *kinds: str) -> list[str]:
     with _connect(options) as client:
         if "shared" not in client.stats():
             return []
-        names = Shared(client, timeout=_PATIENCE).sizes()["keys"]
+        names = Shared(client, timeout=_COMPLETION_TIMEOUT).sizes()["keys"]
         return [name for name in names if name.startswith(kinds)]

@@ -14,22 +14,30 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
-from raft.cli.admin import DONE, FAILED, NO_LEADER, TROUBLE, Answer, check_served, describe_write
+from raft.cli.admin import (
+    EXIT_FAILED,
+    EXIT_NO_LEADER,
+    EXIT_OK,
+    EXIT_UNHEALTHY,
+    CommandResult,
+    check_node_reachable,
+    format_write_latency,
+)
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.service.operations import advise_on_socket, wait_for
 from raft.shared.client.discovery import connect
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
 
-_LOOK = 1.0  # seconds between the two samples of a node's stats
-_PATIENCE = 3.0  # seconds to wait for the test write
+_SAMPLE_INTERVAL = 1.0  # seconds between the two samples of a node's stats
+_WRITE_TIMEOUT = 3.0  # seconds to wait for the test write
 # Report a write that takes more seconds than this. A round trip alone may take 0.35 s.
-_SLOW_WRITE = 0.5
-_SAFE = 3  # the fewest voters that can tolerate one failure
-_SKEW = 5.0  # seconds of clock skew tolerated between servers
+_SLOW_WRITE_THRESHOLD = 0.5
+_MIN_FAULT_TOLERANT_VOTERS = 3  # the fewest voters that can tolerate one failure
+_MAX_CLOCK_SKEW = 5.0  # seconds of clock skew tolerated between servers
 
 
-class View(NamedTuple):
+class NodeReport(NamedTuple):
     """Diagnostics collected from one node. Empty `stats` means that the node did not respond."""
 
     id: str
@@ -37,90 +45,102 @@ class View(NamedTuple):
     stats: dict[str, str] = {}  # noqa: RUF012 - never mutated
     leader: ServerID = ""
     peers: Sequence[Peer] = ()
-    clock: float = 0.0  # seconds by which the node's wall clock is ahead of the local clock
+    clock_offset: float = 0.0  # seconds by which the node's wall clock is ahead of the local clock
     timeouts: tuple[float, float] = (0.0, 0.0)  # heartbeat_timeout and election_timeout
     # Problems reported by this node's leader, if it was queried.
-    of_leader: Sequence[str] | None = None
+    leader_problems: Sequence[str] | None = None
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Return True if this node considers itself the leader."""
         return bool(self.stats) and self.leader == self.id
 
 
-def examine(_: RaftClient, options: argparse.Namespace) -> Answer:
+def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Check the cluster's health, diagnose problems and suggest fixes."""
     with ThreadPoolExecutor(len(options.sockets)) as threads:
-        views = list(threads.map(_ask, options.sockets))
+        views = list(threads.map(_collect_report, options.sockets))
     leader = next((view for view in views if view.leader), None)
-    found = [(view.id, trouble) for view in views for trouble in view.troubles]
-    asked = next((view for view in views if view.of_leader is not None), None)
-    if asked is not None and not any(view.leads() for view in views):
+    problems = [(view.id, trouble) for view in views for trouble in view.troubles]
+    asked = next((view for view in views if view.leader_problems is not None), None)
+    if asked is not None and not any(view.is_leader() for view in views):
         # Skip problems that the leader only relays from nodes that were queried directly.
-        said = tuple(f"{view.id} says: " for view in views if view.stats)
-        more = [trouble for trouble in asked.of_leader or () if not trouble.startswith(said)]
-        found += [(asked.leader, trouble) for trouble in more]
-    found += [("", trouble) for trouble in compare([view for view in views if view.stats])]
+        relayed_prefixes = tuple(f"{view.id} says: " for view in views if view.stats)
+        more = [
+            trouble
+            for trouble in asked.leader_problems or ()
+            if not trouble.startswith(relayed_prefixes)
+        ]
+        problems += [(asked.leader, trouble) for trouble in more]
+    problems += [("", trouble) for trouble in compare([view for view in views if view.stats])]
     own = views[0].id if len(views) == 1 else ""
-    lines = [one_line(text if who in ("", own) else f"{who}: {text}") for who, text in found]
+    lines = [one_line(text if who in ("", own) else f"{who}: {text}") for who, text in problems]
     if leader is not None:
         lines.insert(0, f"{leader.leader} leads in term {leader.stats['term']}.")
-        if not found:
+        if not problems:
             lines.append("Nothing is wrong, as far as is known here.")
-            voters = {peer.id for view in views for peer in view.peers if _votes(peer)}
-            if len(voters | {leader.leader}) < _SAFE and any(view.leads() for view in views):
+            voters = {peer.id for view in views for peer in view.peers if _is_voter(peer)}
+            if len(voters | {leader.leader}) < _MIN_FAULT_TOLERANT_VOTERS and any(
+                view.is_leader() for view in views
+            ):
                 lines.append("But if one server fails, no command works. Three servers are safe.")
-        if asked is None and not any(view.leads() for view in views):
+        if asked is None and not any(view.is_leader() for view in views):
             lines.append(f"The leader knows more: run this on the host of {leader.leader}, too.")
     data = {
         "leader": leader.leader if leader is not None else None,
-        "troubles": [{"server": who or None, "text": text} for who, text in found],
+        "troubles": [{"server": who or None, "text": text} for who, text in problems],
     }
     if leader is not None:
-        status = TROUBLE if found else DONE
+        status = EXIT_UNHEALTHY if problems else EXIT_OK
     else:
-        status = NO_LEADER if any(view.stats for view in views) else FAILED
-    return Answer("\n".join(lines), data, status)
+        status = EXIT_NO_LEADER if any(view.stats for view in views) else EXIT_FAILED
+    return CommandResult("\n".join(lines), data, status)
 
 
-def _votes(peer: Peer) -> bool:
+def _is_voter(peer: Peer) -> bool:
     return peer.suffrage is ServerSuffrage.VOTER
 
 
-def _ask(address: str) -> View:
+def _collect_report(address: str) -> NodeReport:
     try:
         with connect(address) as client:
-            check_served(client)
+            check_node_reachable(client)
             before = client.stats()
             # Stop sampling early if the term advances twice, which shows repeated elections.
             # Otherwise wait the full interval, so that a lack of progress indicates a stall.
-            wait_for(lambda: int(client.stats()["term"]) > int(before["term"]) + 1, _LOOK)
+            wait_for(
+                lambda: int(client.stats()["term"]) > int(before["term"]) + 1, _SAMPLE_INTERVAL
+            )
             stats, clock = client.stats(), time.time()
             peers, leader = client.peers(), client.leader_with_id()[1]
             settings = client.reloadable_config()
-            troubles = [*client.explain(), *_changes(before, stats, peers)]
+            troubles = [*client.explain(), *_check_progress(before, stats, peers)]
             of_leader: Sequence[str] | None = None
             if leader == stats["server_id"]:
-                troubles += _slow_write(client)
+                troubles += _check_write_latency(client)
             elif leader:
                 # The leader may be unreachable from this node.
                 with suppress(RaftError, TimeoutError):
                     of_leader = client.explain(of_leader=True)
     except (RaftError, TimeoutError) as error:
-        return View(address, [f"{advise_on_socket(error)}."])
+        return NodeReport(address, [f"{advise_on_socket(error)}."])
     ahead = float(stats["wall_clock"]) - clock
     timeouts = settings.heartbeat_timeout, settings.election_timeout
-    return View(stats["server_id"], troubles, stats, leader, peers, ahead, timeouts, of_leader)
+    return NodeReport(
+        stats["server_id"], troubles, stats, leader, peers, ahead, timeouts, of_leader
+    )
 
 
-def _slow_write(client: RaftClient) -> Iterator[str]:
+def _check_write_latency(client: RaftClient) -> Iterator[str]:
     """Time a test write, and yield its latency breakdown if it is slow."""
     with suppress(RaftError, TimeoutError):  # other checks explain why writes fail
-        times = client.time_write(_PATIENCE)
-        if times.applied > _SLOW_WRITE:
-            yield describe_write(times)
+        times = client.time_write(_WRITE_TIMEOUT)
+        if times.applied > _SLOW_WRITE_THRESHOLD:
+            yield format_write_latency(times)
 
 
-def _changes(before: dict[str, str], after: dict[str, str], peers: Sequence[Peer]) -> Iterator[str]:
+def _check_progress(
+    before: dict[str, str], after: dict[str, str], peers: Sequence[Peer]
+) -> Iterator[str]:
     """Yield problems found by comparing two samples: repeated elections or a stalled commit."""
     if int(after["term"]) > int(before["term"]) + 1:  # a single election is normal
         yield (
@@ -130,7 +150,7 @@ def _changes(before: dict[str, str], after: dict[str, str], peers: Sequence[Peer
     elif before["state"] == after["state"] == "Leader":
         committed = int(after["commit_index"])
         lacking = [
-            peer.id for peer in peers if _votes(peer) and (peer.match_index or 0) <= committed
+            peer.id for peer in peers if _is_voter(peer) and (peer.match_index or 0) <= committed
         ]
         if int(before["last_log_index"]) > committed and lacking:
             yield (
@@ -139,9 +159,11 @@ def _changes(before: dict[str, str], after: dict[str, str], peers: Sequence[Peer
             )
 
 
-def compare(views: Sequence[View]) -> Iterator[str]:
+def compare(views: Sequence[NodeReport]) -> Iterator[str]:
     """Yield problems found by comparing nodes, such as two leaders or clock skew."""
-    leaders = sorted((view for view in views if view.leads()), key=lambda v: int(v.stats["term"]))
+    leaders = sorted(
+        (view for view in views if view.is_leader()), key=lambda v: int(v.stats["term"])
+    )
     for old, new in pairwise(leaders):
         if old.stats["cluster_id"] == new.stats["cluster_id"]:
             yield (
@@ -156,10 +178,11 @@ def compare(views: Sequence[View]) -> Iterator[str]:
                     f"{peer.id} runs, but {view.id} does not reach it at {peer.address}. Look at"
                     " the network between them, firewalls included."
                 )
-    for one, other in pairwise(sorted(views, key=lambda view: view.clock)):
-        if other.clock - one.clock > _SKEW:
+    for one, other in pairwise(sorted(views, key=lambda view: view.clock_offset)):
+        if other.clock_offset - one.clock_offset > _MAX_CLOCK_SKEW:
             yield (
-                f"The clock of {other.id} is {other.clock - one.clock:.0f} s ahead of that of"
+                f"The clock of {other.id} is {other.clock_offset - one.clock_offset:.0f} s ahead of"
+                " that of"
                 f" {one.id}. Correct it: certificates and sessions depend on it."
             )
     if len({view.timeouts for view in views}) > 1:

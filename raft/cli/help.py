@@ -50,7 +50,7 @@ SECTIONS = {
 def find_pages() -> dict[str, Path]:
     """Map each help topic to its Markdown file, in a source checkout or the installed package."""
     root = Path(__file__).parents[2]
-    found = sorted(root.glob("docs/*.md")) if _has_our_sources(root) else []
+    found = sorted(root.glob("docs/*.md")) if _is_source_checkout(root) else []
     if not found:
         try:
             installed = [path for path in files(_PACKAGE) or [] if path.match("raft-threads/*.md")]
@@ -62,7 +62,7 @@ def find_pages() -> dict[str, Path]:
     return {topic: paths[topic] for topic in [*listed, *paths] if topic in paths}
 
 
-def _has_our_sources(root: Path) -> bool:
+def _is_source_checkout(root: Path) -> bool:
     """Return True if `root` is a source checkout of this project.
 
     A `docs` directory is not enough evidence: another package may have put one in site-packages.
@@ -97,7 +97,7 @@ def show(words: list[str], commands: Mapping[str, str]) -> str:
     if wanted in pages:
         return pages[wanted]
     pattern = re.escape(wanted)
-    if found := _find(rf"(?<!\w){pattern}(?!\w)", pages) or _find(pattern, pages):
+    if found := _find_sections(rf"(?<!\w){pattern}(?!\w)", pages) or _find_sections(pattern, pages):
         return "\n\n".join(found)
     if there := [topic for topic, text in pages.items() if wanted.lower() in text.lower()]:
         raise RaftError(f"no heading matches {wanted!r}; it appears in: {', '.join(there)}")
@@ -123,21 +123,21 @@ def _show_command(name: str, usage: str, pages: Mapping[str, str]) -> str:
         parts.append(pages[name])
     if name in SECTIONS:
         topic, heading = SECTIONS[name]
-        parts += _find(rf"^#+ {re.escape(heading)}$", {topic: pages.get(topic, "")})
+        parts += _find_sections(rf"^#+ {re.escape(heading)}$", {topic: pages.get(topic, "")})
     return "\n\n".join(parts)
 
 
-def _find(pattern: str, pages: Mapping[str, str]) -> list[str]:
+def _find_sections(pattern: str, pages: Mapping[str, str]) -> list[str]:
     """Return the manual sections whose headings match the regular expression `pattern`."""
     return [
         f"[{topic}] {section}"
         for topic, text in pages.items()
-        for section in _sections(text)
+        for section in _split_sections(text)
         if re.search(pattern, section.partition("\n")[0], re.IGNORECASE)
     ]
 
 
-def _sections(text: str) -> list[str]:
+def _split_sections(text: str) -> list[str]:
     """Split a Markdown page at its headings, ignoring `#` lines inside code blocks."""
     starts = [match.start() for match in _HEADING.finditer(text) if match["heading"]]
     return [text[start:end].strip() for start, end in pairwise([*starts, None])]

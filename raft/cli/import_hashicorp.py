@@ -23,13 +23,13 @@ from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore
 from raft.transport.hashicorp_codec import decode_time, unpack_entry
 from raft.types import Log, LogType
-from raft.util.files import check_holes, make_directories, open_file, sync_directory
+from raft.util.files import check_not_sparse, make_directories, open_file, sync_directory
 from raftsqlite import SQLiteStore
 
-_BATCH = 1000  # log entries per write to the new store
+_WRITE_BATCH_SIZE = 1000  # log entries per write to the new store
 
 
-class GoServer(NamedTuple):
+class GoServerState(NamedTuple):
     """The state read from a Go server: its log, its current term and the term of its last vote."""
 
     logs: list[Log]
@@ -53,23 +53,23 @@ def read_bolt(data: bytes) -> dict[bytes, dict[bytes, bytes]]:
     """Parse a bbolt file into {bucket name: {key: value}}, preserving key order."""
     metas = []
     # The second meta page starts one page into the file, so try each common page size.
-    for place in (0, 4096, 8192, 16384, 65536):
-        if len(data) >= place + _PAGE.size + _META.size:
-            fields = _META.unpack_from(data, place + _PAGE.size)
-            if fields[0] == _MAGIC and fields[-1] == _fnv(data[place + 16 : place + 72]):
+    for offset in (0, 4096, 8192, 16384, 65536):
+        if len(data) >= offset + _PAGE.size + _META.size:
+            fields = _META.unpack_from(data, offset + _PAGE.size)
+            if fields[0] == _MAGIC and fields[-1] == _fnv1a_64(data[offset + 16 : offset + 72]):
                 metas.append(fields)
     if not metas:
         raise StoreError("it is not a bbolt file, or its beginning is damaged")
     newest = max(metas, key=lambda fields: fields[8])
-    tree = _Tree(data, page_size=newest[2])
+    tree = _BoltTree(data, page_size=newest[2])
     return {
-        name: {key: item for _, key, item in tree.bucket(value)}
-        for kind, name, value in tree.below(newest[4])
+        name: {key: item for _, key, item in tree.walk_bucket(value)}
+        for kind, name, value in tree.walk_page(newest[4])
         if kind & _IS_BUCKET
     }
 
 
-def _fnv(data: bytes) -> int:
+def _fnv1a_64(data: bytes) -> int:
     """Return the 64-bit FNV-1a hash of `data`."""
     total = 0xCBF29CE484222325
     for byte in data:
@@ -77,7 +77,7 @@ def _fnv(data: bytes) -> int:
     return total
 
 
-class _Tree:
+class _BoltTree:
     """A reader for the B+tree of a bbolt file.
 
     Time and memory are linear in the file size, even if corrupt pages form a cycle.
@@ -88,14 +88,14 @@ class _Tree:
         self._page_size = page_size
         # The remaining read budget in bytes. A valid file has each byte read once, or twice if the
         # byte is part of an inline bucket.
-        self._left = 2 * len(data)
+        self._read_budget = 2 * len(data)
 
-    def bucket(self, value: bytes) -> Iterator[tuple[int, bytes, bytes]]:
+    def walk_bucket(self, value: bytes) -> Iterator[tuple[int, bytes, bytes]]:
         """Yield (flags, key, value) for each item in the bucket whose header is `value`."""
         root, _ = _BUCKET.unpack_from(value)
-        return self.below(root) if root else self._walk(value, _BUCKET.size)
+        return self.walk_page(root) if root else self._walk(value, _BUCKET.size)
 
-    def below(self, page: int) -> Iterator[tuple[int, bytes, bytes]]:
+    def walk_page(self, page: int) -> Iterator[tuple[int, bytes, bytes]]:
         """Yield (flags, key, value) for each leaf element in the subtree rooted at `page`."""
         return self._walk(self._data, page * self._page_size)
 
@@ -104,7 +104,7 @@ class _Tree:
         while places:
             place = places.pop()
             _, kind, count, _ = _PAGE.unpack_from(data, place)
-            self._spend(_PAGE.size + 16 * count)
+            self._consume_budget(_PAGE.size + 16 * count)
             elements = range(place + _PAGE.size, place + _PAGE.size + 16 * count, 16)
             if kind & _IS_BRANCH:
                 pages = [_BRANCH.unpack_from(data, element)[2] for element in elements]
@@ -113,18 +113,18 @@ class _Tree:
             for element in elements:
                 flags, offset, key_size, value_size = _LEAF.unpack_from(data, element)
                 begin, middle = element + offset, element + offset + key_size
-                self._spend(key_size + value_size)
+                self._consume_budget(key_size + value_size)
                 yield flags, data[begin:middle], data[middle : middle + value_size]
 
-    def _spend(self, size: int) -> None:
-        self._left -= size
-        if self._left < 0:
+    def _consume_budget(self, size: int) -> None:
+        self._read_budget -= size
+        if self._read_budget < 0:
             raise ValueError(
                 "its pages refer to the same bytes repeatedly, or past the end of the file"
             )
 
 
-def _terms(keys: Mapping[bytes, bytes], order: Any) -> tuple[int, int]:
+def _read_terms(keys: Mapping[bytes, bytes], order: Any) -> tuple[int, int]:
     term, vote = (
         int.from_bytes(keys.get(key, b""), order) for key in (LEGACY_TERM_KEY, LEGACY_VOTE_TERM_KEY)
     )
@@ -133,25 +133,25 @@ def _terms(keys: Mapping[bytes, bytes], order: Any) -> tuple[int, int]:
 
 # ---- raft-wal ----
 
-_HEADER = 32  # size in bytes of the segment header, which precedes the first frame
+_SEGMENT_HEADER_SIZE = 32  # size in bytes of the segment header, which precedes the first frame
 _FRAME = struct.Struct("<B3xI")  # frame type, payload length
 _ENTRY, _INDEX, _COMMIT = 1, 2, 3
 
 
-def _logs_of_wal(folder: Path, described: bytes) -> list[Log]:
+def _read_wal_entries(folder: Path, metadata: bytes) -> list[Log]:
     logs: list[Log] = []
     seen: set[Path] = set()
-    for segment in json.loads(described)["Segments"]:
+    for segment in json.loads(metadata)["Segments"]:
         path = folder / f"{segment['BaseIndex']:020d}-{segment['ID']:016x}.wal"
         if path in seen:
             raise ValueError(f"the segment {path.name} is listed twice")
         seen.add(path)
         last = segment["MaxIndex"] or float("inf")
-        logs += [log for log in _segment(path) if segment["MinIndex"] <= log.index <= last]
+        logs += [log for log in _read_segment(path) if segment["MinIndex"] <= log.index <= last]
     return logs
 
 
-def _segment(path: Path) -> list[Log]:
+def _read_segment(path: Path) -> list[Log]:
     """Return the entries of all completely written batches in a raft-wal segment.
 
     A power failure can leave the last batch torn. That batch is dropped, as raft-wal does.
@@ -160,24 +160,24 @@ def _segment(path: Path) -> list[Log]:
     entries: list[bytes] = []
     # One tuple per batch: (cumulative entry count, start offset, end offset, CRC).
     batches = [(0, 0, 0, 0)]
-    place = _HEADER
-    while place + _FRAME.size <= len(data):
-        kind, length = _FRAME.unpack_from(data, place)
+    offset = _SEGMENT_HEADER_SIZE
+    while offset + _FRAME.size <= len(data):
+        kind, length = _FRAME.unpack_from(data, offset)
         if kind == _COMMIT:  # a commit frame stores a CRC in its length field
             begin = batches[-1][2] + _FRAME.size if len(batches) > 1 else 0
-            batches.append((len(entries), begin, place, length))
-            place += _FRAME.size
+            batches.append((len(entries), begin, offset, length))
+            offset += _FRAME.size
             continue
-        place += _FRAME.size
+        offset += _FRAME.size
         if kind not in (_ENTRY, _INDEX):
             break  # the rest of the segment is unused, preallocated space
         if kind == _ENTRY:
-            entries.append(data[place : place + length])
-        place += -(-length // 8) * 8
+            entries.append(data[offset : offset + length])
+        offset += -(-length // 8) * 8
     complete, begin, end, crc = batches[-1]
     if _crc32c(data[begin:end]) != crc:
         complete = batches[-2][0]
-    return [_wal_entry(entry) for entry in entries[:complete]]
+    return [_decode_wal_entry(entry) for entry in entries[:complete]]
 
 
 def _crc32c(data: bytes) -> int:
@@ -197,7 +197,7 @@ def _crc_of_byte(value: int) -> int:
 _CRC_TABLE = [_crc_of_byte(byte) for byte in range(256)]
 
 
-def _wal_entry(data: bytes) -> Log:
+def _decode_wal_entry(data: bytes) -> Log:
     place = 0
 
     def number() -> int:
@@ -226,7 +226,7 @@ def _wal_entry(data: bytes) -> Log:
 # ---- import ----
 
 
-def read_go_server(source: Path) -> GoServer:
+def read_go_server(source: Path) -> GoServerState:
     """Read the log and the terms from a Go server's data directory, or raise `StoreError`.
 
     Applications choose their own file names and may store the log apart from the term and vote, so
@@ -252,11 +252,11 @@ def read_go_server(source: Path) -> GoServer:
     if not found:
         raise StoreError(f"{source} has no files of bbolt or raft-wal: give the Go server's folder")
     term, vote_term = max((each.term, each.vote_term) for each in found)
-    newest = max((each.logs for each in found), key=_end)
-    return GoServer(newest, term, vote_term)
+    newest = max((each.logs for each in found), key=_last_term_and_index)
+    return GoServerState(newest, term, vote_term)
 
 
-def _end(logs: list[Log]) -> tuple[int, int]:
+def _last_term_and_index(logs: list[Log]) -> tuple[int, int]:
     return (logs[-1].term, logs[-1].index) if logs else (0, 0)
 
 
@@ -266,22 +266,22 @@ def _is_bolt(path: Path) -> bool:
     return head[_PAGE.size :] == _MAGIC.to_bytes(4, "little")
 
 
-def _read_file(path: Path) -> GoServer:
+def _read_file(path: Path) -> GoServerState:
     buckets = read_bolt(_read(path))
     if b"wal-meta" in buckets:
-        logs = _logs_of_wal(path.parent, buckets[b"wal-meta"][b"m"])
-        return GoServer(logs, *_terms(buckets[b"stable"], "little"))
+        logs = _read_wal_entries(path.parent, buckets[b"wal-meta"][b"m"])
+        return GoServerState(logs, *_read_terms(buckets[b"stable"], "little"))
     logs = [unpack_entry(value) for value in buckets.get(b"logs", {}).values()]
-    return GoServer(logs, *_terms(buckets.get(b"conf", {}), "big"))
+    return GoServerState(logs, *_read_terms(buckets.get(b"conf", {}), "big"))
 
 
 def _read(path: Path) -> bytes:
     with open(open_file(path), "rb") as file:
-        check_holes(path, file.fileno())
+        check_not_sparse(path, file.fileno())
         return file.read()
 
 
-def take_over(source: Path, folder: Path) -> None:
+def import_go_server(source: Path, folder: Path) -> None:
     """Import the log, term and snapshots of a stopped Go server into a new data directory.
 
     Raises `StoreError` if `folder` is not empty or the log is unusable.
@@ -295,7 +295,7 @@ def take_over(source: Path, folder: Path) -> None:
     make_directories(folder)
     unfinished = Path(tempfile.mkdtemp(prefix="unfinished.", dir=folder))
     try:
-        _fill(unfinished, source, found)
+        _write_data_directory(unfinished, source, found)
         os.sync()
         # Move raft.db last, so that an interrupted import does not look like a valid data
         # directory.
@@ -308,26 +308,26 @@ def take_over(source: Path, folder: Path) -> None:
         raise
 
 
-def _fill(folder: Path, source: Path, found: GoServer) -> None:
+def _write_data_directory(folder: Path, source: Path, found: GoServerState) -> None:
     _copy_snapshots(source / "snapshots", folder / "snapshots")
     snapshots = FileSnapshotStore(folder)
     with SQLiteStore(folder / "raft.db") as store:
         covered = max((meta.index for meta in usable_snapshots(snapshots.list(), store)), default=0)
-        logs = _without_gaps(found.logs, covered)
+        logs = _entries_after_last_gap(found.logs, covered)
         if found.term and not logs and not covered:
             raise StoreError(
                 f"{source} has term {found.term}, but neither entries nor snapshots: its log is in"
                 " another folder. Copy all files of the Go server into one"
             )
-        for begin in range(0, len(logs), _BATCH):
-            store.store_logs(logs[begin : begin + _BATCH])
+        for begin in range(0, len(logs), _WRITE_BATCH_SIZE):
+            store.store_logs(logs[begin : begin + _WRITE_BATCH_SIZE])
         old = InmemStore()
         old.set_uint64(LEGACY_TERM_KEY, found.term)
         old.set_uint64(LEGACY_VOTE_TERM_KEY, found.vote_term)
         HardState.load(old).save(store)
 
 
-def _without_gaps(logs: list[Log], covered: int) -> list[Log]:
+def _entries_after_last_gap(logs: list[Log], covered: int) -> list[Log]:
     """Return the entries after the last gap in the log.
 
     Raises `StoreError` unless the snapshots, which end at index `covered`, cover all earlier
@@ -358,5 +358,5 @@ def _copy_snapshots(source: Path, target: Path) -> None:
                     open(open_file(snapshot / name), "rb") as old,
                     open(open_file(target / snapshot.name / name, new), "wb") as copy,
                 ):
-                    check_holes(snapshot / name, old.fileno())
+                    check_not_sparse(snapshot / name, old.fileno())
                     shutil.copyfileobj(old, copy)

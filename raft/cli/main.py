@@ -26,31 +26,39 @@ from typing import Any
 
 from raft import __version__
 from raft.cli import admin, pipes, runs
-from raft.cli.admin import DONE, FAILED, NO_SOCKET, Answer, UsageError, check_served, for_json
+from raft.cli.admin import (
+    EXIT_FAILED,
+    EXIT_OK,
+    NO_SOCKET_MESSAGE,
+    CommandResult,
+    UsageError,
+    check_node_reachable,
+    to_jsonable,
+)
 from raft.cli.backups import backup, inspect_backup, restore
 from raft.cli.certificate_arguments import add_actions
 from raft.cli.completion import complete
-from raft.cli.doctor import examine
+from raft.cli.doctor import diagnose
 from raft.cli.help import show
 from raft.cli.offline import (
     describe,
-    is_damaged,
-    look_into,
+    has_corruption,
+    inspect_data_directory,
     recover_node,
     write_log,
     write_log_as_json,
 )
-from raft.cli.serve import PrintableFormatter, import_named, serve, web
+from raft.cli.serve import PrintableFormatter, import_node_factory, serve, web
 from raft.cli.shared import lock, shared
 from raft.cli.watch import watch
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
 from raft.service.operations import advise_on_socket
 from raft.shared.client.discovery import connect, find_address, local_address
 from raft.shared.fsm.run_store import STATES
-from raft.types import printable
+from raft.types import escape_unprintable
 
-_NO_LEADER = "No leader is known here: run `raft doctor` to find the cause"
-_WHERE = (
+_NO_LEADER_HINT = "No leader is known here: run `raft doctor` to find the cause"
+_SOCKET_HELP = (
     "node address, such as unix:///run/shop/raft.sock (default: $RAFT_SOCKET or data/raft.sock)"
 )
 
@@ -68,24 +76,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
         logging.lastResort.setFormatter(PrintableFormatter())
     try:
         answer = _run(parser, options)
-        _print(answer, options)
+        _print_result(answer, options)
         return answer.status
     except UsageError as error:
-        parser.error(printable(str(error)))
+        parser.error(escape_unprintable(str(error)))
     except KeyboardInterrupt:
         return _fail("interrupted: the node may still complete the request. See `raft status`")
     except BrokenPipeError:  # the reader closed the pipe, as in `raft status | head -1`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return DONE
+        return EXIT_OK
     except NotLeaderError as error:
-        where = f"Run this on the host of {error.leader_id}" if error.leader_id else _NO_LEADER
+        where = f"Run this on the host of {error.leader_id}" if error.leader_id else _NO_LEADER_HINT
         return _fail(f"{error}. {where}")
     except (RaftError, OSError) as error:
         return _fail(str(error))
 
 
-def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer:
-    run: Callable[..., Answer] = options.run
+def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> CommandResult:
+    run: Callable[..., CommandResult] = options.run
     if run in (_inspect, _import_go, _recover, _certificates, _help):
         return run(options)
     if run is not runs.work:  # a worker's application may specify the node's address itself
@@ -95,38 +103,42 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Answer
         _check_socket(parser, address, is_local=run in (serve, backup, restore))
     if run is runs.work:
         return run(options)
-    if len(set(options.sockets)) > 1 and run is not examine:
+    if len(set(options.sockets)) > 1 and run is not diagnose:
         parser.error("give one --socket: only `raft doctor` accepts more than one")
     if run is serve:
         return serve(options)
     with connect(options.sockets[-1]) as client:
-        if run not in (examine, watch, web):  # these commands report an unreachable node themselves
+        if run not in (
+            diagnose,
+            watch,
+            web,
+        ):  # these commands report an unreachable node themselves
             try:
-                check_served(client)
+                check_node_reachable(client)
             except EnqueueTimeoutError as error:
                 raise RaftError(advise_on_socket(error)) from None
         return run(client, options)
 
 
-def _print(answer: Answer, options: argparse.Namespace) -> None:
-    if options.quiet and answer.status == DONE and not answer.has_doubt:
+def _print_result(answer: CommandResult, options: argparse.Namespace) -> None:
+    if options.quiet and answer.status == EXIT_OK and not answer.has_warning:
         return
     if options.json:
-        text = "" if answer.data is None else json.dumps(for_json(answer.data), indent=2)
+        text = "" if answer.data is None else json.dumps(to_jsonable(answer.data), indent=2)
     else:
         text = answer.text
     if text:
-        print(printable(text), flush=True)
+        print(escape_unprintable(text), flush=True)
 
 
 def _fail(text: str) -> int:
-    print(f"raft: {printable(text)}", file=sys.stderr)
-    return FAILED
+    print(f"raft: {escape_unprintable(text)}", file=sys.stderr)
+    return EXIT_FAILED
 
 
 def _check_socket(parser: argparse.ArgumentParser, address: str, *, is_local: bool) -> None:
     if not address:
-        parser.error(NO_SOCKET)
+        parser.error(NO_SOCKET_MESSAGE)
     if not address.startswith("unix:///" if is_local else ("unix:///", "tcp://")):
         parser.error(
             f"{address!r} is not a valid socket address: use an absolute path, such as"
@@ -134,39 +146,42 @@ def _check_socket(parser: argparse.ArgumentParser, address: str, *, is_local: bo
         )
 
 
-_Add = Callable[..., argparse.ArgumentParser]
+_AddCommand = Callable[..., argparse.ArgumentParser]
 
 
-def _add(
+def _add_command(
     commands: Any,
     name: str,
-    run: Callable[..., Answer],
+    run: Callable[..., CommandResult],
     *,
-    where: str = _WHERE,
+    socket_help: str = _SOCKET_HELP,
 ) -> argparse.ArgumentParser:
     """Register a subcommand, using the first line of `run`'s docstring as its help text.
 
-    `where` is the help text for `--socket`. Pass "" if the command does not connect to a node.
+    `socket_help` is the help text for `--socket`. Pass "" if the command does not connect to a
+    node.
     """
     text = (run.__doc__ or "").partition("\n")[0].rstrip(".")
     text = text[:1].lower() + text[1:]
-    one: argparse.ArgumentParser = commands.add_parser(name, help=text, description=text)
-    one.set_defaults(run=run)
+    subparser: argparse.ArgumentParser = commands.add_parser(name, help=text, description=text)
+    subparser.set_defaults(run=run)
     shows = (serve, watch, web, shared, admin.history, runs.work, runs.runs, _recover, _help)
-    _add_output(one, has_quiet=run not in shows)
-    if where:
-        _add_socket(one, where)
-    return one
+    _add_output_options(subparser, has_quiet=run not in shows)
+    if socket_help:
+        _add_socket_option(subparser, socket_help)
+    return subparser
 
 
-def _add_output(parser: argparse.ArgumentParser, *, has_quiet: bool, default: Any = False) -> None:
+def _add_output_options(
+    parser: argparse.ArgumentParser, *, has_quiet: bool, default: Any = False
+) -> None:
     add = partial(parser.add_argument, action="store_true", default=default)
     add("--json", help="print machine-readable JSON")
     if has_quiet:
         add("-q", "--quiet", help="print only warnings and errors")
 
 
-def _add_socket(parser: argparse.ArgumentParser, text: str) -> None:
+def _add_socket_option(parser: argparse.ArgumentParser, text: str) -> None:
     """Add the `--socket` option. Values after the subcommand override those before it."""
     parser.add_argument(
         "--socket",
@@ -186,21 +201,28 @@ def _parser() -> argparse.ArgumentParser:
         " `doctor`, `backup`), 4 problems found (`doctor`) or replicas diverged (`compare`).",
     )
     parser.add_argument("--version", action="version", version=f"raft-threads {__version__}")
-    _add_socket(parser, _WHERE)
+    _add_socket_option(parser, _SOCKET_HELP)
     parser.set_defaults(json=False, quiet=False, sockets=[])
-    add = partial(_add, parser.add_subparsers(required=True, metavar="COMMAND"))
-    for add_some in (_add_service, _add_members, _add_state, _add_shared, _add_runs, _add_stopped):
+    add = partial(_add_command, parser.add_subparsers(required=True, metavar="COMMAND"))
+    for add_some in (
+        _add_service_commands,
+        _add_membership_commands,
+        _add_state_commands,
+        _add_shared_commands,
+        _add_durable_commands,
+        _add_offline_commands,
+    ):
         add_some(add)
-    for action in add_actions(add("certificates", _certificates, where="")):
+    for action in add_actions(add("certificates", _certificates, socket_help="")):
         # SUPPRESS preserves a --json or --quiet that was given before the action.
-        _add_output(action, has_quiet=True, default=argparse.SUPPRESS)
-    add("help", _help, where="").add_argument(
+        _add_output_options(action, has_quiet=True, default=argparse.SUPPRESS)
+    add("help", _help, socket_help="").add_argument(
         "topic", nargs="*", help="command, manual page, or words to search for in headings"
     )
     return parser
 
 
-def _add_service(add: _Add) -> None:
+def _add_service_commands(add: _AddCommand) -> None:
     service = add("serve", serve)
     text = (
         "MODULE:NAME of a function that starts and returns a node (default: a node that hosts"
@@ -211,13 +233,13 @@ def _add_service(add: _Add) -> None:
     add("ping", admin.ping)
     add("history", admin.history)
     add("watch", watch)
-    several = f"{_WHERE}; repeat the option to compare several nodes"
-    add("doctor", examine, where=several)
+    several = f"{_SOCKET_HELP}; repeat the option to compare several nodes"
+    add("doctor", diagnose, socket_help=several)
     text = "HOST:PORT to listen on (default: %(default)s)"
     add("web", web).add_argument("--listen", default="127.0.0.1:8080", help=text)
 
 
-def _add_members(add: _Add) -> None:
+def _add_membership_commands(add: _AddCommand) -> None:
     new = add("add", admin.add)
     new.add_argument("id", help="id of the new server")
     new.add_argument("address", help="HOST:PORT of the new server")
@@ -239,14 +261,14 @@ def _add_members(add: _Add) -> None:
     )
 
 
-def _add_state(add: _Add) -> None:
+def _add_state_commands(add: _AddCommand) -> None:
     config = add("config", admin.config)
     text = "get: show this node's settings; set: change them; set-all: change them on all servers"
     config.add_argument("action", choices=("get", "set", "set-all"), help=text)
     config.add_argument(
         "settings",
         nargs="*",
-        type=admin.read_setting,
+        type=admin.parse_setting,
         metavar="NAME=VALUE",
         help="setting to change",
     )
@@ -261,29 +283,35 @@ def _add_state(add: _Add) -> None:
     back.add_argument("--yes", action="store_true", help=text)
 
 
-def _add_shared(add: _Add) -> None:
-    look = add("shared", shared)
-    look.add_argument(
+def _add_shared_commands(add: _AddCommand) -> None:
+    shared_parser = add("shared", shared)
+    shared_parser.add_argument(
         "part", nargs="?", default="", help="dict or counter to show, such as dict/flags"
     )
-    look.add_argument("prefix", nargs="?", default="", help="show only keys with this prefix")
-    look.add_argument("--free", metavar="LOCK", help="force-release lock/NAME or semaphore/NAME")
-    under = add("lock", lock)
-    under.add_argument("name", help="name of the lock")
-    under.add_argument(
+    shared_parser.add_argument(
+        "prefix", nargs="?", default="", help="show only keys with this prefix"
+    )
+    shared_parser.add_argument(
+        "--free", metavar="LOCK", help="force-release lock/NAME or semaphore/NAME"
+    )
+    lock_parser = add("lock", lock)
+    lock_parser.add_argument("name", help="name of the lock")
+    lock_parser.add_argument(
         "--places",
         type=int,
         default=1,
         help="maximum concurrent holders, as in a semaphore (default: 1)",
     )
     text = "seconds to wait for the lock before exiting with status 75 (default: no timeout)"
-    under.add_argument("--wait", type=float, help=text)
+    lock_parser.add_argument("--wait", type=float, help=text)
     text = "seconds until the lock expires if this host fails (default: %(default)s)"
-    under.add_argument("--ttl", type=float, default=15.0, help=text)
-    under.add_argument("command", nargs="+", help="command to run and its arguments, after --")
+    lock_parser.add_argument("--ttl", type=float, default=15.0, help=text)
+    lock_parser.add_argument(
+        "command", nargs="+", help="command to run and its arguments, after --"
+    )
 
 
-def _add_runs(add: _Add) -> None:
+def _add_durable_commands(add: _AddCommand) -> None:
     work = add("work", runs.work)
     text = "modules that define durable functions, such as shop.app:shared"
     work.add_argument("modules", nargs="*", metavar="MODULE[:NAME]", help=text)
@@ -291,21 +319,23 @@ def _add_runs(add: _Add) -> None:
     work.add_argument("--threads", type=int, default=8, help=text)
     text = "graceful shutdown timeout: seconds to wait for running steps (default: %(default)s)"
     work.add_argument("--patience", type=float, default=25.0, help=text)
-    look = add("runs", runs.runs)
-    look.add_argument("function", nargs="?", default="", help="list the runs of this function")
-    states = look.add_mutually_exclusive_group()
+    runs_parser = add("runs", runs.runs)
+    runs_parser.add_argument(
+        "function", nargs="?", default="", help="list the runs of this function"
+    )
+    states = runs_parser.add_mutually_exclusive_group()
     states.add_argument("--state", choices=STATES, default="", help="list only runs in this state")
     text = "list only failed runs"
     states.add_argument("--failed", action="store_const", const="failed", dest="state", help=text)
-    look.add_argument(
+    runs_parser.add_argument(
         "--most",
         type=int,
         default=100,
         help="maximum number of runs to list (default: %(default)s)",
     )
-    one = add("run", runs.run)
-    one.add_argument("number", help="run number, as listed by `raft runs FUNCTION`")
-    actions = one.add_mutually_exclusive_group()
+    run_parser = add("run", runs.run)
+    run_parser.add_argument("number", help="run number, as listed by `raft runs FUNCTION`")
+    actions = run_parser.add_mutually_exclusive_group()
     actions.add_argument(
         "--cancel", action="store_true", help="cancel the run before its next step"
     )
@@ -314,38 +344,40 @@ def _add_runs(add: _Add) -> None:
         action="store_true",
         help="retry the run, resuming after its last completed step",
     )
-    one.add_argument(
+    run_parser.add_argument(
         "--after", metavar="STEP", help="with --repeat: resume after this step; 0 restarts the run"
     )
 
 
-def _add_stopped(add: _Add) -> None:
-    look = add("inspect", _inspect, where="")
-    look.add_argument(
+def _add_offline_commands(add: _AddCommand) -> None:
+    inspect_parser = add("inspect", _inspect, socket_help="")
+    inspect_parser.add_argument(
         "folder", help="data directory of a stopped server, backup file, or - for standard input"
     )
     text = "dump the log entries as CSV, or as JSON Lines with --json"
-    look.add_argument("--log", "--csv", action="store_true", help=text)
-    take = add("import", _import_go, where="")
-    take.add_argument(
+    inspect_parser.add_argument("--log", "--csv", action="store_true", help=text)
+    import_parser = add("import", _import_go, socket_help="")
+    import_parser.add_argument(
         "source", type=Path, help="the Go server's data directory (raft-boltdb or raft-wal)"
     )
-    take.add_argument("folder", type=Path, help="new data directory to create for open_node")
-    again = add("recover", _recover, where="")
-    again.add_argument(
+    import_parser.add_argument(
+        "folder", type=Path, help="new data directory to create for open_node"
+    )
+    recover_parser = add("recover", _recover, socket_help="")
+    recover_parser.add_argument(
         "node", nargs="?", help="MODULE:NAME of the node factory, as passed to `raft serve`"
     )
     text = "perform the recovery: force a new single-node cluster from this server's data"
-    again.add_argument("--yes", action="store_true", help=text)
+    recover_parser.add_argument("--yes", action="store_true", help=text)
 
 
 # ---- commands that do not need a running node ----
 
 
-def _inspect(options: argparse.Namespace) -> Answer:
+def _inspect(options: argparse.Namespace) -> CommandResult:
     """Verify and summarize a stopped server's data directory, or a backup file."""
     folder = Path(options.folder)
-    if pipes.is_input(options.folder) or folder.is_file():
+    if pipes.is_input_stream(options.folder) or folder.is_file():
         if options.log:
             raise UsageError("a backup has no log: omit --log, or pass a server's data directory")
         return inspect_backup(options.folder)
@@ -353,17 +385,17 @@ def _inspect(options: argparse.Namespace) -> Answer:
         if options.quiet:
             raise UsageError("--log and --quiet are mutually exclusive")
         (write_log_as_json if options.json else write_log)(folder, sys.stdout)
-        return Answer("")
-    found = look_into(folder)
-    return Answer(describe(found), found, FAILED if is_damaged(found) else DONE)
+        return CommandResult("")
+    found = inspect_data_directory(folder)
+    return CommandResult(describe(found), found, EXIT_FAILED if has_corruption(found) else EXIT_OK)
 
 
-def _help(options: argparse.Namespace) -> Answer:
+def _help(options: argparse.Namespace) -> CommandResult:
     """Show help for a command, or read and search the manual."""
     text = show(options.topic, dict(_usages(_parser())))
     if not options.json:
         pydoc.pager(f"{text.rstrip()}\n")
-    return Answer("", {"text": text})
+    return CommandResult("", {"text": text})
 
 
 def _usages(parser: argparse.ArgumentParser, before: str = "") -> Iterator[tuple[str, str]]:
@@ -376,7 +408,7 @@ def _usages(parser: argparse.ArgumentParser, before: str = "") -> Iterator[tuple
                 yield from _usages(one, f"{before}{word} ")
 
 
-def _certificates(options: argparse.Namespace) -> Answer:
+def _certificates(options: argparse.Namespace) -> CommandResult:
     """Create a private certificate authority (CA), and issue or revoke TLS certificates."""
     from raft.cli.certificates import run  # needs an optional dependency
 
@@ -386,27 +418,27 @@ def _certificates(options: argparse.Namespace) -> Answer:
         raise RaftError(str(error)) from error
 
 
-def _import_go(options: argparse.Namespace) -> Answer:
+def _import_go(options: argparse.Namespace) -> CommandResult:
     """Import the data directory of a stopped hashicorp/raft (Go) server."""
     try:
-        from raft.cli.import_hashicorp import take_over  # needs an optional dependency
+        from raft.cli.import_hashicorp import import_go_server  # needs an optional dependency
     except ImportError as error:
         raise RaftError(f"{error}: pip install 'raft-threads[hashicorp]'") from None
-    take_over(options.source, options.folder)
-    found = look_into(options.folder)
-    return Answer(describe(found), found)
+    import_go_server(options.source, options.folder)
+    found = inspect_data_directory(options.folder)
+    return CommandResult(describe(found), found)
 
 
-def _recover(options: argparse.Namespace) -> Answer:
+def _recover(options: argparse.Namespace) -> CommandResult:
     """Recover from a permanent loss of quorum; a dry run unless --yes is given."""
     name = options.node or "raft.shared:make_node"
     # The import is intercepted, too, because a module may build its node at import time.
-    return recover_node(partial(_build_node, name), is_sure=options.yes)
+    return recover_node(partial(_build_node, name), confirmed=options.yes)
 
 
 def _build_node(name: str) -> object:
     try:
-        return import_named(name)()
+        return import_node_factory(name)()
     except Exception as error:  # the user's node factory may raise anything
         if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
             raise RaftError(f"{error.strerror}. Stop this service first") from error

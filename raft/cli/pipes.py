@@ -11,33 +11,33 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from raft.backup import follow_own_links, names_of
+from raft.backup import resolve_trusted_symlinks, symlink_chain
 from raft.errors import RaftError
 from raft.util.files import check_owner, sync
 
-_INPUT, _OUTPUT = 0, 1
-_ARCHIVE = b"PK"  # magic bytes at the start of a backup, which is a ZIP archive
+_STDIN_FD, _STDOUT_FD = 0, 1
+_ZIP_MAGIC = b"PK"  # magic bytes at the start of a backup, which is a ZIP archive
 
 
-def is_output(name: str) -> bool:
+def is_stdout(name: str) -> bool:
     """Return True if `name` refers to stdout, in which case nothing else may be printed there."""
-    descriptor = _descriptor(name, _OUTPUT)
-    return descriptor is not None and os.path.sameopenfile(descriptor, _OUTPUT)
+    descriptor = _resolve_descriptor(name, _STDOUT_FD)
+    return descriptor is not None and os.path.sameopenfile(descriptor, _STDOUT_FD)
 
 
-def is_input(name: str) -> bool:
+def is_input_stream(name: str) -> bool:
     """Return True if `name` refers to an inherited file descriptor or a named pipe."""
-    return _descriptor(name, _INPUT) is not None or Path(name).is_fifo()
+    return _resolve_descriptor(name, _STDIN_FD) is not None or Path(name).is_fifo()
 
 
 @contextmanager
-def to_write(name: str) -> Iterator[str | BinaryIO]:
+def open_destination(name: str) -> Iterator[str | BinaryIO]:
     """Open a backup destination: yield a file object for a stream, or `name` for a normal path."""
-    descriptor, path = _descriptor(name, _OUTPUT), Path(name)
+    descriptor, path = _resolve_descriptor(name, _STDOUT_FD), Path(name)
     if descriptor is not None:
         descriptor = os.dup(descriptor)
     elif path.is_fifo() or path.is_char_device():
-        path = follow_own_links(path)
+        path = resolve_trusted_symlinks(path)
         if path.is_fifo():
             check_owner(path)  # the pipe's owner could read the backup
         descriptor = os.open(path, os.O_WRONLY | os.O_NOCTTY | os.O_NOFOLLOW)
@@ -62,18 +62,18 @@ def to_write(name: str) -> Iterator[str | BinaryIO]:
 
 
 @contextmanager
-def to_read(name: str) -> Iterator[str | BinaryIO]:
+def open_source(name: str) -> Iterator[str | BinaryIO]:
     """Open a backup source: yield a seekable file for a stream, or `name` for a normal path."""
-    if not is_input(name):
+    if not is_input_stream(name):
         yield name
         return
-    descriptor = _descriptor(name, _INPUT)
+    descriptor = _resolve_descriptor(name, _STDIN_FD)
     with ExitStack() as opened:
         file = opened.enter_context(open(name if descriptor is None else os.dup(descriptor), "rb"))
         if file.isatty():
             raise RaftError("cannot read a backup from a terminal: give a file, or a pipe")
-        start = file.read(len(_ARCHIVE))
-        if start != _ARCHIVE:
+        start = file.read(len(_ZIP_MAGIC))
+        if start != _ZIP_MAGIC:
             raise RaftError(
                 "the input is not a backup. If it is compressed, unpack it: `zcat FILE | ...`"
                 if start
@@ -82,10 +82,10 @@ def to_read(name: str) -> Iterator[str | BinaryIO]:
         if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             yield file
         else:
-            yield _keep(start, file, opened)
+            yield _spool_to_temp_file(start, file, opened)
 
 
-def _keep(start: bytes, rest: BinaryIO, opened: ExitStack) -> BinaryIO:
+def _spool_to_temp_file(start: bytes, rest: BinaryIO, opened: ExitStack) -> BinaryIO:
     """Spool a stream to an anonymous temporary file, so that it can be verified before use."""
     try:
         with tempfile.TemporaryFile() as kept:
@@ -100,7 +100,7 @@ def _keep(start: bytes, rest: BinaryIO, opened: ExitStack) -> BinaryIO:
         ) from error
 
 
-def _descriptor(name: str, standard: int) -> int | None:
+def _resolve_descriptor(name: str, standard: int) -> int | None:
     """Return the file descriptor that `-` or a path like /dev/stdout refers to, or None.
 
     `-` means the descriptor `standard`. Raises `RaftError` if the descriptor was not inherited.
@@ -108,7 +108,7 @@ def _descriptor(name: str, standard: int) -> int | None:
     folder = os.path.realpath("/dev/fd")
     numbers = (
         int(each.name)
-        for each in names_of(Path(name))
+        for each in symlink_chain(Path(name))
         if each.name.isdecimal() and os.path.realpath(each.parent) == folder
     )
     descriptor = standard if name == "-" else next(numbers, None)

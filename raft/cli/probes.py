@@ -14,34 +14,36 @@ from raft.errors import InvalidConfigError
 from raft.runtime import THREADS, Deadline
 from raft.transport.listening import split_address
 
-_WAIT = 30.0  # seconds to wait for a previous process to release the port, or for shutdown
-_PAUSE = 0.1  # seconds before retrying a failed bind or accept
-_MOST_CONNECTIONS = 64
-_MOST_BYTES = 8192  # maximum size of an HTTP request
+_PORT_RELEASE_TIMEOUT = (
+    30.0  # seconds to wait for a previous process to release the port, or for shutdown
+)
+_RETRY_DELAY = 0.1  # seconds before retrying a failed bind or accept
+_MAX_CONNECTIONS = 64
+_MAX_REQUEST_BYTES = 8192  # maximum size of an HTTP request
 
 
 @contextmanager
-def answering_probes(address: str, is_ready: Callable[[], bool]) -> Iterator[None]:
+def serve_probes(address: str, is_ready: Callable[[], bool]) -> Iterator[None]:
     """Serve health checks at HOST:PORT for the duration of the block.
 
     `is_ready` is called on the probe server's only thread and must not block.
     """
     with _listen(address) as listening:
         waker, woken = socket.socketpair()
-        probes = _Probes(listening, woken, is_ready)
+        probes = _ProbeServer(listening, woken, is_ready)
         thread = threading.Thread(target=probes.run, name="raft-probes", daemon=True)
         thread.start()
         try:
             yield
         finally:
             waker.close()
-            thread.join(_WAIT)
+            thread.join(_PORT_RELEASE_TIMEOUT)
 
 
 def _listen(address: str) -> socket.socket:
     host, port = split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    deadline = Deadline(THREADS, _WAIT)
+    deadline = Deadline(THREADS, _PORT_RELEASE_TIMEOUT)
     while True:
         try:
             return socket.create_server((host, port), family=family)
@@ -50,10 +52,10 @@ def _listen(address: str) -> socket.socket:
                 raise InvalidConfigError(
                     f"RAFT_HEALTH: cannot listen at {address}: {error}. Give a free address"
                 ) from error
-        threading.Event().wait(_PAUSE)
+        threading.Event().wait(_RETRY_DELAY)
 
 
-class _Probes:
+class _ProbeServer:
     """A single-threaded HTTP server for health checks that evicts its oldest connection when full.
 
     The port is unauthenticated. With `http.server`, every idle connection would cost the node a
@@ -63,7 +65,7 @@ class _Probes:
     def __init__(
         self, listening: socket.socket, woken: socket.socket, is_ready: Callable[[], bool]
     ) -> None:
-        self._listening, self._woken, self._is_ready = listening, woken, is_ready
+        self._listening, self._stop_socket, self._is_ready = listening, woken, is_ready
         self._requests: dict[socket.socket, bytes] = {}
         self._selector = selectors.DefaultSelector()
         listening.setblocking(False)
@@ -71,8 +73,10 @@ class _Probes:
             self._selector.register(each, selectors.EVENT_READ)
 
     def run(self) -> None:
-        with self._selector, self._woken:
-            while self._woken not in (ready := {key.fileobj for key, _ in self._selector.select()}):
+        with self._selector, self._stop_socket:
+            while self._stop_socket not in (
+                ready := {key.fileobj for key, _ in self._selector.select()}
+            ):
                 for connection in [each for each in self._requests if each in ready]:
                     self._read(connection)
                 if self._listening in ready:
@@ -81,12 +85,12 @@ class _Probes:
                 self._close(connection)
 
     def _accept(self) -> None:
-        if len(self._requests) >= _MOST_CONNECTIONS:
+        if len(self._requests) >= _MAX_CONNECTIONS:
             self._close(next(iter(self._requests)))
         try:
             connection, _ = self._listening.accept()
         except OSError:  # the client disconnected, or the process is out of file descriptors
-            threading.Event().wait(_PAUSE)
+            threading.Event().wait(_RETRY_DELAY)
             return
         connection.setblocking(False)
         self._requests[connection] = b""
@@ -94,15 +98,15 @@ class _Probes:
 
     def _read(self, connection: socket.socket) -> None:
         with suppress(OSError):
-            piece = connection.recv(_MOST_BYTES)
+            piece = connection.recv(_MAX_REQUEST_BYTES)
             request = self._requests[connection] = self._requests[connection] + piece
             if b"\n\n" in request.replace(b"\r", b""):
-                connection.send(self._answer(request))
-            elif piece and len(request) < _MOST_BYTES:
+                connection.send(self._build_response(request))
+            elif piece and len(request) < _MAX_REQUEST_BYTES:
                 return
         self._close(connection)
 
-    def _answer(self, request: bytes) -> bytes:
+    def _build_response(self, request: bytes) -> bytes:
         method, _, rest = request.partition(b" ")
         path = rest.partition(b" ")[0].partition(b"?")[0]
         if path not in (b"/livez", b"/readyz"):

@@ -16,26 +16,26 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 
 from raft.cli import systemd
-from raft.cli.admin import DONE, FAILED, NO_SOCKET, Answer, UsageError
-from raft.cli.serve import start_log
+from raft.cli.admin import EXIT_FAILED, EXIT_OK, NO_SOCKET_MESSAGE, CommandResult, UsageError
+from raft.cli.serve import configure_logging
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
-from raft.service.operations import moment
+from raft.service.operations import format_local_time
 from raft.shared import RunInfo, Shared, Worker
-from raft.shared.client.connection import Parts
-from raft.shared.client.discovery import await_address
-from raft.shared.durable.functions import defining_parts
+from raft.shared.client.connection import SharedConnection
+from raft.shared.client.discovery import wait_for_address
+from raft.shared.durable.functions import connections_with_functions
 from raft.shared.durable.handles import list_runs
 from raft.shared.fsm.run_store import STATES
-from raft.types import one_line, plain
+from raft.types import one_line, sanitize_for_log
 
 _log = logging.getLogger("raft.work")
 
-_LOOK = 0.5  # seconds between checks for a failed worker
-_SHORT = ("number", "function", "id", "state", "why", "since", "started", "tries")
+_POLL_INTERVAL = 0.5  # seconds between checks for a failed worker
+_SUMMARY_FIELDS = ("number", "function", "id", "state", "why", "since", "started", "tries")
 
 
-def work(options: argparse.Namespace) -> Answer:
+def work(options: argparse.Namespace) -> CommandResult:
     """Run a worker that executes an application's durable functions.
 
     SIGTERM or SIGINT stops the worker after its running steps finish. Sending the same signal again
@@ -43,13 +43,13 @@ def work(options: argparse.Namespace) -> Answer:
     """
     if options.sockets:
         os.environ["RAFT_SOCKET"] = options.sockets[-1]  # used by a `Shared()` that has no address
-    parts = _import(options.modules)
-    start_log(as_json=options.json)
-    asked: SimpleQueue[int] = SimpleQueue()
+    parts = _import_durable_functions(options.modules)
+    configure_logging(as_json=options.json)
+    signals: SimpleQueue[int] = SimpleQueue()
 
     def ask(number: int, _: object) -> None:
         signal.signal(number, signal.SIG_DFL)
-        asked.put(number)
+        signals.put(number)
 
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, ask)
@@ -57,7 +57,7 @@ def work(options: argparse.Namespace) -> Answer:
     systemd.notify("READY=1")
     while worker.failure is None:
         try:
-            asked.get(timeout=_LOOK)
+            signals.get(timeout=_POLL_INTERVAL)
             break
         except Empty:
             pass
@@ -68,10 +68,10 @@ def work(options: argparse.Namespace) -> Answer:
         raise RaftError(f"the worker has ended: {worker.failure}")
     if not has_ended:
         _log.warning("steps still running at the shutdown timeout, other workers will rerun them")
-    return Answer("", None, DONE if has_ended else FAILED)
+    return CommandResult("", None, EXIT_OK if has_ended else EXIT_FAILED)
 
 
-def _import(names: Sequence[str]) -> Parts:
+def _import_durable_functions(names: Sequence[str]) -> SharedConnection:
     """Import each MODULE or MODULE:NAME, and return the connection its durable functions use."""
     sys.path.insert(0, str(Path.cwd()))
     named = []
@@ -85,7 +85,10 @@ def _import(names: Sequence[str]) -> Parts:
             ) from error
     if wrong := [type(each).__name__ for each in named if not isinstance(each, Shared)]:
         raise RaftError(f"NAME in MODULE:NAME must be an instance of Shared, not {wrong[0]}")
-    places = {each.place(): each for each in [each._parts for each in named] or defining_parts()}
+    places = {
+        each.node_identity(): each
+        for each in [each._parts for each in named] or connections_with_functions()
+    }
     if not places:
         raise RaftError("no durable function was found: give the modules with @shared.durable")
     if len(places) > 1:
@@ -93,35 +96,41 @@ def _import(names: Sequence[str]) -> Parts:
     ((place, parts),) = places.items()
     if not place:
         try:
-            await_address()
+            wait_for_address()
         except InvalidConfigError:
-            raise UsageError(NO_SOCKET) from None
+            raise UsageError(NO_SOCKET_MESSAGE) from None
     return parts
 
 
-def runs(client: RaftClient, options: argparse.Namespace) -> Answer:
+def runs(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """List durable functions, or their runs."""
-    parts = Parts(client)
+    parts = SharedConnection(client)
     if options.function or options.state:
         found = list_runs(parts, options.function, options.state, options.most)
         rows = [
-            (run.number, run.function, run.id, run.state, _at(run.since), run.why) for run in found
+            (run.number, run.function, run.id, run.state, _format_time(run.since), run.why)
+            for run in found
         ]
-        text = _table(("run", "function", "id", "state", "since", "why"), rows)
-        data = [{name: getattr(run, name) for name in _SHORT} for run in found]
-        return Answer(text if found else "No matching runs.", {"runs": data})
-    functions = parts.ask_runs("functions")
+        text = _format_table(("run", "function", "id", "state", "since", "why"), rows)
+        data = [{name: getattr(run, name) for name in _SUMMARY_FIELDS} for run in found]
+        return CommandResult(text if found else "No matching runs.", {"runs": data})
+    functions = parts.query_runs("functions")
     for each in functions.values():
         del each["events"]  # event counts are local to this server, not cluster-wide
     counts = [
-        (name, *(each[state] for state in STATES), each["workers"], _age(each["ready_since"]))
+        (
+            name,
+            *(each[state] for state in STATES),
+            each["workers"],
+            _format_age(each["ready_since"]),
+        )
         for name, each in functions.items()
     ]
-    text = _table(("function", *STATES, "workers", "ready for"), counts)
-    return Answer(text if counts else "No runs and no workers.", {"functions": functions})
+    text = _format_table(("function", *STATES, "workers", "ready for"), counts)
+    return CommandResult(text if counts else "No runs and no workers.", {"functions": functions})
 
 
-def run(client: RaftClient, options: argparse.Namespace) -> Answer:
+def run(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Show, cancel or retry one run of a durable function."""
     if options.after is not None and not options.repeat:
         raise UsageError("--after requires --repeat")
@@ -136,31 +145,38 @@ def run(client: RaftClient, options: argparse.Namespace) -> Answer:
         )
     info = found.look()
     data = {each.name: getattr(info, each.name) for each in fields(info)}
-    return Answer(_describe(info), data | {"steps": [step._asdict() for step in info.steps]})
+    return CommandResult(_describe(info), data | {"steps": [step._asdict() for step in info.steps]})
 
 
 def _describe(run: RunInfo) -> str:
     arguments = [*map(repr, run.args), *(f"{name}={value!r}" for name, value in run.named.items())]
     lines = [
-        f"run {run.number}: {run.function}({plain(', '.join(arguments))})"
+        f"run {run.number}: {run.function}({sanitize_for_log(', '.join(arguments))})"
         + (f", id {run.id}" if run.id else ""),
-        f"started {_at(run.started)}",
-        *(f"  {step.name}  {_at(step.at)}  {plain(repr(step.result))}" for step in run.steps),
-        *(f"  answer {name}: {plain(repr(value))}" for name, value in run.answers.items()),
-        f"{run.state} since {_at(run.since)}: {run.why or plain(repr(run.result))}",
+        f"started {_format_time(run.started)}",
+        *(
+            f"  {step.name}  {_format_time(step.at)}  {sanitize_for_log(repr(step.result))}"
+            for step in run.steps
+        ),
+        *(
+            f"  answer {name}: {sanitize_for_log(repr(value))}"
+            for name, value in run.answers.items()
+        ),
+        f"{run.state} since {_format_time(run.since)}:"
+        f" {run.why or sanitize_for_log(repr(run.result))}",
     ]
     return "\n".join([*map(one_line, lines), *run.error.splitlines()[1:]])
 
 
-def _at(at: datetime) -> str:
-    return moment(at.timestamp())
+def _format_time(at: datetime) -> str:
+    return format_local_time(at.timestamp())
 
 
-def _age(since: float | None) -> str:
+def _format_age(since: float | None) -> str:
     return "" if since is None else f"{max(0.0, time.time() - since):.0f} s"
 
 
-def _table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    cells = [[plain(str(cell)) for cell in row] for row in (head, *rows)]
+def _format_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    cells = [[sanitize_for_log(str(cell)) for cell in row] for row in (head, *rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)

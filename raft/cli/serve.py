@@ -19,30 +19,32 @@ from types import FrameType
 from typing import Any
 
 from raft.cli import systemd
-from raft.cli.admin import Answer, UsageError
-from raft.cli.probes import answering_probes
+from raft.cli.admin import CommandResult, UsageError
+from raft.cli.probes import serve_probes
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError, RaftError, StoreLockedError
 from raft.ipc.protocol import Address
 from raft.node import Raft
-from raft.service.dev_node import open_lone_node
+from raft.service.dev_node import open_dev_node
 from raft.service.environment import read_address, read_credentials
 from raft.shared import SharedMachine, make_node
 from raft.shared.client.discovery import LOCAL_SOCKET, local_address
 from raft.transport.listening import split_address
-from raft.types import RaftState, printable
+from raft.types import RaftState, escape_unprintable
 from raft.util.files import make_directories
 
 _log = logging.getLogger("raft.serve")
 
-_LOOK = 0.5  # seconds between checks for a node that has shut itself down
-_SWITCH = 0.0005  # GIL switch interval in seconds: how long a busy thread can delay others
-_FOLDER = "data/dev"  # data directory of the single development node
-_OF_CLUSTERS = ("MEMBERS", "SECRET_FILE", "RAFT_TLS", "RAFT_LISTEN")
-_MOST_HEAPS = -8  # the parameter number of M_ARENA_MAX in mallopt(3)
-_MOST_IDLE = 256  # limit on dashboard connections with no request in progress
-_MOST_CONNECTIONS = 512  # dashboard connection limit; `select` only handles descriptors below 1,024
+_POLL_INTERVAL = 0.5  # seconds between checks for a node that has shut itself down
+_GIL_SWITCH_INTERVAL = (
+    0.0005  # GIL switch interval in seconds: how long a busy thread can delay others
+)
+_DEV_DATA_DIRECTORY = "data/dev"  # data directory of the single development node
+_CLUSTER_ENV_VARS = ("MEMBERS", "SECRET_FILE", "RAFT_TLS", "RAFT_LISTEN")
+_M_ARENA_MAX = -8  # the parameter number of M_ARENA_MAX in mallopt(3)
+_MAX_IDLE_CONNECTIONS = 256  # limit on dashboard connections with no request in progress
+_MAX_CONNECTIONS = 512  # dashboard connection limit; `select` only handles descriptors below 1,024
 
 
 class PrintableFormatter(logging.Formatter):
@@ -50,7 +52,7 @@ class PrintableFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Format the record so that it is safe to print to a terminal."""
-        return printable(super().format(record))
+        return escape_unprintable(super().format(record))
 
 
 class _JSONFormatter(logging.Formatter):
@@ -62,7 +64,7 @@ class _JSONFormatter(logging.Formatter):
         return json.dumps(found | {"message": super().format(record)})
 
 
-class _Sockets(dict[int, Any]):
+class _EvictingSocketMap(dict[int, Any]):
     """A socket map for waitress that closes the oldest idle connection when too many are idle.
 
     At its connection limit, waitress stops accepting. Without eviction, unauthenticated clients
@@ -72,28 +74,28 @@ class _Sockets(dict[int, Any]):
     def __setitem__(self, descriptor: int, new: Any) -> None:
         connections = [each for each in self.values() if hasattr(each, "requests")]
         idle = [each for each in connections if not (each.requests or each.will_close)]
-        if len(idle) >= _MOST_IDLE:
+        if len(idle) >= _MAX_IDLE_CONNECTIONS:
             idle[0].will_close = True
         super().__setitem__(descriptor, new)
 
 
-def web(client: RaftClient, options: argparse.Namespace) -> Answer:
+def web(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Serve a web dashboard to monitor and manage the cluster."""
     token = os.environ.get("RAFT_WEB_TOKEN", "").strip()  # secret stores often append a newline
     try:
         import waitress
 
-        from raft.contrib.web import MOST_BYTES, make_page
+        from raft.contrib.web import MAX_REQUEST_BYTES, make_page
     except ImportError as error:
         raise RaftError(f"{error}: pip install 'raft-threads[web]'") from None
-    allow_many_files()
+    raise_open_file_limit()
     try:
         server = waitress.create_server(
             make_page(client, token=token),
-            map=_Sockets(),
-            connection_limit=_MOST_CONNECTIONS,
+            map=_EvictingSocketMap(),
+            connection_limit=_MAX_CONNECTIONS,
             listen=_check_listen(options.listen),
-            max_request_body_size=MOST_BYTES,
+            max_request_body_size=MAX_REQUEST_BYTES,
         )
     except InvalidConfigError:
         raise RaftError(
@@ -107,48 +109,48 @@ def web(client: RaftClient, options: argparse.Namespace) -> Answer:
     url = f"http://{options.listen}"
     print(json.dumps({"url": url}) if options.json else url, flush=True)
     server.run()
-    return Answer("ended")
+    return CommandResult("ended")
 
 
-def serve(options: argparse.Namespace) -> Answer:
+def serve(options: argparse.Namespace) -> CommandResult:
     """Run a Raft node as a service that other processes connect to.
 
     SIGTERM, SIGINT and SIGQUIT stop the node, which transfers leadership first. SIGHUP reloads its
     certificates, except in a terminal, where it means a hangup and also stops the node. RAFT_HEALTH
     sets the address for health checks, and RAFT_CLIENTS the address for remote clients.
     """
-    start_log(as_json=options.json)
-    _use_one_heap()
-    allow_many_files()
-    sys.setswitchinterval(_SWITCH)
-    asked: SimpleQueue[int] = SimpleQueue()
+    configure_logging(as_json=options.json)
+    _limit_malloc_arenas()
+    raise_open_file_limit()
+    sys.setswitchinterval(_GIL_SWITCH_INTERVAL)
+    signals: SimpleQueue[int] = SimpleQueue()
     is_started = False
     reloads = not sys.stdin.isatty()
 
     def ask(number: int, _: FrameType | None) -> None:
         if not (is_started or (number == signal.SIGHUP and reloads)):
             sys.exit(0)  # exit now: startup may be blocked until another process ends
-        asked.put(number)
+        signals.put(number)
 
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(number, ask)
     with ExitStack() as opened:
-        with systemd.starting():
+        with systemd.extend_startup_timeout():
             node, port = _start(options, opened, lambda: is_started and node.is_ready())
         is_started = True
         _log.info("serving node=%s socket=%s", node.stats()["server_id"], options.sockets[-1])
         systemd.notify("READY=1")
         while node.state() is not RaftState.SHUTDOWN:
             try:
-                if asked.get(timeout=_LOOK) != signal.SIGHUP or not reloads:
+                if signals.get(timeout=_POLL_INTERVAL) != signal.SIGHUP or not reloads:
                     break
-                _reload(node, port)
+                _reload_certificates(node, port)
             except Empty:
                 pass
         systemd.notify("STOPPING=1")
         if node.failure is not None:
             raise RaftError(f"the node has ended: {node.failure}")
-    return Answer("")
+    return CommandResult("")
 
 
 def _start(
@@ -161,18 +163,18 @@ def _start(
     health, clients = (read_address(os.environ, name) for name in ("RAFT_HEALTH", "RAFT_CLIENTS"))
     credentials = read_credentials(os.environ, clients) if clients else None
     if health:  # start first, so that /livez responds while the node restores a large snapshot
-        opened.enter_context(answering_probes(health, is_ready))
+        opened.enter_context(serve_probes(health, is_ready))
     Address(options.sockets[-1])  # reject an overlong socket path before creating a directory
     if options.sockets[-1] == local_address():
         make_directories(os.path.dirname(LOCAL_SOCKET))
-    node = opened.enter_context(_load(options.node) if options.node else _default_node())
+    node = opened.enter_context(_load_node(options.node) if options.node else _default_node())
     opened.enter_context(Endpoint(node, options.sockets[-1]))
     if credentials is None:
         return node, None
     return node, opened.enter_context(Endpoint(node, f"tcp://{clients}", **credentials))
 
 
-def start_log(*, as_json: bool) -> None:
+def configure_logging(*, as_json: bool) -> None:
     """Log to stderr, unless the application (Django, for example) has configured logging."""
     if not logging.getLogger().handlers:
         handler = logging.StreamHandler()
@@ -183,7 +185,7 @@ def start_log(*, as_json: bool) -> None:
         raise UsageError("--json has no effect: the application configures its own logging")
 
 
-def _reload(node: Raft, port: Endpoint | None) -> None:
+def _reload_certificates(node: Raft, port: Endpoint | None) -> None:
     try:
         node.reload_certificates()
     except RaftError as error:
@@ -210,7 +212,7 @@ def _check_listen(address: str) -> str:
     raise RaftError(f"cannot listen at {address}: give --listen HOST:PORT, as in 127.0.0.1:8080")
 
 
-def _use_one_heap() -> None:
+def _limit_malloc_arenas() -> None:
     """Limit glibc's malloc to one arena, unless MALLOC_ARENA_MAX is set.
 
     By default glibc creates up to eight arenas per core, and each stays at its peak size. One is
@@ -219,14 +221,14 @@ def _use_one_heap() -> None:
     if sys.platform == "linux" and "MALLOC_ARENA_MAX" not in os.environ:
         set_option = getattr(ctypes.CDLL(None), "mallopt", None)  # not every C library has mallopt
         if set_option is not None:
-            set_option(_MOST_HEAPS, 1)
+            set_option(_M_ARENA_MAX, 1)
 
 
-def allow_many_files() -> None:
+def raise_open_file_limit() -> None:
     """Raise the soft limit on open files to the hard limit. Each client uses two descriptors."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):  # macOS may reject the hard limit that it reports
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 def _default_node() -> Raft:
@@ -235,26 +237,29 @@ def _default_node() -> Raft:
     Start a single development node only if no cluster environment variable is set. Three
     independent nodes started by mistake would grant each lock to three owners.
     """
-    if any(os.environ.get(name, "").strip() for name in _OF_CLUSTERS):
+    if any(os.environ.get(name, "").strip() for name in _CLUSTER_ENV_VARS):
         return make_node()
-    _log.info("one node for development; `raft help install` sets up a cluster folder=%s", _FOLDER)
+    _log.info(
+        "one node for development; `raft help install` sets up a cluster folder=%s",
+        _DEV_DATA_DIRECTORY,
+    )
     logging.getLogger("raft").setLevel(logging.WARNING)  # hide election logs during development
     _log.setLevel(logging.INFO)
     try:
-        return open_lone_node(_FOLDER, SharedMachine())
+        return open_dev_node(_DEV_DATA_DIRECTORY, SharedMachine())
     except StoreLockedError:
         raise RaftError("`raft serve` runs in this folder already: use it, or stop it") from None
 
 
-def _load(name: str) -> Raft:
+def _load_node(name: str) -> Raft:
     """Call the node factory named by MODULE:NAME, and return the started node."""
-    node = import_named(name)()
+    node = import_node_factory(name)()
     if not isinstance(node, Raft):
         raise RaftError(f"{name} must return a started raft.Raft, not {type(node).__name__}")
     return node
 
 
-def import_named(name: str) -> Callable[[], object]:
+def import_node_factory(name: str) -> Callable[[], object]:
     """Import the node factory named by MODULE:NAME; NAME defaults to `make_node`.
 
     If NAME is an existing node rather than a callable, return a function that returns it.

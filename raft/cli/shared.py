@@ -10,33 +10,35 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-from raft.cli.admin import Answer, UsageError
+from raft.cli.admin import CommandResult, UsageError
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.runtime import THREADS
-from raft.service.operations import moment
+from raft.service.operations import format_local_time
 from raft.shared import LockTakenError, Shared
-from raft.shared.client.connection import Parts, describe_sizes
+from raft.shared.client.connection import SharedConnection, describe_sizes
 from raft.shared.dicts import SharedDict
 from raft.shared.fsm.commands import DeleteKeys
-from raft.shared.inspection import LOCKS, Holder, list_holders, list_jobs
-from raft.types import one_line, plain
+from raft.shared.inspection import LOCK_PREFIXES, Holder, list_holders, list_jobs
+from raft.types import one_line, sanitize_for_log
 
-_TAKEN = 75  # exit status if the lock is held elsewhere (EX_TEMPFAIL in sysexits.h)
-_NOT_FOUND = 127  # exit status if the command cannot be started, like a shell's "not found"
-_PAGE = 1000
+_EXIT_LOCK_HELD = 75  # exit status if the lock is held elsewhere (EX_TEMPFAIL in sysexits.h)
+_EXIT_COMMAND_NOT_FOUND = (
+    127  # exit status if the command cannot be started, like a shell's "not found"
+)
+_PAGE_SIZE = 1000
 
 
-def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
+def shared(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Show lock holders, scheduled jobs or a shared dict, or force-release a lock."""
     parts = Shared(client)
     if options.free is not None:
         if options.part:
             raise UsageError(f"--free takes one lock, but {options.part} was also given")
-        return _free(parts, options.free)
+        return _force_release(parts, options.free)
     if options.part:
-        return _show(parts, options.part, options.prefix)
-    held, jobs = _held(parts._parts), list_jobs(parts._parts)
+        return _show_dict(parts, options.part, options.prefix)
+    held, jobs = _holder_rows(parts._parts), list_jobs(parts._parts)
     sizes = dict(parts.sizes())
     lines = [describe_sizes(sizes)]
     lines += [
@@ -44,20 +46,22 @@ def shared(client: RaftClient, options: argparse.Namespace) -> Answer:
         for row in held
     ]
     for name, job in jobs.items():
-        due = "time unknown" if job["due"] is None else moment(job["due"])
+        due = "time unknown" if job["due"] is None else format_local_time(job["due"])
         lines.append(f"job {name}: {job['state']}, due {due}")
-    return Answer("\n".join(map(one_line, lines)), sizes | {"held": held, "jobs": jobs})
+    return CommandResult("\n".join(map(one_line, lines)), sizes | {"held": held, "jobs": jobs})
 
 
-def _held(parts: Parts) -> list[dict[str, Any]]:
+def _holder_rows(parts: SharedConnection) -> list[dict[str, Any]]:
     """Return a JSON-serializable row for every current lease holder, fetching all pages."""
     found: list[Holder] = []
-    while len(page := list_holders(parts, found[-1][:2] if found else [], _PAGE)) == _PAGE:
+    while (
+        len(page := list_holders(parts, found[-1][:2] if found else [], _PAGE_SIZE)) == _PAGE_SIZE
+    ):
         found += page
     return [
         {
-            "part": plain(each.part),
-            "key": plain(str(each.key)),
+            "part": sanitize_for_log(each.part),
+            "key": sanitize_for_log(str(each.key)),
             "owner": each.owner,
             "token": each.token,
             "seconds": each.seconds,
@@ -67,23 +71,26 @@ def _held(parts: Parts) -> list[dict[str, Any]]:
     ]
 
 
-def _show(parts: Shared, part: str, prefix: str) -> Answer:
+def _show_dict(parts: Shared, part: str, prefix: str) -> CommandResult:
     if not part.startswith(("dict/", "counter/")):
         raise RaftError(f"{part!r} is not a dict: use dict/NAME, or counter/NAME")
     items = SharedDict(parts._parts, part).items(prefix)
-    lines = [f"{plain(key)}: {plain(repr(value))}".lstrip(": ") for key, value in items.items()]
-    return Answer("\n".join(lines), items)
+    lines = [
+        f"{sanitize_for_log(key)}: {sanitize_for_log(repr(value))}".lstrip(": ")
+        for key, value in items.items()
+    ]
+    return CommandResult("\n".join(lines), items)
 
 
-def _free(parts: Shared, part: str) -> Answer:
-    if not part.startswith(LOCKS):
+def _force_release(parts: Shared, part: str) -> CommandResult:
+    if not part.startswith(LOCK_PREFIXES):
         raise RaftError(f"{part!r} is not a lock: use lock/NAME, or semaphore/NAME")
-    count = parts._parts.do(DeleteKeys(part, None, None))
+    count = parts._parts.apply(DeleteKeys(part, None, None))
     who = f"{count} holder(s) will find out at their next renewal" if count else "it was not held"
-    return Answer(f"{part} is free: {who}", {"freed": count})
+    return CommandResult(f"{part} is free: {who}", {"freed": count})
 
 
-def lock(client: RaftClient, options: argparse.Namespace) -> Answer:
+def lock(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Run a command while holding a distributed lock, and exit with the command's status.
 
     The command receives SIGTERM if the lock is lost. Its fencing token is in RAFT_LOCK_TOKEN.
@@ -108,16 +115,16 @@ def lock(client: RaftClient, options: argparse.Namespace) -> Answer:
                 status = _wait(running[0])
             except OSError as error:
                 print(f"raft: {options.command[0]}: {error.strerror}", file=sys.stderr)
-                status = _NOT_FOUND
+                status = _EXIT_COMMAND_NOT_FOUND
             finally:
                 signal.signal(signal.SIGTERM, before)
-            return Answer("", {"status": status, "token": turn.token}, status)
+            return CommandResult("", {"status": status, "token": turn.token}, status)
     except LockTakenError:
         text = f"could not acquire {options.name} within {THREADS.monotonic() - began:.0f} s"
         # Losing is normal when cron starts the same job on every host, so --quiet hides it.
         if not options.quiet:
             print(f"raft: {text}: `raft shared` lists its holders", file=sys.stderr)
-        return Answer("", {"status": _TAKEN}, _TAKEN)
+        return CommandResult("", {"status": _EXIT_LOCK_HELD}, _EXIT_LOCK_HELD)
 
 
 def _wait(process: subprocess.Popen[bytes]) -> int:

@@ -12,8 +12,8 @@ from raft.logs import get_logger
 
 _log = get_logger(__name__)
 
-_PERIOD = 10.0  # seconds between requests to extend systemd's startup timeout
-_MORE_TIME = f"EXTEND_TIMEOUT_USEC={int(3 * _PERIOD * 1e6)}"
+_EXTEND_INTERVAL = 10.0  # seconds between requests to extend systemd's startup timeout
+_EXTEND_TIMEOUT_MESSAGE = f"EXTEND_TIMEOUT_USEC={int(3 * _EXTEND_INTERVAL * 1e6)}"
 
 
 def notify(text: str) -> None:
@@ -35,7 +35,7 @@ def notify(text: str) -> None:
 
 
 @contextmanager
-def starting() -> Iterator[None]:
+def extend_startup_timeout() -> Iterator[None]:
     """Keep extending systemd's startup timeout for the duration of the block.
 
     Restoring a large snapshot can take longer than that timeout.
@@ -44,8 +44,8 @@ def starting() -> Iterator[None]:
 
     def ask() -> None:
         while True:
-            notify(_MORE_TIME)
-            if is_over.wait(_PERIOD):
+            notify(_EXTEND_TIMEOUT_MESSAGE)
+            if is_over.wait(_EXTEND_INTERVAL):
                 return
 
     if os.environ.get("NOTIFY_SOCKET"):

@@ -15,24 +15,24 @@ from contextlib import suppress
 from statistics import median
 from typing import NamedTuple
 
-from raft.cli.admin import Answer
+from raft.cli.admin import CommandResult
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.runtime import THREADS
 from raft.service.operations import leader_peers
-from raft.types import Peer, Server, ServerID, printable
+from raft.types import Peer, Server, ServerID, escape_unprintable
 
-_PERIOD = 1.0  # seconds between refreshes
-_END = threading.Event()  # never set; only Ctrl-C interrupts a wait on this event
-_MOST_WRITES = 60  # write latency samples to keep, about one minute's worth
+_REFRESH_INTERVAL = 1.0  # seconds between refreshes
+_SLEEP_EVENT = threading.Event()  # never set; only Ctrl-C interrupts a wait on this event
+_MAX_LATENCY_SAMPLES = 60  # write latency samples to keep, about one minute's worth
 # Switch to and from the terminal's alternate screen, which preserves the previous contents.
-_ENTER, _LEAVE = "\033[?1049h", "\033[?1049l"
+_ENTER_ALT_SCREEN, _LEAVE_ALT_SCREEN = "\033[?1049h", "\033[?1049l"
 _REDRAW = "\033[H\033[J"
-_BOLD, _RED, _PLAIN = "\033[1m", "\033[31m", "\033[m"
+_BOLD, _RED, _RESET_STYLE = "\033[1m", "\033[31m", "\033[m"
 _MISSING = "missing"
 
 
-class Sight(NamedTuple):
+class StatusSample(NamedTuple):
     """A sample of the cluster's status, as reported by one node at one moment."""
 
     at: float
@@ -41,11 +41,11 @@ class Sight(NamedTuple):
     servers: Sequence[Server]
     peers: dict[ServerID, Peer]
     troubles: list[str]
-    writes: Sequence[float] = ()  # latencies of the recent test writes, in seconds
-    own: int = 0  # test entries written for this sample, which the commit rate excludes
+    write_latencies: Sequence[float] = ()  # latencies of the recent test writes, in seconds
+    test_entries: int = 0  # test entries written for this sample, which the commit rate excludes
 
     @classmethod
-    def of(cls, client: RaftClient, before: Sight | None = None) -> Sight:
+    def collect(cls, client: RaftClient, before: StatusSample | None = None) -> StatusSample:
         """Sample a node's status and, if there is a leader, time a test write."""
         sight = cls(
             THREADS.monotonic(),
@@ -54,93 +54,104 @@ class Sight(NamedTuple):
             client.get_configuration().servers,
             {peer.id: peer for peer in leader_peers(client)},
             client.explain(),
-            before.writes if before is not None else (),
+            before.write_latencies if before is not None else (),
         )
         if sight.leader:
             with suppress(RaftError, TimeoutError):  # `troubles` explains a failed write
-                latest = client.time_write(_PERIOD).applied
-                sight = sight._replace(writes=[*sight.writes[1 - _MOST_WRITES :], latest], own=1)
+                latest = client.time_write(_REFRESH_INTERVAL).applied
+                sight = sight._replace(
+                    write_latencies=[*sight.write_latencies[1 - _MAX_LATENCY_SAMPLES :], latest],
+                    test_entries=1,
+                )
         return sight
 
-    def rate(self, before: Sight | None) -> float:
+    def commit_rate(self, before: StatusSample | None) -> float:
         """Return the entries committed per second since the sample `before`."""
         if before is None or self.at <= before.at:
             return 0.0
-        count = int(self.stats["commit_index"]) - int(before.stats["commit_index"]) - before.own
+        count = (
+            int(self.stats["commit_index"])
+            - int(before.stats["commit_index"])
+            - before.test_entries
+        )
         return max(0, count) / (self.at - before.at)
 
 
-def watch(client: RaftClient, options: argparse.Namespace) -> Answer:
+def watch(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Monitor the cluster live, refreshing every second until Ctrl-C."""
     is_screen = sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb"
     is_screen &= not options.json
-    show = _as_json if options.json else line
+    show = _as_json if options.json else format_line
     has_color = is_screen and not os.environ.get("NO_COLOR")
-    before: Sight | None = None
+    before: StatusSample | None = None
     text = ""
     if is_screen:
-        print(_ENTER, end="")
+        print(_ENTER_ALT_SCREEN, end="")
     try:
         while True:
             try:
-                now = Sight.of(client, before)
-                text = "\n".join(table(now, before)) if is_screen else show(now, before)
+                now = StatusSample.collect(client, before)
+                text = "\n".join(format_table(now, before)) if is_screen else show(now, before)
                 before = now
             except (RaftError, TimeoutError) as error:
                 text = f"{time.strftime('%X')} {error}"
                 if options.json:
                     text = json.dumps({"at": time.time(), "error": str(error)})
-            text = printable(text)
-            print(_REDRAW + _fit(text, has_color=has_color) if is_screen else text, flush=True)
-            _END.wait(_PERIOD)
+            text = escape_unprintable(text)
+            print(
+                _REDRAW + _fit_to_terminal(text, has_color=has_color) if is_screen else text,
+                flush=True,
+            )
+            _SLEEP_EVENT.wait(_REFRESH_INTERVAL)
     except KeyboardInterrupt:
-        return Answer(text if is_screen else "")
+        return CommandResult(text if is_screen else "")
     finally:
         if is_screen:
-            print(_LEAVE, end="", flush=True)
+            print(_LEAVE_ALT_SCREEN, end="", flush=True)
 
 
-def line(now: Sight, before: Sight | None) -> str:
+def format_line(now: StatusSample, before: StatusSample | None) -> str:
     """Format a sample as one key=value line, for output to a file or a pipe."""
     lags = "".join(f" {peer.id}={peer.lag}" for peer in now.peers.values() if peer.lag is not None)
     return (
         f"{time.strftime('%X')} leader={now.leader or '-'} term={now.stats['term']}"
-        f" committed={now.stats['commit_index']} rate={now.rate(before):.0f}/s"
-        f"{f' write={now.writes[-1] * 1000:.1f}ms' if now.writes else ''}"
+        f" committed={now.stats['commit_index']} rate={now.commit_rate(before):.0f}/s"
+        f"{f' write={now.write_latencies[-1] * 1000:.1f}ms' if now.write_latencies else ''}"
         f" troubles={len(now.troubles)}{' lag' if lags else ''}{lags}"
     )
 
 
-def _as_json(now: Sight, before: Sight | None) -> str:
+def _as_json(now: StatusSample, before: StatusSample | None) -> str:
     found = {
         "at": time.time(),
         "leader": now.leader or None,
         "term": int(now.stats["term"]),
         "commit_index": int(now.stats["commit_index"]),
-        "rate": now.rate(before),
-        "write": now.writes[-1] if now.own else None,
+        "rate": now.commit_rate(before),
+        "write": now.write_latencies[-1] if now.test_entries else None,
         "troubles": now.troubles,
         "lag": {peer.id: peer.lag for peer in now.peers.values() if peer.lag is not None},
     }
     return json.dumps(found)
 
 
-def table(now: Sight, before: Sight | None) -> Iterator[str]:
+def format_table(now: StatusSample, before: StatusSample | None) -> Iterator[str]:
     """Yield the lines of the full-screen view: a summary, the server table and any problems."""
     stats = now.stats
     who = f"{now.leader} leads" if now.leader else "nobody leads"
     yield f"{who} in term {stats['term']}, says {stats['server_id']}  {time.strftime('%X')}"
     yield (
-        f"{int(stats['commit_index']):,} entries committed, {now.rate(before):,.0f} a second;"
+        f"{int(stats['commit_index']):,} entries committed, {now.commit_rate(before):,.0f} a"
+        " second;"
         f" a write to the disk of {stats['server_id']} takes"
         f" {float(stats['disk_seconds']) * 1000:.1f} ms"
     )
     waiting = int(stats["last_log_index"]) - int(stats["commit_index"])
     yield f"{waiting:,} entries wait for a majority, {stats['fsm_pending']} for the state machine"
-    if now.writes:
+    if now.write_latencies:
         yield (
-            f"a command takes {median(now.writes) * 1000:.1f} ms, and in the last minute"
-            f" {max(now.writes) * 1000:.1f} ms at most"
+            f"a command takes {median(now.write_latencies) * 1000:.1f} ms, and in the last minute"
+            f" {max(now.write_latencies) * 1000:.1f} ms at most"
         )
     yield ""
     rows: list[tuple[str, ...]] = [
@@ -155,7 +166,7 @@ def table(now: Sight, before: Sight | None) -> Iterator[str]:
         yield from now.troubles
 
 
-def _row(now: Sight, server: Server) -> tuple[str, ...]:
+def _row(now: StatusSample, server: Server) -> tuple[str, ...]:
     role = "leader" if server.id == now.leader else server.suffrage.name.lower()
     peer = now.peers.get(server.id)
     # A node has no lag figure for itself, and only the leader has figures for its peers.
@@ -172,12 +183,14 @@ def _row(now: Sight, server: Server) -> tuple[str, ...]:
     )
 
 
-def _fit(text: str, *, has_color: bool) -> str:
+def _fit_to_terminal(text: str, *, has_color: bool) -> str:
     """Wrap and crop text to the terminal; with color, highlight the title and missing peers."""
     width, height = shutil.get_terminal_size()
     lines = [part for each in text.splitlines() for part in textwrap.wrap(each, width) or [""]]
     lines = lines[: height - 1]
     if has_color:
-        lines[0] = f"{_BOLD}{lines[0]}{_PLAIN}"
-        lines = [f"{_RED}{each}{_PLAIN}" if each.endswith(_MISSING) else each for each in lines]
+        lines[0] = f"{_BOLD}{lines[0]}{_RESET_STYLE}"
+        lines = [
+            f"{_RED}{each}{_RESET_STYLE}" if each.endswith(_MISSING) else each for each in lines
+        ]
     return "\n".join(lines)

@@ -5,7 +5,7 @@ Stored errors, pickles and log records contain module names, so these names must
 
 import sys
 
-FORMER = {
+FORMER_MODULE_NAMES = {
     "raft.contrib.cache_base": "raft.contrib.caches",
     "raft.service.dead_servers": "raft.dead_servers",
     "raft.engine.snapshotting.writer": "raft.engine.fsm.writing",
@@ -27,10 +27,10 @@ FORMER = {
 }
 """Maps a module's current name to its name in 0.1.0."""
 
-CURRENT = {former: current for current, former in FORMER.items()}
+CURRENT_MODULE_NAMES = {former: current for current, former in FORMER_MODULE_NAMES.items()}
 
 # These modules defined public classes, so applications and pickles may import them by the old name.
-_IMPORTABLE = (
+_ALIASED_MODULES = (
     "raft.shared.handles",
     "raft.shared.history",
     "raft.shared.results",
@@ -38,12 +38,12 @@ _IMPORTABLE = (
 )
 
 
-def keep_importable() -> None:
+def register_import_aliases() -> None:
     """Register the old `raft.shared` module paths as aliases of the current modules.
 
     The current modules must already be imported.
     """
-    for former in _IMPORTABLE:
+    for former in _ALIASED_MODULES:
         package, _, name = former.rpartition(".")
-        sys.modules[former] = sys.modules[CURRENT[former]]
+        sys.modules[former] = sys.modules[CURRENT_MODULE_NAMES[former]]
         setattr(sys.modules[package], name, sys.modules[former])

@@ -15,20 +15,22 @@ from typing import Any, TypeVar
 C = TypeVar("C", bound=type)
 
 
-def has_grown(cls: C) -> C:
+def accepts_older_pickles(cls: C) -> C:
     """Let a frozen dataclass with slots load older pickles that lack its newest fields."""
 
-    def fill(self: Any, state: Sequence[Any]) -> None:
-        for number, each in enumerate(fields(self)):
-            made = each.default_factory() if each.default_factory is not MISSING else each.default
-            value = state[number] if number < len(state) else made
-            object.__setattr__(self, each.name, value)
+    def set_state(self: Any, state: Sequence[Any]) -> None:
+        for number, field in enumerate(fields(self)):
+            default = (
+                field.default_factory() if field.default_factory is not MISSING else field.default
+            )
+            value = state[number] if number < len(state) else default
+            object.__setattr__(self, field.name, value)
 
-    setattr(cls, "__setstate__", fill)  # noqa: B010 - mypy rejects direct assignment here
+    setattr(cls, "__setstate__", set_state)  # noqa: B010 - mypy rejects direct assignment here
     return cls
 
 
-def was_dataclass(cls: C) -> C:
+def accepts_dataclass_pickles(cls: C) -> C:
     """Let a named tuple load pickles from a release in which it was a frozen dataclass.
 
     `pickle` creates such an object without arguments, and then passes the fields to `__setstate__`.
@@ -37,7 +39,7 @@ def was_dataclass(cls: C) -> C:
     """
     names: tuple[str, ...] = getattr(cls, "_fields")  # noqa: B009 - mypy rejects direct access here
 
-    class Early(cls):  # type: ignore[misc, valid-type]
+    class LegacyInstance(cls):  # type: ignore[misc, valid-type]
         # Make `_replace` return an ordinary instance of the named tuple.
         _make = cls._make  # type: ignore[attr-defined]
 
@@ -54,7 +56,7 @@ def was_dataclass(cls: C) -> C:
             return len(names)
 
         def __eq__(self, other: object) -> bool:
-            return self.values == (other.values if isinstance(other, Early) else other)
+            return self.values == (other.values if isinstance(other, LegacyInstance) else other)
 
         def __ne__(self, other: object) -> bool:
             return not self == other
@@ -69,12 +71,12 @@ def was_dataclass(cls: C) -> C:
             return cls, self.values
 
     for place, name in enumerate(names):
-        setattr(Early, name, property(itemgetter(place)))
+        setattr(LegacyInstance, name, property(itemgetter(place)))
     make = cls.__new__
 
     @wraps(make)
     def new(of: type, *values: Any, **named: Any) -> Any:
-        return make(of, *values, **named) if values or named else tuple.__new__(Early)
+        return make(of, *values, **named) if values or named else tuple.__new__(LegacyInstance)
 
     setattr(cls, "__new__", new)  # noqa: B010 - mypy rejects direct assignment here
     return cls

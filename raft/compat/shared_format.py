@@ -18,12 +18,12 @@ VERSION_ENTRY_DATA = b"\x00raft.shared 1\n\x81gversion"
 Release 0.0.3 treats it as an unknown command of the shared primitives, and halts.
 """
 
-_COMMAND_MARK = re.compile(rb"\0raft\.shared (\d{1,9})\n")
+_COMMAND_PREFIX = re.compile(rb"\0raft\.shared (\d{1,9})\n")
 
 
 def shared_version_of(command: bytes) -> int:
     """Return the version of the shared primitives that a command needs, or 0 for other commands."""
-    found = _COMMAND_MARK.match(command)
+    found = _COMMAND_PREFIX.match(command)
     return int(found[1]) if found else 0
 
 

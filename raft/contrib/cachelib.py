@@ -12,8 +12,8 @@ from typing import Any
 
 from cachelib.base import BaseCache
 
-from raft.contrib.cache_base import WAIT, Cache
-from raft.shared.client.validation import check_amount, fit_key, part_of
+from raft.contrib.cache_base import DEFAULT_CALL_TIMEOUT, Cache
+from raft.shared.client.validation import check_amount, make_namespace, sanitize_key
 
 
 class RaftCache(BaseCache):
@@ -30,13 +30,13 @@ class RaftCache(BaseCache):
         *options: Any,
         name: str = "cache",
         serializer: Any = None,
-        wait: float = WAIT,
+        wait: float = DEFAULT_CALL_TIMEOUT,
         ignore_errors: bool = False,
         **more: Any,
     ) -> None:
         super().__init__(*options, **more)
-        form = serializer and _NumbersAsTheyAre(serializer)
-        part = part_of("dict", name)
+        form = serializer and _IntPassthroughSerializer(serializer)
+        part = make_namespace("dict", name)
         self._cache = Cache(
             address, part, form, wait=wait, ignore_errors=ignore_errors, reads_plain=True
         )
@@ -48,41 +48,41 @@ class RaftCache(BaseCache):
         return self.get_many(key)[0]
 
     def get_many(self, *keys: str) -> list[Any]:
-        names = list(map(_name, keys))
+        names = list(map(_storage_key, keys))
         found = self._cache.get(names)
         return [found.get(name) for name in names]
 
     def has(self, key: str) -> bool:
-        return bool(self._cache.get([_name(key)]))
+        return bool(self._cache.get([_storage_key(key)]))
 
     def set(self, key: str, value: Any, timeout: Any = None) -> bool:
         return bool(self.set_many({key: value}, timeout))
 
     def set_many(self, mapping: dict[str, Any], timeout: Any = None) -> list[str]:
-        values = {_name(key): value for key, value in mapping.items()}
+        values = {_storage_key(key): value for key, value in mapping.items()}
         return list(mapping) if self._cache.set(values, self._ttl(timeout)) else []
 
     def add(self, key: str, value: Any, timeout: Any = None) -> bool:
-        return self._cache.add(_name(key), value, self._ttl(timeout))
+        return self._cache.add(_storage_key(key), value, self._ttl(timeout))
 
     def delete(self, key: str) -> bool:
-        return self._cache.delete([_name(key)])
+        return self._cache.delete([_storage_key(key)])
 
     def clear(self) -> bool:
         return self._cache.clear()
 
     def inc(self, key: str, delta: int = 1) -> int | None:
-        return self._cache.count(_name(key), check_amount(delta), self._ttl(None))
+        return self._cache.count(_storage_key(key), check_amount(delta), self._ttl(None))
 
     def dec(self, key: str, delta: int = 1) -> int | None:
         return self.inc(key, -delta)
 
 
-def _name(key: object) -> str:
-    return fit_key(f"{key}")
+def _storage_key(key: object) -> str:
+    return sanitize_key(f"{key}")
 
 
-class _NumbersAsTheyAre:
+class _IntPassthroughSerializer:
     """A serializer wrapper that leaves integers unserialized, so that `inc` can add to them."""
 
     def __init__(self, serializer: Any) -> None:

@@ -14,7 +14,7 @@ from flask.typing import ResponseReturnValue
 
 from raft.contrib.http import answer_to
 from raft.errors import RaftError
-from raft.types import plain
+from raft.types import sanitize_for_log
 
 
 def handle_errors(app: Flask) -> None:
@@ -24,9 +24,11 @@ def handle_errors(app: Flask) -> None:
     unknown, and 413 if it is too large. See `raft.contrib.http` for the other cases.
     """
 
-    def answer(error: RaftError) -> ResponseReturnValue:
-        app.logger.warning("request failed: %s: %s", type(error).__name__, plain(str(error)))
+    def handle_raft_error(error: RaftError) -> ResponseReturnValue:
+        app.logger.warning(
+            "request failed: %s: %s", type(error).__name__, sanitize_for_log(str(error))
+        )
         found = answer_to(error)
         return f"{found.text}\n", found.status, found.headers()
 
-    app.register_error_handler(RaftError, answer)
+    app.register_error_handler(RaftError, handle_raft_error)

@@ -23,11 +23,11 @@ class Answer(NamedTuple):
 
     def headers(self) -> dict[str, str]:
         """Return the HTTP headers for this response: `Retry-After` for status 503, else none."""
-        return {"Retry-After": "1"} if self.status == _BUSY else {}
+        return {"Retry-After": "1"} if self.status == _SERVICE_UNAVAILABLE else {}
 
 
-_BUSY = 503
-_ANSWERS: tuple[tuple[type[Exception], Answer], ...] = (
+_SERVICE_UNAVAILABLE = 503
+_ERROR_RESPONSES: tuple[tuple[type[Exception], Answer], ...] = (
     (CommandTooLargeError, Answer(413, "The request is too large. Nothing was changed.")),
     # Use 422 rather than 409. With an Idempotency-Key header, 409 means that the original request
     # is still in progress, so clients would retry.
@@ -37,7 +37,7 @@ _ANSWERS: tuple[tuple[type[Exception], Answer], ...] = (
     (
         NotAppliedError,
         Answer(
-            _BUSY,
+            _SERVICE_UNAVAILABLE,
             "The service is unavailable. Nothing was changed. Please try again in a moment.",
         ),
     ),
@@ -50,7 +50,7 @@ _ANSWERS: tuple[tuple[type[Exception], Answer], ...] = (
 
 def answer_to(error: RaftError) -> Answer:
     """Return the HTTP status and message for a request that failed with `error`."""
-    for kind, answer in _ANSWERS:
+    for kind, answer in _ERROR_RESPONSES:
         if isinstance(error, kind):
             return answer
     return Answer(500, "Something went wrong.")

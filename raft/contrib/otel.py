@@ -56,7 +56,9 @@ class OpenTelemetrySink:
     def __init__(self, node_id: ServerID, provider: MeterProvider | None = None) -> None:
         meter = get_meter("raft", meter_provider=provider)
         self._attributes = {"node_id": node_id}
-        self._instruments = {name: _made(meter, name, metric) for name, metric in METRICS.items()}
+        self._instruments = {
+            name: _create_instrument(meter, name, metric) for name, metric in METRICS.items()
+        }
 
     def set_gauge(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
         """Set the OpenTelemetry gauge for the metric `name` to `value`."""
@@ -76,7 +78,9 @@ class OpenTelemetrySink:
             self._instruments[name](value, self._attributes | attributes)
 
 
-def _made(meter: Meter, name: str, metric: Metric) -> Callable[[float, Mapping[str, str]], None]:
+def _create_instrument(
+    meter: Meter, name: str, metric: Metric
+) -> Callable[[float, Mapping[str, str]], None]:
     """Create the instrument for a metric, and return its `add`, `set` or `record` method."""
     name, unit = snake_case(name), _UNITS[metric.unit]
     if metric.kind is Kind.COUNTER:
@@ -95,14 +99,14 @@ _tracer = trace.get_tracer("raft")  # uses the global tracer provider, even if t
 
 # Limits "tracing failed" warnings to one per minute. Threads share the throttle without a lock; at
 # worst, a race logs one extra warning.
-_complaints = Throttle(THREADS, 60.0)
+_warning_throttle = Throttle(THREADS, 60.0)
 
 # Matches the W3C trace context in a log entry's extensions, which may also hold other data before
 # or after it.
-_PARENT = re.compile(rb"traceparent=00-([0-9a-f]{32})-([0-9a-f]{16})-01")
+_TRACEPARENT_PATTERN = re.compile(rb"traceparent=00-([0-9a-f]{32})-([0-9a-f]{16})-01")
 # Entries older than this many nanoseconds are applied without a span. A restarting node replays old
 # entries, whose traces ended long ago.
-_LATE = 60 * 10**9
+_MAX_TRACED_ENTRY_AGE_NS = 60 * 10**9
 
 
 def call(
@@ -116,7 +120,7 @@ def call(
 
     On every replica, an `apply` method decorated with `traced` continues the trace.
     """
-    with _Span("raft.call", SpanKind.PRODUCER):
+    with _SafeSpan("raft.call", SpanKind.PRODUCER):
         return node.call(command, timeout, operation_id=operation_id, extensions=trace_context())
 
 
@@ -131,7 +135,7 @@ def trace_context() -> bytes:
             return b""
         return b"traceparent=00-%032x-%016x-01" % (span.trace_id, span.span_id)
     except Exception as error:  # noqa: BLE001 - a tracing error must not fail the command
-        _failed(error)
+        _log_tracing_error(error)
         return b""
 
 
@@ -144,16 +148,16 @@ def traced(apply: Callable[[M, Log], R]) -> Callable[[M, Log], R]:
 
     @wraps(apply)
     def apply_traced(machine: M, log: Log) -> R:
-        parent = _PARENT.search(log.extensions)
-        if parent is None or time.time_ns() - log.appended_at > _LATE:
+        parent = _TRACEPARENT_PATTERN.search(log.extensions)
+        if parent is None or time.time_ns() - log.appended_at > _MAX_TRACED_ENTRY_AGE_NS:
             return apply(machine, log)
-        with _Span("raft.apply", SpanKind.CONSUMER, parent, log.index):
+        with _SafeSpan("raft.apply", SpanKind.CONSUMER, parent, log.index):
             return apply(machine, log)
 
     return apply_traced
 
 
-class _Span:
+class _SafeSpan:
     """A context manager that runs a block in a span, and logs and suppresses tracing errors."""
 
     def __init__(
@@ -168,14 +172,14 @@ class _Span:
     def __enter__(self) -> None:
         try:
             span = _tracer.start_as_current_span(
-                self._name, self._context(), self._kind, self._attributes
+                self._name, self._parent_context(), self._kind, self._attributes
             )
             span.__enter__()
             self._span = span
         except Exception as error:  # noqa: BLE001 - the block runs without a span
-            _failed(error)
+            _log_tracing_error(error)
 
-    def _context(self) -> Context | None:
+    def _parent_context(self) -> Context | None:
         if self._parent is None:
             return None
         trace_id, span_id = (int(part, 16) for part in self._parent.groups())
@@ -194,9 +198,9 @@ class _Span:
         try:
             self._span.__exit__(kind, error, traceback)
         except Exception as failure:  # noqa: BLE001 - keep the block's own result or exception
-            _failed(failure)
+            _log_tracing_error(failure)
 
 
-def _failed(error: Exception) -> None:
-    if _complaints.admits():
+def _log_tracing_error(error: Exception) -> None:
+    if _warning_throttle.allow():
         _log.warning("tracing failed", exc_info=error)

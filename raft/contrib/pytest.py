@@ -16,11 +16,13 @@ import pytest
 from raft.endpoint import Endpoint
 from raft.interfaces import FSM
 from raft.node import Raft
-from raft.service.dev_node import open_lone_node
+from raft.service.dev_node import open_dev_node
 from raft.shared import SharedMachine
 from raft.shared.client.connection import redirect_to
 
-_START = 30.0  # seconds to wait for the node to become leader; allows for a heavily loaded machine
+_STARTUP_TIMEOUT = (
+    30.0  # seconds to wait for the node to become leader; allows for a heavily loaded machine
+)
 
 
 @pytest.fixture
@@ -40,11 +42,11 @@ def raft_node(raft_machine: FSM) -> Iterator[Raft]:
     with tempfile.TemporaryDirectory(prefix="raft-") as folder:
         address = f"unix://{folder}/raft.sock"
         with (
-            open_lone_node(folder, raft_machine) as node,
+            open_dev_node(folder, raft_machine) as node,
             Endpoint(node, address),
             pytest.MonkeyPatch.context() as patch,
             redirect_to(address),
         ):
             patch.setenv("RAFT_SOCKET", address)
-            node.wait_for_leader(_START)
+            node.wait_for_leader(_STARTUP_TIMEOUT)
             yield node

@@ -14,7 +14,7 @@ from raft.metrics import METRICS, NO_LABELS, Labels
 from raft.types import ServerID
 
 # Characters that statsd could treat as syntax in a metric name or tag.
-_SPECIAL = re.compile(r"[^\w-]")
+_UNSAFE_CHARS = re.compile(r"[^\w-]")
 
 
 class StatsdSink:
@@ -34,11 +34,11 @@ class StatsdSink:
     def __init__(
         self, node_id: ServerID, host: str = "127.0.0.1", port: int = 8125, *, tags: bool = False
     ) -> None:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
         # Prefer IPv4: `localhost` resolves to both IPv4 and IPv6, but most statsd servers listen
         # only on IPv4.
-        found.sort(key=lambda each: each[0] is not socket.AF_INET)
-        family, kind, protocol, _, address = found[0]
+        addresses.sort(key=lambda each: each[0] is not socket.AF_INET)
+        family, kind, protocol, _, address = addresses[0]
         self._address = address
         self._node_id = node_id
         self._tags = tags
@@ -66,8 +66,8 @@ class StatsdSink:
     def _send(self, name: str, value: float, kind: str, labels: Labels) -> None:
         if name not in METRICS:
             return  # skip legacy metric names: the same value is also reported under a labeled name
-        of_node = (("node_id", self._node_id), *labels)
-        safe = [(label, _SPECIAL.sub("_", text)) for label, text in of_node]
+        all_labels = (("node_id", self._node_id), *labels)
+        safe = [(label, _UNSAFE_CHARS.sub("_", text)) for label, text in all_labels]
         if self._tags:
             line = f"{name}:{value:f}|{kind}|#{','.join(map(':'.join, safe))}"
         else:

@@ -24,24 +24,24 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from raft.errors import ProtocolError
-from raft.types import NO_TERM, Log, LogType, log_of
+from raft.types import NO_TERM, Log, LogType, log_from_fields
 
-MOST_ENTRIES = 1024
+MAX_BATCH_ENTRIES = 1024
 """The maximum number of entries in one packed batch."""
 
-_HEAD = struct.Struct(">QI")
-_END = struct.Struct(">I")
-_BYTES_TO_TIMES = 17  # bytes per entry in the columns that precede the timestamps
-_TYPES = {kind.value: kind for kind in LogType}
+_BATCH_HEADER = struct.Struct(">QI")
+_END_OFFSET = struct.Struct(">I")
+_BYTES_BEFORE_TIMESTAMPS = 17  # bytes per entry in the columns that precede the timestamps
+_LOG_TYPES = {kind.value: kind for kind in LogType}
 
 
 # Cache of the most recent batch and its encoding. All threads share it, so the pair is replaced
 # atomically.
-_latest: list[tuple[Sequence[Log], bytes]] = [((), b"")]
+_last_packed: list[tuple[Sequence[Log], bytes]] = [((), b"")]
 
 
-@lru_cache(maxsize=MOST_ENTRIES)
-def _columns(count: int) -> struct.Struct:
+@lru_cache(maxsize=MAX_BATCH_ENTRIES)
+def _columns_struct(count: int) -> struct.Struct:
     return struct.Struct(f">{count}Q{count}B{2 * count}I{count}q{count}I")
 
 
@@ -50,9 +50,10 @@ def pack_entries(logs: Sequence[Log]) -> bytes:
 
     Raise `ValueError` if the indexes are not consecutive or a field is out of range. The encoding
     of the most recent tuple is cached by identity, because a leader passes the same tuple to its
-    log store and its peers, and a follower stores the tuple that `receive_entries` returned.
+    log store and its peers, and a follower stores the tuple that `unpack_and_cache_entries`
+    returned.
     """
-    known, packed = _latest[0]
+    known, packed = _last_packed[0]
     if known is logs:
         return packed
     indexes, terms, types, data, extensions, times, checksums = zip(*logs, strict=True)
@@ -61,13 +62,13 @@ def pack_entries(logs: Sequence[Log]) -> bytes:
     pieces = data + extensions
     ends = accumulate(map(len, pieces))
     try:
-        head = _HEAD.pack(indexes[0], len(indexes))
-        columns = _columns(len(indexes)).pack(*terms, *types, *ends, *times, *checksums)
+        head = _BATCH_HEADER.pack(indexes[0], len(indexes))
+        columns = _columns_struct(len(indexes)).pack(*terms, *types, *ends, *times, *checksums)
     except struct.error as exc:
         raise ValueError(f"field out of range in the batch at index {indexes[0]}: {exc}") from exc
     packed = b"".join((head, columns, *pieces))
     if type(logs) is tuple:
-        _latest[0] = logs, packed
+        _last_packed[0] = logs, packed
     return packed
 
 
@@ -78,15 +79,17 @@ def unpack_entries(packed: bytes) -> list[Log]:
     checksum. Other corruption either raises `ProtocolError` or shows up when an entry's checksum is
     verified.
     """
-    if len(packed) < _HEAD.size:
+    if len(packed) < _BATCH_HEADER.size:
         raise ProtocolError(f"{len(packed)} bytes are too few for the header of an entry batch")
-    first, count = _HEAD.unpack_from(packed)
-    if count > MOST_ENTRIES:
-        raise ProtocolError(f"batch has {count} entries, but at most {MOST_ENTRIES} are allowed")
-    columns = _columns(count)
-    data = packed[_HEAD.size + columns.size :]
+    first, count = _BATCH_HEADER.unpack_from(packed)
+    if count > MAX_BATCH_ENTRIES:
+        raise ProtocolError(
+            f"batch has {count} entries, but at most {MAX_BATCH_ENTRIES} are allowed"
+        )
+    columns = _columns_struct(count)
+    data = packed[_BATCH_HEADER.size + columns.size :]
     try:
-        numbers = columns.unpack_from(packed, _HEAD.size)
+        numbers = columns.unpack_from(packed, _BATCH_HEADER.size)
     except struct.error:
         raise ProtocolError(f"{len(packed)} bytes are too few for {count} entries") from None
     terms, types = numbers[:count], numbers[count : 2 * count]
@@ -99,28 +102,30 @@ def unpack_entries(packed: bytes) -> list[Log]:
     rows = zip(
         range(first, first + count),
         terms,
-        map(_TYPES.get, types),
+        map(_LOG_TYPES.get, types),
         pieces[:count],
         pieces[count:],
         times,
         checksums,
         strict=True,
     )
-    logs = list(map(log_of, rows))
-    if _TYPES.keys() >= set(types):
+    logs = list(map(log_from_fields, rows))
+    if _LOG_TYPES.keys() >= set(types):
         return logs
     pairs = zip(types, logs, strict=True)
-    return [log if kind in _TYPES else Log(log.index, NO_TERM) for kind, log in pairs]
+    return [log if kind in _LOG_TYPES else Log(log.index, NO_TERM) for kind, log in pairs]
 
 
-def receive_entries(packed: bytes) -> tuple[Log, ...]:
+def unpack_and_cache_entries(packed: bytes) -> tuple[Log, ...]:
     """Decode the entries of a message, and cache their encoding for when they are stored."""
     logs = tuple(unpack_entries(packed))
     if logs:
-        (end,) = _END.unpack_from(packed, _HEAD.size + _BYTES_TO_TIMES * len(logs) - _END.size)
+        (end,) = _END_OFFSET.unpack_from(
+            packed, _BATCH_HEADER.size + _BYTES_BEFORE_TIMESTAMPS * len(logs) - _END_OFFSET.size
+        )
         # Cache only if there are no trailing bytes.
-        if len(packed) == _HEAD.size + _columns(len(logs)).size + end:
-            _latest[0] = logs, packed
+        if len(packed) == _BATCH_HEADER.size + _columns_struct(len(logs)).size + end:
+            _last_packed[0] = logs, packed
     return logs
 
 
@@ -130,13 +135,13 @@ _ROW = struct.Struct(">QQqI")  # index, term, timestamp, checksum
 _ROW_TYPES = [int, int, int, bytes, bytes, int, int]
 
 
-def rows_of_entries(logs: Sequence[Log]) -> list[list[Any]]:
+def entries_to_rows(logs: Sequence[Log]) -> list[list[Any]]:
     """Convert each entry to a list of its fields, the format of protocol version 1."""
     # Use the enum's plain value, because cbor2 takes a slow path for subclasses of int.
     return [[log.index, log.term, log.type.value, *log[3:]] for log in logs]
 
 
-def entries_of_rows(rows: list[Any]) -> list[Log]:
+def entries_from_rows(rows: list[Any]) -> list[Log]:
     """Build entries from untrusted lists of fields. Raise `ProtocolError` if one is invalid."""
     logs = []
     for row in rows:
@@ -145,7 +150,7 @@ def entries_of_rows(rows: list[Any]) -> list[Log]:
         index, term, kind, data, extensions, time, checksum = row[:7]
         try:
             _ROW.pack(index, term, time, checksum)
-            logs.append(Log(index, term, _TYPES[kind], data, extensions, time, checksum))
+            logs.append(Log(index, term, _LOG_TYPES[kind], data, extensions, time, checksum))
         # Do not chain the exception: it may contain an integer that is too large to print.
         except (struct.error, KeyError):
             raise ProtocolError("an entry has a field that is out of range") from None

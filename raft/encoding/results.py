@@ -11,7 +11,7 @@ import sys
 from dataclasses import dataclass
 from typing import Any
 
-from raft.compat.names import CURRENT, FORMER
+from raft.compat.names import CURRENT_MODULE_NAMES, FORMER_MODULE_NAMES
 from raft.encoding.values import dump_value, load_value
 from raft.errors import FSMError
 
@@ -26,16 +26,16 @@ class Raised:
     error: BaseException
 
 
-def pack_answer(answer: Any) -> bytes:
+def pack_answer(result: Any) -> bytes:
     """Encode a result of `FSM.apply`, or a `Raised`. Raise `ValueError` if it is not plain data."""
-    if isinstance(answer, Raised):
-        return _pack_error(_RAISED, answer.error)
-    if isinstance(answer, BaseException):
-        return _pack_error(_RETURNED, answer)
-    return dump_value([_VALUE, answer])
+    if isinstance(result, Raised):
+        return _encode_error(_RAISED, result.error)
+    if isinstance(result, BaseException):
+        return _encode_error(_RETURNED, result)
+    return dump_value([_VALUE, result])
 
 
-def unpack_answer(data: bytes) -> Any:
+def decode_result(data: bytes) -> Any:
     """Decode a result that was encoded by `pack_answer`.
 
     An exception keeps its class if this process has already imported the class. Otherwise it
@@ -48,9 +48,14 @@ def unpack_answer(data: bytes) -> Any:
     return Raised(error) if kind == _RAISED else error
 
 
-def _pack_error(kind: int, error: BaseException) -> bytes:
+def _encode_error(kind: int, error: BaseException) -> bytes:
     cls = type(error)
-    names = [kind, FORMER.get(cls.__module__, cls.__module__), cls.__qualname__, str(error)]
+    names = [
+        kind,
+        FORMER_MODULE_NAMES.get(cls.__module__, cls.__module__),
+        cls.__qualname__,
+        str(error),
+    ]
     try:
         return dump_value([*names, list(error.args), vars(error)])
     except ValueError:
@@ -63,7 +68,7 @@ def rebuild_error(
     module: str, name: str, text: str, args: list[Any] | None, fields: dict[str, Any] | None
 ) -> Exception:
     """Reconstruct a serialized exception. Fall back to `FSMError` if its class is not imported."""
-    cls: Any = sys.modules.get(CURRENT.get(module, module))
+    cls: Any = sys.modules.get(CURRENT_MODULE_NAMES.get(module, module))
     for part in name.split("."):  # avoid `getattr`, which could trigger a lazy import
         cls = getattr(cls, "__dict__", {}).get(part)
     if args is not None and isinstance(cls, type) and issubclass(cls, Exception):

@@ -11,7 +11,7 @@ from typing import Any
 
 import cbor2
 
-from raft.encoding.cbor_limits import refuse_tag
+from raft.encoding.cbor_limits import reject_tag
 from raft.errors import ProtocolError
 
 
@@ -56,12 +56,12 @@ def load_value(data: bytes) -> Any:
     and building the dict would take minutes.
     """
     try:
-        return cbor2.loads(data, semantic_decoders=_VALUE_TAGS, strict_hashable_types=True)
+        return cbor2.loads(data, semantic_decoders=_TAG_DECODERS, strict_hashable_types=True)
     # Strict mode also rejects numeric keys, so retry with a slower check.
     except Exception:  # noqa: BLE001
         try:
             _check_keys(data)
-            return cbor2.loads(data, semantic_decoders=_VALUE_TAGS)
+            return cbor2.loads(data, semantic_decoders=_TAG_DECODERS)
         except Exception as error:
             raise ProtocolError(f"value is not CBOR: {error}") from error
 
@@ -73,12 +73,12 @@ def _check_keys(data: bytes) -> None:
     # where every item is a key; 2 for a map; and 0 for an array, which has no keys.
     containers = [(1, 0)]
     while at < len(data):
-        if len(containers) > _DEEPEST:
+        if len(containers) > _MAX_DEPTH:
             raise ValueError("the value is nested too deeply")
         while not containers[-1][0]:
             containers.pop()
         left, step = containers.pop()
-        kind, value, at = _head(data, at)
+        kind, value, at = _read_item_header(data, at)
         if step and left % step == 0 and kind in (_ARRAY, _MAP, _TAG):
             raise ValueError("a key is not a string, bytes or a number")
         containers.append((left - (kind != _TAG), step))  # a tag and its content count as one item
@@ -91,36 +91,36 @@ def _check_keys(data: bytes) -> None:
         is_set = kind == _TAG and value == _SET_TAG
 
 
-def _head(data: bytes, at: int) -> tuple[int, int, int]:
+def _read_item_header(data: bytes, at: int) -> tuple[int, int, int]:
     """Parse the CBOR item header at `at`. Return its major type, argument and end offset."""
     kind, info = data[at] >> 5, data[at] & 0x1F
     at += 1
     if info < 24:
         return kind, info, at
-    if info == _PIECEMEAL:
+    if info == _INDEFINITE_LENGTH:
         raise ValueError("indefinite-length items are not supported")
     width = 1 << (info - 24)  # the argument follows in 1, 2, 4 or 8 bytes
     return kind, int.from_bytes(data[at : at + width], "big"), at + width
 
 
-def _load_number(digits: bytes, _immutable: bool) -> int:
+def _decode_bignum(digits: bytes, _immutable: bool) -> int:
     """Decode a CBOR bignum, rejecting one so large that converting it would stall other threads."""
-    if len(digits) > _MOST_DIGITS:
-        raise ValueError(f"an integer is larger than {_MOST_DIGITS} bytes")
+    if len(digits) > _MAX_BIGNUM_BYTES:
+        raise ValueError(f"an integer is larger than {_MAX_BIGNUM_BYTES} bytes")
     return int.from_bytes(digits, "big")
 
 
-_MOST_DIGITS = 16 * 1024  # maximum bytes in a bignum; converting one of this size takes 20 ms
+_MAX_BIGNUM_BYTES = 16 * 1024  # maximum bytes in a bignum; converting one of this size takes 20 ms
 # Tags that `dump_value` writes are decoded normally. Others, such as shared references, are
 # rejected because a small input could expand into a huge value.
-_VALUE_TAGS = {
-    **dict.fromkeys((5, 25, 28, 29, 35, 36, 256), refuse_tag),
-    2: _load_number,
-    3: lambda digits, immutable: -1 - _load_number(digits, immutable),
+_TAG_DECODERS = {
+    **dict.fromkeys((5, 25, 28, 29, 35, 36, 256), reject_tag),
+    2: _decode_bignum,
+    3: lambda digits, immutable: -1 - _decode_bignum(digits, immutable),
 }
 
-_DEEPEST = 1000  # maximum nesting depth to scan; cbor2 rejects anything this deep anyway
+_MAX_DEPTH = 1000  # maximum nesting depth to scan; cbor2 rejects anything this deep anyway
 
 _BYTES, _TEXT, _ARRAY, _MAP, _TAG = 2, 3, 4, 5, 6  # CBOR major types
 _SET_TAG = 258
-_PIECEMEAL = 31  # CBOR additional information that marks an indefinite-length item
+_INDEFINITE_LENGTH = 31  # CBOR additional information that marks an indefinite-length item

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from typing import Protocol
 
 from raft.runtime import Deadline, Runtime, ThreadRuntime
-from raft.util.lockfree import Chore, Waiters
+from raft.util.lockfree import CombiningQueue, Waiters
 
 # Number of size changes to queue before adding them to the total. Updating the total costs more
 # than summing a short queue.
-_FEW = 32
+_MAX_QUEUED_CHANGES = 32
 
 
-class Holder(Protocol):
+class BudgetHolder(Protocol):
     """A pending command. Its bytes count against `budget` until that is reset to None."""
 
     budget: ByteBudget | None
@@ -32,25 +32,27 @@ class ByteBudget:
 
     def __init__(self, runtime: Runtime, limit: int) -> None:
         self._limit = limit
-        self._room = Waiters(runtime)
+        self._waiters = Waiters(runtime)
         self._used = 0
         # Size changes not yet added to `_used`.
-        self._changes: Chore[int] = Chore(runtime, self._count)
+        self._changes: CombiningQueue[int] = CombiningQueue(runtime, self._apply_changes)
         # Simulations update the total on every change, to exercise the races around that update.
-        self._few = _FEW if isinstance(runtime, ThreadRuntime) else 0
+        self._max_queued_changes = _MAX_QUEUED_CHANGES if isinstance(runtime, ThreadRuntime) else 0
         self._closed = False
-        self._unstored: Callable[[], int] = int
+        self._unwritten_bytes: Callable[[], int] = int
 
-    def watch(self, unstored: Callable[[], int] = int) -> None:
-        """Also limit the unwritten log bytes reported by `unstored`. Omit the argument to stop."""
-        self._unstored = unstored
-        self.look_again()
+    def track_unwritten(self, unwritten_bytes: Callable[[], int] = int) -> None:
+        """Also limit the unwritten log bytes reported by `unwritten_bytes`. Omit the argument to
+        stop.
+        """
+        self._unwritten_bytes = unwritten_bytes
+        self.wake_waiters()
 
-    def look_again(self) -> None:
+    def wake_waiters(self) -> None:
         """Wake the callers blocked in `acquire`, because a disk write may have freed capacity."""
-        self._room.wake_all()
+        self._waiters.wake_all()
 
-    def acquire(self, size: int, deadline: Deadline, holder: Holder | None = None) -> bool:
+    def acquire(self, size: int, deadline: Deadline, holder: BudgetHolder | None = None) -> bool:
         """Reserve `size` bytes, blocking until they fit. Return False if the deadline passes.
 
         A command of any size is admitted when nothing else is pending.
@@ -58,38 +60,40 @@ class ByteBudget:
         while self._is_full(size):
             if deadline.remaining() == 0.0:
                 return False
-            self._room.wait(lambda: self._is_full(size), deadline)
+            self._waiters.wait(lambda: self._is_full(size), deadline)
         if holder is not None:
             # A signal handler can raise after any call, so make no call between this line and the
             # next. Either both take effect or neither does.
             holder.budget = self
         self._changes.items.append(size)
-        if len(self._changes.items) > self._few:
-            self._changes.do()
+        if len(self._changes.items) > self._max_queued_changes:
+            self._changes.process()
         return True
 
     def _is_full(self, size: int) -> bool:
         room = self._limit - size
-        is_full = 0 < self._used + sum(self._changes.items) > room or 0 < self._unstored() > room
+        is_full = (
+            0 < self._used + sum(self._changes.items) > room or 0 < self._unwritten_bytes() > room
+        )
         return is_full and not self._closed
 
-    def release(self, size: int, holder: Holder | None = None) -> None:
+    def release(self, size: int, holder: BudgetHolder | None = None) -> None:
         """Return `size` bytes to the budget. Releasing the same `holder` again has no effect."""
         if holder is not None:
             if holder.budget is None:
                 return
             holder.budget = None  # as in `acquire`, make no call before the append below
         self._changes.items.append(-size)
-        if len(self._changes.items) > self._few:
-            self._changes.do()
-        self._room.wake_all()  # the freed space may fit several smaller commands
+        if len(self._changes.items) > self._max_queued_changes:
+            self._changes.process()
+        self._waiters.wake_all()  # the freed space may fit several smaller commands
 
     def close(self) -> None:
         """Stop enforcing the limit at shutdown. The closed inbox rejects the unblocked callers."""
         self._closed = True
-        self._room.wake_all()
+        self._waiters.wake_all()
 
-    def _count(self, changes: deque[int]) -> None:
+    def _apply_changes(self, changes: deque[int]) -> None:
         while changes:
             # A signal handler can raise after any call, so make no call between adding a change and
             # removing it from the queue.

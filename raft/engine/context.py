@@ -12,12 +12,12 @@ from raft.observer import ObservationData
 from raft.runtime import Runtime
 
 
-def _to_nobody(_: ObservationData) -> None:
+def _discard_observation(_: ObservationData) -> None:
     pass
 
 
 @dataclass(slots=True)
-class World:
+class NodeContext:
     """The runtime, configuration, logger, metrics and observer hook of one node.
 
     The fields are set once, before any thread starts, and may be read from any thread.
@@ -28,4 +28,4 @@ class World:
     logger: Logger
     metrics: Metrics | None = field(default=None, kw_only=True)
     # Sends an event to the registered observers. Never blocks.
-    emit: Callable[[ObservationData], None] = field(default=_to_nobody, kw_only=True)
+    emit: Callable[[ObservationData], None] = field(default=_discard_observation, kw_only=True)

@@ -9,17 +9,19 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from raft.engine.context import World
+from raft.engine.context import NodeContext
 from raft.messages import RPCHeader
 from raft.runtime import Runtime, Throttle, backoff
 from raft.types import Configuration, ServerID
 
-HAS_FORGOTTEN = "another data directory, or another history, than before"
+DISK_LOSS_REASON = "another data directory, or another history, than before"
 """The reason reported when a vote does not count because the server has lost its disk."""
 
-_PERIOD = 10.0  # minimum seconds between warnings about lost elections
-_LONGEST_PAUSE = 600.0  # maximum seconds to ignore the terms of a non-voter that deposed this node
-_LONGEST_REASON = 500  # maximum characters kept of a peer's reason for rejecting a vote
+_WARNING_INTERVAL = 10.0  # minimum seconds between warnings about lost elections
+_MAX_IGNORE_SECONDS = (
+    600.0  # maximum seconds to ignore the terms of a non-voter that deposed this node
+)
+_MAX_REASON_LENGTH = 500  # maximum characters kept of a peer's reason for rejecting a vote
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,34 +38,34 @@ class LostRound:
         return f"{count}: {reasons}" if reasons else count
 
 
-class Elections:
+class ElectionHistory:
     """Election state that a node keeps from one candidacy or leadership to the next.
 
-    Only the main thread writes; any thread may read. `last` is the latest lost round, and is
-    meaningful only while no leader is known.
+    Only the main thread writes; any thread may read. `last_lost_round` is the latest lost round,
+    and is meaningful only while no leader is known.
     """
 
-    def __init__(self, world: World) -> None:
-        self._log, runtime = world.logger, world.runtime
+    def __init__(self, context: NodeContext) -> None:
+        self._log, runtime = context.logger, context.runtime
         self._runtime = runtime
-        self._throttle = Throttle(runtime, _PERIOD)
-        self.last: LostRound | None = None
+        self._throttle = Throttle(runtime, _WARNING_INTERVAL)
+        self.last_lost_round: LostRound | None = None
         # Numbers the rounds across all candidacies, so that a late response to an earlier round is
         # not counted.
         self.rounds = 0
         # The servers that have not yet responded to a sole voter's startup probe (see
         # `engine/disk_loss/startup_probe.py`).
-        self.unheard: tuple[ServerID, ...] = ()
-        self.deposers = Deposers(runtime)
+        self.unprobed_servers: tuple[ServerID, ...] = ()
+        self.disruptive_servers = DisruptiveServers(runtime)
         # The latest candidate that was not a member or used the wrong address, and the time of its
         # vote request.
-        self.outsider: tuple[RPCHeader, float] = RPCHeader(), 0.0
+        self.non_member_candidate: tuple[RPCHeader, float] = RPCHeader(), 0.0
         self.transfer_candidacy = False  # set by TimeoutNow, for the next round only (thesis 3.10)
-        self.stalls = 0  # consecutive leaderships of this node that ended in a commit stall
-        self.rest_until = 0.0  # after a stall, this node does not campaign before this time
+        self.commit_stalls = 0  # consecutive leaderships of this node that ended in a commit stall
+        self.no_campaign_until = 0.0  # after a stall, this node does not campaign before this time
         # For each preferred server: when it was last given the leadership, and for how many seconds
         # it must be healthy before it gets it again.
-        self.handed_over: dict[ServerID, tuple[float, float]] = {}
+        self.priority_transfers: dict[ServerID, tuple[float, float]] = {}
 
     def begin_transfer_candidacy(self) -> None:
         """Let the next round skip the pre-vote and depose the leader, for a leadership transfer."""
@@ -73,42 +75,42 @@ class Elections:
         """Return to normal election rules after the round started by a leadership transfer."""
         self.transfer_candidacy = False
 
-    def note_stall(self, shortest: float, longest: float) -> float:
+    def record_stall(self, shortest: float, longest: float) -> float:
         """Record a commit stall, and return how many seconds this node must not campaign.
 
         The delay doubles with each consecutive stall, from `shortest` up to `longest`.
         """
-        self.stalls += 1
-        pause = backoff(shortest, self.stalls, longest)
-        self.rest_until = self._runtime.monotonic() + pause
+        self.commit_stalls += 1
+        pause = backoff(shortest, self.commit_stalls, longest)
+        self.no_campaign_until = self._runtime.monotonic() + pause
         return pause
 
-    def note_commit(self) -> None:
+    def record_commit(self) -> None:
         """Reset the count of consecutive commit stalls, because an entry was committed."""
-        self.stalls = 0
+        self.commit_stalls = 0
 
-    def lost(
+    def record_lost_round(
         self,
         configuration: Configuration,
         granted: Collection[ServerID],
         reasons: Mapping[ServerID, str],
         *,
-        is_warned_of: bool,
+        warn: bool,
     ) -> None:
         """Record and log a lost round. `reasons` explains each rejected or failed vote request."""
         voters = [server.id for server in configuration.voters()]
         refusals = {
-            peer: _in_one_line(reasons.get(peer, "")) or "no answer"
+            peer: _sanitize_reason(reasons.get(peer, "")) or "no answer"
             for peer in voters
             if peer not in granted
         }
-        self.last = LostRound(len(voters) - len(refusals), len(voters), refusals)
-        is_loud = is_warned_of and self._throttle.admits()
-        say = self._log.warning if is_loud else self._log.debug
-        say("election timeout reached, restarting election: %s", self.last)
+        self.last_lost_round = LostRound(len(voters) - len(refusals), len(voters), refusals)
+        should_warn = warn and self._throttle.allow()
+        log = self._log.warning if should_warn else self._log.debug
+        log("election timeout reached, restarting election: %s", self.last_lost_round)
 
 
-class Deposers:
+class DisruptiveServers:
     """Tracks servers without a vote that have deposed this node by reporting a newer term (§5.1).
 
     These are non-voters, and voters that have lost their disk. An honest one has a newer term
@@ -119,23 +121,23 @@ class Deposers:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._times: dict[ServerID, int] = {}
-        self._until: dict[ServerID, float] = {}
+        self._disruption_counts: dict[ServerID, int] = {}
+        self._ignored_until: dict[ServerID, float] = {}
 
-    def note(self, server_id: ServerID, pause: float) -> float:
+    def record_disruption(self, server_id: ServerID, pause: float) -> float:
         """Record that a server deposed this node, and return how many seconds to ignore its terms.
 
         The period is 0 the first time, then `pause`, doubling up to ten minutes.
         """
-        times = self._times[server_id] = self._times.get(server_id, 0) + 1
-        seconds = 0.0 if times == 1 else backoff(pause, times - 1, _LONGEST_PAUSE)
-        self._until[server_id] = self._runtime.monotonic() + seconds
+        times = self._disruption_counts[server_id] = self._disruption_counts.get(server_id, 0) + 1
+        seconds = 0.0 if times == 1 else backoff(pause, times - 1, _MAX_IGNORE_SECONDS)
+        self._ignored_until[server_id] = self._runtime.monotonic() + seconds
         return seconds
 
-    def is_doubted(self, server_id: ServerID) -> bool:
+    def is_ignored(self, server_id: ServerID) -> bool:
         """Return True if newer terms reported by this server are currently ignored."""
-        return self._runtime.monotonic() < self._until.get(server_id, 0.0)
+        return self._runtime.monotonic() < self._ignored_until.get(server_id, 0.0)
 
 
-def _in_one_line(reason: str) -> str:
-    return " ".join(reason.split())[:_LONGEST_REASON]
+def _sanitize_reason(reason: str) -> str:
+    return " ".join(reason.split())[:_MAX_REASON_LENGTH]

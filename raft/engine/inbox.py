@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from raft.engine.batching import Crowd
+from raft.engine.batching import RequestBatcher
 from raft.engine.inbox_messages import (
     Apply,
     ClientMessage,
@@ -22,16 +22,16 @@ from raft.engine.inbox_messages import (
     TransferLeadership,
     VerifyLeader,
 )
-from raft.engine.role_lock import Turn
+from raft.engine.role_lock import RoleLock
 from raft.errors import EnqueueTimeoutError, ShutdownNotAppliedError
 from raft.messages import RPC
 from raft.runtime import Deadline, Runtime
 from raft.types import ChangeKind as ChangeKind  # re-exported: applications import it from here
-from raft.util.lockfree import Waiters, take_out
+from raft.util.lockfree import Waiters, drain
 
 
 @dataclass(slots=True)
-class Leftovers:
+class DrainedMessages:
     """The messages left in a closed inbox. The caller of `Inbox.drain` must fail them."""
 
     clients: list[ClientMessage] = field(default_factory=list)
@@ -40,7 +40,11 @@ class Leftovers:
 
 
 _NEVER = float("inf")
-_GROUPED = (Apply, VerifyLeader, ReadBarrier)  # request types that may be delayed for batching
+_BATCHED_TYPES = (
+    Apply,
+    VerifyLeader,
+    ReadBarrier,
+)  # request types that may be delayed for batching
 
 
 class Inbox:
@@ -53,20 +57,22 @@ class Inbox:
     def __init__(self, runtime: Runtime, client_limit: int) -> None:
         self._runtime = runtime
         self._limit = client_limit
-        self.turn = Turn(runtime)
+        self.role_lock = RoleLock(runtime)
         # Handles a message inline, as the main thread would. The current role sets this callback.
-        self.serve: Callable[[Message], None] = lambda _: None
-        self._room = Waiters(runtime)
+        self.inline_handler: Callable[[Message], None] = lambda _: None
+        self._capacity_waiters = Waiters(runtime)
         self._control: deque[ControlMessage] = deque()
         self._rpcs: deque[RPC] = deque()
         self._clients: deque[ClientMessage] = deque()
-        self.crowd: Crowd | None = None  # set while leading; decides when requests are dispatched
-        self._released = 0  # queued client requests that the batcher has already released
+        self.batcher: RequestBatcher | None = (
+            None  # set while leading; decides when requests are dispatched
+        )
+        self._released_count = 0  # queued client requests that the batcher has already released
         # True while the main thread has a timer set for the batch that is waiting, so that new
         # requests need not wake it.
-        self._is_timed = False
-        self._poked = False
-        self._rpcs_turn = True
+        self._has_batch_timer = False
+        self._interrupted = False
+        self._prefer_rpc = True
         self.closed = False  # set once
 
     # ---- methods for any thread ----
@@ -74,32 +80,32 @@ class Inbox:
     def post(self, message: ControlMessage) -> None:
         """Queue a control message for the main thread. Never blocks."""
         self._control.append(message)
-        self.turn.wake()
+        self.role_lock.wake()
 
-    def tell(self, message: ControlMessage) -> None:
+    def handle_or_post(self, message: ControlMessage) -> None:
         """Handle a control message on the calling thread if the main thread is idle, or queue it.
 
         The caller must be one of the node's own threads, and must not hold a lock.
         """
-        if not self._serve_as_guest(message):
+        if not self._try_handle_inline(message):
             self.post(message)
 
-    def _serve_as_guest(self, message: Message) -> bool:
+    def _try_handle_inline(self, message: Message) -> bool:
         """Handle a message on the calling thread, in place of the main thread.
 
         Return False without handling it if the role lock is busy or other messages are waiting.
         """
-        turn = self.turn
-        if not turn.take():
+        role_lock = self.role_lock
+        if not role_lock.try_acquire():
             return False
         try:
-            others = self._rpcs or (self._clients and not self._is_timed)
-            if self.closed or self._poked or self._control or others:
+            others = self._rpcs or (self._clients and not self._has_batch_timer)
+            if self.closed or self._interrupted or self._control or others:
                 return False  # earlier messages must be handled first
-            self.serve(message)
+            self.inline_handler(message)
             return True
         finally:
-            turn.give_back()
+            role_lock.release()
 
     def deliver(self, rpc: RPC) -> None:
         """Pass a peer's request to the node.
@@ -107,13 +113,13 @@ class Inbox:
         If `rpc.is_awaited`, the calling thread may handle the request inline, which includes
         blocking on its disk write.
         """
-        if rpc.is_awaited and self._serve_as_guest(rpc):
+        if rpc.is_awaited and self._try_handle_inline(rpc):
             return
         self._rpcs.append(rpc)
-        self.turn.wake()
+        self.role_lock.wake()
         if self.closed:  # the inbox may already have been drained, so fail the request here
-            for left in take_out(self._rpcs):
-                left.respond(None, ShutdownNotAppliedError("the node is shut down"))
+            for queued in drain(self._rpcs):
+                queued.respond(None, ShutdownNotAppliedError("the node is shut down"))
 
     def submit(self, message: ClientMessage, deadline: Deadline) -> None:
         """Queue a client request, blocking until the deadline if the queue is full.
@@ -126,50 +132,50 @@ class Inbox:
             ShutdownNotAppliedError: the node is shut down.
         """
         if len(self._clients) >= self._limit and not isinstance(message, TransferLeadership):
-            self._wait_for_room(deadline)
+            self._wait_for_capacity(deadline)
         if self.closed:
             raise ShutdownNotAppliedError("the node is shut down")
         self._clients.append(message)
         # Do not wake the main thread if this request joins an incomplete batch: its timer is set.
-        crowd = self.crowd  # read the field once, because leadership may end concurrently
+        batcher = self.batcher  # read the field once, because leadership may end concurrently
         if not (
-            self._is_timed
-            and crowd is not None
-            and len(self._clients) < crowd.expected
-            and isinstance(message, _GROUPED)
+            self._has_batch_timer
+            and batcher is not None
+            and len(self._clients) < batcher.target_size
+            and isinstance(message, _BATCHED_TYPES)
         ):
-            self.turn.wake()
-        self._refuse_if_closed()
+            self.role_lock.wake()
+        self._fail_clients_if_closed()
 
-    def _wait_for_room(self, deadline: Deadline) -> None:
+    def _wait_for_capacity(self, deadline: Deadline) -> None:
         while self._is_full() and not self.closed:
             if deadline.remaining() == 0.0:
                 raise EnqueueTimeoutError("timed out enqueuing operation")
-            self._room.wait(lambda: self._is_full() and not self.closed, deadline)
+            self._capacity_waiters.wait(lambda: self._is_full() and not self.closed, deadline)
 
-    def _refuse_if_closed(self) -> None:
+    def _fail_clients_if_closed(self) -> None:
         """Fail all queued client requests if the inbox is closed, as it may already be drained."""
         if self.closed:
-            for left in take_out(self._clients):
-                left.fail(ShutdownNotAppliedError("the node is shut down"))
+            for message in drain(self._clients):
+                message.fail(ShutdownNotAppliedError("the node is shut down"))
 
     def _is_full(self) -> bool:
         return len(self._clients) >= self._limit
 
     def poke(self) -> None:
         """Make the current or next call of `take` return None."""
-        self._poked = True
-        self.turn.wake()
+        self._interrupted = True
+        self.role_lock.wake()
 
     def close(self) -> None:
         """Stop accepting requests, and wake the main thread so that it exits its loop."""
         self.closed = True
-        self.turn.wake()
-        self._room.wake_all()
+        self.role_lock.wake()
+        self._capacity_waiters.wake_all()
 
-    def drain(self) -> Leftovers:
+    def drain(self) -> DrainedMessages:
         """Remove and return all queued messages. Call this after `close`."""
-        return Leftovers(take_out(self._clients), take_out(self._rpcs), take_out(self._control))
+        return DrainedMessages(drain(self._clients), drain(self._rpcs), drain(self._control))
 
     # ---- methods for the main thread ----
 
@@ -181,8 +187,8 @@ class Inbox:
         while it waits for a disk write.
         """
         while not self.closed:
-            if self._poked:
-                self._poked = False
+            if self._interrupted:
+                self._interrupted = False
                 return None
             now = self._runtime.monotonic()
             try:
@@ -190,93 +196,93 @@ class Inbox:
                     return self._control.popleft()
                 if until is not None and now >= until:
                     return None
-                client_at = self._client_at(now, at_once=only_clients)
+                client_at = self._next_client_time(now, at_once=only_clients)
                 is_client_next = client_at <= now
-                if self._rpcs and not only_clients and (self._rpcs_turn or not is_client_next):
-                    self._rpcs_turn = False
+                if self._rpcs and not only_clients and (self._prefer_rpc or not is_client_next):
+                    self._prefer_rpc = False
                     return self._rpcs.popleft()
                 if is_client_next:
-                    self._rpcs_turn = True
+                    self._prefer_rpc = True
                     message = self._clients.popleft()
-                    self._note_taken(1)
+                    self._record_dequeued(1)
                     return message
             except IndexError:
                 continue  # the inbox is closing, and another thread has failed the message
             at = min(client_at, _NEVER if until is None else until)
             seconds = None if at == _NEVER else at - now
             if only_clients:
-                self.turn.wait(seconds)
+                self.role_lock.wait(seconds)
             else:
-                self._is_timed = client_at < _NEVER
-                self._lend_turn(seconds)
-                self._is_timed = False
+                self._has_batch_timer = client_at < _NEVER
+                self._wait_unlocked(seconds)
+                self._has_batch_timer = False
         return None
 
-    def _client_at(self, now: float, *, at_once: bool) -> float:
+    def _next_client_time(self, now: float, *, at_once: bool) -> float:
         """Return when the next client request is due, allowing for batching; infinity if none."""
         if not self._clients:
             return _NEVER
-        if at_once or self._released or self.crowd is None:
+        if at_once or self._released_count or self.batcher is None:
             return now
-        if isinstance(self._clients[-1], _GROUPED):
-            at = self.crowd.leaves_at(len(self._clients), now)
+        if isinstance(self._clients[-1], _BATCHED_TYPES):
+            at = self.batcher.dispatch_time(len(self._clients), now)
             if at > now:
                 return at
-        self._released = len(self._clients)
+        self._released_count = len(self._clients)
         return now
 
-    def _lend_turn(self, seconds: float | None) -> None:
+    def _wait_unlocked(self, seconds: float | None) -> None:
         """Release the role lock while waiting for a wake-up, then reacquire it.
 
         Other threads may handle messages inline in the meantime. During shutdown, return without
         the lock if its holder is blocked in a disk write, which may never finish.
         """
-        self.turn.lend(seconds)
-        while not self.turn.take_back():
-            if self.closed and self.turn.guest_writes:
+        self.role_lock.release_and_wait(seconds)
+        while not self.role_lock.try_reacquire():
+            if self.closed and self.role_lock.inline_write_in_progress:
                 return
-            self.turn.wait(None)
+            self.role_lock.wait(None)
 
-    def note_left(self, count: int) -> None:
+    def record_dispatched(self, count: int) -> None:
         """Notify the batcher that `count` client requests were dispatched."""
-        if self.crowd is not None:
-            self.crowd.left(count)
+        if self.batcher is not None:
+            self.batcher.record_dispatched(count)
 
-    def note_answered(self, count: int) -> None:
+    def record_completed(self, count: int) -> None:
         """Notify the batcher that `count` requests completed, so their callers may return soon."""
-        if self.crowd is not None and count:
-            self.crowd.answered(count, len(self._clients))
+        if self.batcher is not None and count:
+            self.batcher.record_completed(count, len(self._clients))
             if self._clients:
-                self.turn.wake()  # the queued requests may now be due earlier
+                self.role_lock.wake()  # the queued requests may now be due earlier
 
     def put_back(self, rpc: RPC) -> None:
         """Return an RPC to the front of the queue, for the next role to handle."""
         self._rpcs.appendleft(rpc)
-        self._rpcs_turn = True
+        self._prefer_rpc = True
 
-    def put_clients_back(self, messages: Sequence[ClientMessage]) -> None:
+    def requeue_clients(self, messages: Sequence[ClientMessage]) -> None:
         """Return client requests to the front of the queue, preserving their order."""
         self._clients.extendleft(reversed(messages))
-        self._refuse_if_closed()
+        self._fail_clients_if_closed()
 
     def take_applies(self, limit: int, max_bytes: int) -> list[Apply]:
         """Dequeue consecutive `Apply` requests for a group commit, within limits. Never blocks."""
         batch: list[Apply] = []
         size = 0
-        in_front = self._take_front(Apply)
+        in_front = self._take_while(Apply)
         while len(batch) < limit and size < max_bytes and (message := next(in_front, None)):
             batch.append(message)
             size += len(message.data) + len(message.extensions)  # `Apply.size`, inlined for speed
-        self._note_taken(len(batch))
+        self._record_dequeued(len(batch))
         return batch
 
     def take_reads(self) -> list[VerifyLeader | ReadBarrier]:
         """Dequeue consecutive reads, for one heartbeat round to confirm. Never blocks."""
-        batch = list(self._take_front(VerifyLeader | ReadBarrier))
-        self._note_taken(len(batch))
+        batch = list(self._take_while(VerifyLeader | ReadBarrier))
+        self._record_dequeued(len(batch))
         return batch
 
-    def _take_front(self, kind: Any) -> Iterator[Any]:
+    def _take_while(self, kind: Any) -> Iterator[Any]:
         """Dequeue and yield client requests for as long as the first one is of type `kind`."""
         while self._clients:
             try:
@@ -288,7 +294,7 @@ class Inbox:
                 return
             yield message
 
-    def _note_taken(self, count: int) -> None:
+    def _record_dequeued(self, count: int) -> None:
         """Account for `count` dequeued requests, and wake as many callers blocked in `submit`."""
-        self._released = max(0, self._released - count)
-        self._room.wake(count)
+        self._released_count = max(0, self._released_count - count)
+        self._capacity_waiters.wake(count)

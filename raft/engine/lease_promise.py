@@ -15,78 +15,85 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raft.engine.context import World
+from raft.engine.context import NodeContext
 from raft.engine.state import NodeState, read_value
 from raft.interfaces import StableStore
 from raft.types import ServerID
 
 PROMISE_KEY = b"Promise"
 
-_LONGEST = 10.0  # maximum promise in seconds, which bounds the election delay after a restart
+_MAX_PROMISE_SECONDS = (
+    10.0  # maximum promise in seconds, which bounds the election delay after a restart
+)
 
 
-class Promise:
-    """Makes and enforces this server's lease promises. `NodeState.promised` holds the expiry.
+class LeasePromise:
+    """Makes and enforces this server's lease promises. `NodeState.lease_promise` holds the expiry.
 
     Main thread only, except for `offer`.
     """
 
-    def __init__(self, world: World, stable: StableStore, state: NodeState) -> None:
-        self._runtime, self._config = world.runtime, world.config
+    def __init__(self, context: NodeContext, stable: StableStore, state: NodeState) -> None:
+        self._runtime, self._config = context.runtime, context.config
         self._stable = stable
         self._state = state
-        # Durations are in milliseconds. Invariant: no unexpired promise was longer than `_noted`.
-        self._noted = 0  # the duration recorded in the stable store
-        self._length = 0  # the duration of new promises
-        self._longer_until = 0.0  # until this time, a promise longer than `_length` may be in force
+        # Durations are in milliseconds. Invariant: no unexpired promise was longer than
+        # `_stored_ms`.
+        self._stored_ms = 0  # the duration recorded in the stable store
+        self._duration_ms = 0  # the duration of new promises
+        self._old_promises_expire_at = (
+            0.0  # until this time, a promise longer than `_duration_ms` may be in force
+        )
 
     def load(self) -> None:
         """At startup, assume that a promise of the stored duration was made just before."""
-        self._noted = read_value(self._stable, PROMISE_KEY, int, 0)
-        self._longer_until = self._runtime.elapsed() + self._noted / 1000
-        self._state.promised = ("", self._longer_until)
+        self._stored_ms = read_value(self._stable, PROMISE_KEY, int, 0)
+        self._old_promises_expire_at = self._runtime.elapsed() + self._stored_ms / 1000
+        self._state.lease_promise = ("", self._old_promises_expire_at)
 
-    def plan(self) -> Callable[[], None] | None:
+    def update_duration(self) -> Callable[[], None] | None:
         """Adjust the promise duration to the current settings.
 
         Return the write that the caller must run to complete the change, or None if none is needed.
         """
-        longest = min(self._config.heartbeat_timeout, _LONGEST)
+        longest = min(self._config.heartbeat_timeout, _MAX_PROMISE_SECONDS)
         wanted = int(longest * 1000) if self._config.lease_reads else 0
-        if wanted == self._length == self._noted:
+        if wanted == self._duration_ms == self._stored_ms:
             return None
-        if wanted <= self._noted:
-            before, self._length = self._length, wanted
-            # Read the clock after setting `_length`. `offer` reads them in the opposite order, so
-            # every promise of the old duration starts before `now`.
+        if wanted <= self._stored_ms:
+            before, self._duration_ms = self._duration_ms, wanted
+            # Read the clock after setting `_duration_ms`. `offer` reads them in the opposite order,
+            # so every promise of the old duration starts before `now`.
             now = self._runtime.elapsed()
             if wanted < before:
-                self._longer_until = max(self._longer_until, now + before / 1000)
-            if wanted == self._noted or now < self._longer_until:
+                self._old_promises_expire_at = max(
+                    self._old_promises_expire_at, now + before / 1000
+                )
+            if wanted == self._stored_ms or now < self._old_promises_expire_at:
                 return None
 
-        def note() -> None:
+        def persist() -> None:
             self._stable.set(PROMISE_KEY, b"%d" % wanted)
-            self._noted = self._length = wanted
+            self._stored_ms = self._duration_ms = wanted
 
-        return note
+        return persist
 
     def offer(self) -> tuple[int, float]:
         """Return the duration in milliseconds and the expiry time of a new promise. Thread-safe.
 
-        The promise takes effect only once `NodeState.contact` has accepted it.
+        The promise takes effect only once `NodeState.try_record_heartbeat` has accepted it.
         """
-        if not self._length:
+        if not self._duration_ms:
             return 0, 0.0
         now = self._runtime.elapsed()
-        length = self._length
+        length = self._duration_ms
         return length, now + length / 1000
 
-    def binds_against(self, candidate: ServerID) -> bool:
+    def forbids_vote_for(self, candidate: ServerID) -> bool:
         """Return True if a promise forbids voting for `candidate`, which may be this server.
 
         The thread that handles heartbeats can make new promises as long as a leader is known. The
         main thread must therefore call this only after ensuring that no leader is known.
         """
-        leader, until = self._state.promised
+        leader, until = self._state.lease_promise
         return candidate != leader and self._runtime.elapsed() < until

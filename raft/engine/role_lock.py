@@ -11,7 +11,7 @@ from __future__ import annotations
 from raft.runtime import Runtime
 
 
-class Turn:
+class RoleLock:
     """The lock that guards the state of the current role, `Core` and `Membership`.
 
     Only the holder may read or change that state. Only the main thread ever waits for the lock;
@@ -21,34 +21,34 @@ class Turn:
     def __init__(self, runtime: Runtime) -> None:
         self._lock = runtime.lock()
         self._lock.acquire()  # acquired on behalf of the main thread, which has not started yet
-        self._news = runtime.gate()  # the main thread waits on this signal
+        self._wakeup = runtime.gate()  # the main thread waits on this signal
         # True while the main thread is idle, so other threads may take the lock.
-        self._is_lent = False
-        self.has_guest = False  # True while a thread other than the main thread holds the lock
+        self._main_is_idle = False
+        self.is_held_inline = False  # True while a thread other than the main thread holds the lock
         # True while an inline handler is blocked in a disk write, which may never finish. Shutdown
         # may then end the main thread first, and the handler must not change any more state (see
         # `Core.write`).
-        self.guest_writes = False
+        self.inline_write_in_progress = False
 
     def wake(self) -> None:
         """Wake the main thread. Safe to call from any thread, and from a signal handler."""
-        self._news.open()
+        self._wakeup.open()
 
     # ---- methods for the main thread ----
 
     def wait(self, seconds: float | None) -> None:
         """Block until `wake` is called or the timeout expires, without releasing the lock."""
-        self._news.wait(seconds)
+        self._wakeup.wait(seconds)
 
-    def lend(self, seconds: float | None) -> None:
+    def release_and_wait(self, seconds: float | None) -> None:
         """Release the lock, and block until `wake` is called or the timeout expires."""
-        self._is_lent = True
+        self._main_is_idle = True
         self._lock.release()
-        self._news.wait(seconds)
-        self._is_lent = False
+        self._wakeup.wait(seconds)
+        self._main_is_idle = False
 
-    def take_back(self) -> bool:
-        """Try to reacquire the lock after `lend`.
+    def try_reacquire(self) -> bool:
+        """Try to reacquire the lock after `release_and_wait`.
 
         Return False if an inline handler holds it. That thread wakes the main thread on release.
         """
@@ -56,16 +56,18 @@ class Turn:
 
     # ---- methods for threads that handle a message inline ----
 
-    def take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Acquire the lock without blocking if the main thread is idle. Return True on success."""
-        if self._is_lent and self._lock.acquire(False):
-            self.has_guest = True
+        if self._main_is_idle and self._lock.acquire(False):
+            self.is_held_inline = True
             return True
         return False
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Release the lock after handling a message inline."""
-        self.has_guest = False
+        self.is_held_inline = False
         self._lock.release()
-        if not self._is_lent:  # the main thread woke up, and may be waiting to reacquire the lock
-            self._news.open()
+        if (
+            not self._main_is_idle
+        ):  # the main thread woke up, and may be waiting to reacquire the lock
+            self._wakeup.open()

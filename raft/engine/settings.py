@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from raft.config import ReloadableConfig, doubts, validate_config
-from raft.engine.context import World
+from raft.config import ReloadableConfig, config_warnings, validate_config
+from raft.engine.context import NodeContext
 from raft.engine.inbox import Inbox
 from raft.engine.inbox_messages import ConfigReloaded
 from raft.engine.snapshotting.snapshotter import Snapshotter
@@ -15,17 +15,17 @@ from raft.errors import DeadlockError, InvalidConfigError
 
 # Seconds to wait for the settings lock. A change takes microseconds, so a timeout means that a
 # signal handler has interrupted the thread that holds the lock.
-_PATIENCE = 5.0
+_LOCK_TIMEOUT = 5.0
 
 
-class Settings:
+class SettingsUpdater:
     """Validates and applies setting changes, and wakes the affected threads. Thread-safe."""
 
-    def __init__(self, world: World, inbox: Inbox, snapshotter: Snapshotter) -> None:
-        self._config, self._logger = world.config, world.logger
+    def __init__(self, context: NodeContext, inbox: Inbox, snapshotter: Snapshotter) -> None:
+        self._config, self._logger = context.config, context.logger
         self._inbox = inbox
         self._snapshotter = snapshotter
-        self._lock = world.runtime.lock()  # serializes changes
+        self._lock = context.runtime.lock()  # serializes changes
 
     def change(self, changes: Mapping[str, Any], *, may_wait: bool = True) -> None:
         """Apply all of `changes`, or none if one is invalid; see `Raft.reload_config`."""
@@ -33,7 +33,7 @@ class Settings:
         if unknown := changes.keys() - set(ReloadableConfig.__slots__):
             names = ", ".join(sorted(unknown))
             raise InvalidConfigError(f"{names} cannot change while a node runs")
-        if not self._lock.acquire(may_wait, _PATIENCE if may_wait else -1):
+        if not self._lock.acquire(may_wait, _LOCK_TIMEOUT if may_wait else -1):
             raise DeadlockError(
                 "another settings change is still in progress: try again. In a signal handler,"
                 " set a flag and change the settings after the handler returns"
@@ -44,7 +44,7 @@ class Settings:
                 setattr(config, name, value)
         finally:
             self._lock.release()
-        for doubt in doubts(config):
-            self._logger.warning(doubt)
+        for warning in config_warnings(config):
+            self._logger.warning(warning)
         self._inbox.post(ConfigReloaded())
-        self._snapshotter.look_again()
+        self._snapshotter.reset_timer()

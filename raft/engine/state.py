@@ -37,9 +37,9 @@ LEGACY_VOTE_TERM_KEY = b"LastVoteTerm"
 
 T = TypeVar("T")
 
-_MOST_READINGS = 10  # maximum retries to get two identical readings of the published state
+_MAX_READ_ATTEMPTS = 10  # maximum retries to get two identical readings of the published state
 # Number of leadership events kept for `Raft.history`.
-_MOST_EVENTS = 50
+_MAX_HISTORY_EVENTS = 50
 
 UNKNOWN_CANDIDATE = "\x00unknown"
 """Placeholder for a vote whose candidate is unknown. No real server has this id."""
@@ -93,7 +93,7 @@ class HardState:
         """Return the record of a vote for the candidate of `request`, in the request's term."""
         return cls(request.term, request.header.id, request.header.address, nonce=request.nonce)
 
-    def latest_term_at(self, index: int) -> int:
+    def max_term_at(self, index: int) -> int:
         """Return an upper bound for the term of the unreadable entry at `index`."""
         return self.log_end.term if index <= self.log_end.index else self.term
 
@@ -137,7 +137,7 @@ def load_cluster_id(stable: StableStore) -> str | None:
     return read_value(stable, CLUSTER_ID_KEY, bytes.decode, "") or None
 
 
-def note_committed_configuration(stable: StableStore, index: int) -> None:
+def save_committed_configuration(stable: StableStore, index: int) -> None:
     """Persist the index of the latest committed configuration. Runs on the disk thread.
 
     Without it, a restarted server would still treat the voters of the previous configuration as
@@ -146,7 +146,7 @@ def note_committed_configuration(stable: StableStore, index: int) -> None:
     stable.set_uint64(COMMITTED_CONFIGURATION_KEY, index)
 
 
-def note_restore(stable: StableStore, snapshot: EntryID) -> None:
+def mark_restore_started(stable: StableStore, snapshot: EntryID) -> None:
     """Persist that the state machine is about to restore a snapshot. Runs on the disk thread.
 
     A crash during the restore leaves the state machine partly restored. If this marker is present
@@ -155,13 +155,13 @@ def note_restore(stable: StableStore, snapshot: EntryID) -> None:
     stable.set(RESTORE_KEY, encode_entry_id(snapshot))
 
 
-def end_restore(stable: StableStore, snapshot: EntryID) -> None:
+def mark_restore_finished(stable: StableStore, snapshot: EntryID) -> None:
     """Clear the restore marker, unless another restore has started. Runs on the disk thread."""
-    if restore_under_way(stable) == snapshot != NO_ENTRY:
+    if load_unfinished_restore(stable) == snapshot != NO_ENTRY:
         stable.set(RESTORE_KEY, encode_entry_id(NO_ENTRY))
 
 
-def restore_under_way(stable: StableStore) -> EntryID:
+def load_unfinished_restore(stable: StableStore) -> EntryID:
     """Return the last entry of the snapshot whose restore has not finished, or `NO_ENTRY`."""
     return read_value(stable, RESTORE_KEY, decode_entry_id, NO_ENTRY)
 
@@ -171,7 +171,7 @@ def load_committed_configuration(stable: StableStore) -> int:
     return _get_uint64(stable, COMMITTED_CONFIGURATION_KEY)
 
 
-class Published(NamedTuple):
+class PublishedState(NamedTuple):
     """An immutable copy of a node's published state."""
 
     role: RaftState = RaftState.FOLLOWER
@@ -190,8 +190,9 @@ class Published(NamedTuple):
 class NodeState:
     """The state that a node publishes. The main thread writes; any thread reads without a lock.
 
-    There are two other writers: a transport thread calls `contact`, and the FSM thread calls
-    `set_applied`. Only the node's own threads take the lock, so a signal handler may read too.
+    There are two other writers: a transport thread calls `try_record_heartbeat`, and the FSM thread
+    calls `set_applied`. Only the node's own threads take the lock, so a signal handler may read
+    too.
 
     Invariants: the term and the commit index never decrease. Neither does the last snapshot, unless
     it came from a user restore that was never committed.
@@ -208,30 +209,30 @@ class NodeState:
         self._leader: tuple[ServerAddress, ServerID] = ("", "")
         self.leader_since = runtime.monotonic()  # when the known leader last changed
         # The lease promise: the only server that this one may vote for, and when that restriction
-        # expires (see `Promise`).
-        self.promised: tuple[ServerID, float] = ("", 0.0)
+        # expires (see `LeasePromise`).
+        self.lease_promise: tuple[ServerID, float] = ("", 0.0)
         self._last_log = NO_ENTRY
         self._last_snapshot = NO_ENTRY
-        self._latest: tuple[Configuration, int] = (EMPTY_CONFIGURATION, NO_INDEX)
+        self._latest_configuration: tuple[Configuration, int] = (EMPTY_CONFIGURATION, NO_INDEX)
         self._waiters = Waiters(runtime)  # threads blocked in `wait_for_leader`
-        self.history: deque[LeadershipEvent] = deque(maxlen=_MOST_EVENTS)
+        self.history: deque[LeadershipEvent] = deque(maxlen=_MAX_HISTORY_EVENTS)
 
-    def published(self) -> Published:
+    def published(self) -> PublishedState:
         """Return a copy of the published state, without taking a lock.
 
         The fields are read repeatedly until two consecutive readings agree. If they keep changing,
         the last reading is returned after a bounded number of attempts.
         """
         now = self._read()
-        for _ in range(_MOST_READINGS):
+        for _ in range(_MAX_READ_ATTEMPTS):
             before, now = now, self._read()
             if now == before:
                 break
         return now
 
-    def _read(self) -> Published:
-        (address, server_id), (configuration, index) = self._leader, self._latest
-        return Published(
+    def _read(self) -> PublishedState:
+        (address, server_id), (configuration, index) = self._leader, self._latest_configuration
+        return PublishedState(
             self.role,
             self.term,
             server_id,
@@ -274,7 +275,7 @@ class NodeState:
         self._waiters.wake_all()
         return True
 
-    def note(self, text: str) -> None:
+    def record_event(self, text: str) -> None:
         """Add an event to the leadership history."""
         now = self._runtime.wall_time_ns() / 1e9
         self.history.append(LeadershipEvent(now, self.term, text))
@@ -309,14 +310,14 @@ class NodeState:
 
     def set_configuration(self, configuration: Configuration, index: int) -> None:
         """Publish the latest configuration, committed or not."""
-        self._latest = (configuration, index)
+        self._latest_configuration = (configuration, index)
 
-    def touch(self, now: float) -> None:
+    def set_last_contact(self, now: float) -> None:
         """Record `now` as the time of the last contact with the leader."""
         with self._lock:
             self.last_contact = now
 
-    def contact(
+    def try_record_heartbeat(
         self,
         term: int,
         leader_id: ServerID,
@@ -336,7 +337,7 @@ class NodeState:
                 return False
             self.last_contact = now
             if promised_until:
-                self.promised = (leader_id, max(promised_until, self.promised[1]))
+                self.lease_promise = (leader_id, max(promised_until, self.lease_promise[1]))
             return True
 
     def wait_for_leader(self, timeout: float | None) -> tuple[ServerAddress, ServerID] | None:

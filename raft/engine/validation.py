@@ -20,14 +20,14 @@ from raft.messages import (
 )
 from raft.types import NO_INDEX, NO_TERM
 
-FURTHEST_AHEAD = 2**24
+MAX_TERM_JUMP = 2**24
 """The most terms that a server can have missed: half a year at one election per second."""
-LARGEST_TERM = 2**62
+MAX_TERM = 2**62
 """The largest term accepted by a server that has no term yet."""
-LARGEST_INDEX = 2**62
+MAX_INDEX = 2**62
 """The largest index accepted: 146,000 years of writes at a million entries per second."""
 
-_WITHOUT_NUMBERS = (
+_UNCHECKED_REQUEST_TYPES = (
     TimeoutNowRequest,
     ForwardRequest,
     ReadIndexRequest,
@@ -39,15 +39,15 @@ _WITHOUT_NUMBERS = (
 def check_term(own_term: int, term: int) -> None:
     """Raise `RemoteError` if `term` is implausibly far ahead of `own_term`.
 
-    A server in term 0 knows nothing about the cluster, so it accepts any term up to `LARGEST_TERM`.
+    A server in term 0 knows nothing about the cluster, so it accepts any term up to `MAX_TERM`.
     """
-    if term > (own_term + FURTHEST_AHEAD if own_term else LARGEST_TERM):
+    if term > (own_term + MAX_TERM_JUMP if own_term else MAX_TERM):
         raise RemoteError(f"term {term} is too far ahead: this server is in term {own_term}")
 
 
 def check_request(own_term: int, request: Request) -> None:
     """Raise `RemoteError` if a request is inconsistent, or has an impossible term or index."""
-    if isinstance(request, _WITHOUT_NUMBERS):
+    if isinstance(request, _UNCHECKED_REQUEST_TYPES):
         return
     check_term(own_term, request.term)
     if isinstance(request, AppendEntriesRequest):
@@ -66,13 +66,14 @@ def _check_entries(request: AppendEntriesRequest) -> None:
             raise RemoteError(f"entries are not in order: {log.index} instead of {expected}")
         if not NO_TERM < log.term <= request.term:
             raise RemoteError(
-                f"entry {log.index} has invalid term {log.term} for a request in term {request.term}"
+                f"entry {log.index} has invalid term {log.term} for a request in term"
+                f" {request.term}"
             )
 
 
 def _check_snapshot(request: InstallSnapshotRequest) -> None:
     index, term = request.last_log_index, request.last_log_term
-    if not NO_INDEX < index <= LARGEST_INDEX or term > request.term:
+    if not NO_INDEX < index <= MAX_INDEX or term > request.term:
         raise RemoteError(
             f"invalid snapshot index {index} or term {term} for a request in term {request.term}"
         )

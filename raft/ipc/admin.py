@@ -21,7 +21,7 @@ from raft.backup import restore_backup, save_backup
 from raft.client import OPERATIONS
 from raft.codec import encode_configuration
 from raft.config import ReloadableConfig
-from raft.encoding.results import Raised, pack_answer, unpack_answer
+from raft.encoding.results import Raised, decode_result, pack_answer
 from raft.errors import (
     AnswerLostError,
     ConnectionLostError,
@@ -33,28 +33,30 @@ from raft.errors import (
     RaftError,
     RPCTimeoutError,
     describe_error,
-    origin,
+    error_location,
 )
 from raft.futures import Future, IndexFuture
 from raft.interfaces import PartsFSM, WithErrands
-from raft.ipc.backup_transfer import Copies
-from raft.ipc.node_internals import inside
+from raft.ipc.backup_transfer import BackupTransfers
+from raft.ipc.node_internals import internals_of
 from raft.messages import RPC, ErrandRequest, ErrandResponse
 from raft.node import Raft
 from raft.runtime import THREADS
 from raft.types import Configuration, RaftState, Server, ServerID
 
-_ELECTION = 10.0  # seconds to wait for a new leader after a leadership transfer
-_LOOK = 1.0  # seconds the leader waits for a request to finish before it responds "still running"
-_ANSWER = 3.0  # seconds to wait for each RPC to the leader
-_PATIENCE = 10.0  # seconds to keep retrying while the leader is unknown or unreachable
-_PAUSE = 0.2  # seconds between attempts to reach the leader
-_MOST_BYTES = 60 * 1024  # size limit of an encoded result that is sent to another server
-_NO_ERRAND = b""  # a request id that only asks whether the leader accepts admin requests
-_MOST_KEPT = 256  # finished requests whose results are kept, in case the sender retries
+_NEW_LEADER_TIMEOUT = 10.0  # seconds to wait for a new leader after a leadership transfer
+_LONG_POLL_TIMEOUT = (
+    1.0  # seconds the leader waits for a request to finish before it responds "still running"
+)
+_RPC_TIMEOUT = 3.0  # seconds to wait for each RPC to the leader
+_LEADER_RETRY_TIMEOUT = 10.0  # seconds to keep retrying while the leader is unknown or unreachable
+_RETRY_DELAY = 0.2  # seconds between attempts to reach the leader
+_MAX_RESULT_BYTES = 60 * 1024  # size limit of an encoded result that is sent to another server
+_PROBE_REQUEST_ID = b""  # a request id that only asks whether the leader accepts admin requests
+_MAX_CACHED_RESULTS = 256  # finished requests whose results are kept, in case the sender retries
 
 
-def pack(answer: Any) -> bytes:
+def encode_result(answer: Any) -> bytes:
     """Encode a result, or the outcome of a completed future, for another process.
 
     A value that cannot be encoded is replaced by an `AnswerLostError`.
@@ -64,7 +66,7 @@ def pack(answer: Any) -> bytes:
         answer = answer.result(0) if error is None else Raised(error)
         if error is not None and not isinstance(error, RaftError):
             # The traceback is not sent to the client, so record where the error was raised.
-            note = f"raised by the state machine, at {origin(error)}"
+            note = f"raised by the state machine, at {error_location(error)}"
             if note not in getattr(error, "__notes__", ()):  # the FSM may reuse one exception
                 error.add_note(note)
     try:
@@ -74,7 +76,7 @@ def pack(answer: Any) -> bytes:
         return pack_answer(Raised(lost))
 
 
-def start(name: str, work: Callable[..., None], *arguments: Any) -> None:
+def start_daemon_thread(name: str, work: Callable[..., None], *arguments: Any) -> None:
     """Run `work` on a new daemon thread. Raise `NotAppliedError` if no thread can be started."""
     try:
         threading.Thread(target=work, args=arguments, name=name, daemon=True).start()
@@ -94,7 +96,7 @@ def find_member(members: Configuration, server_id: ServerID) -> Server:
     return server
 
 
-def _knowing(node: Raft, server_id: ServerID) -> Raft:
+def _require_member(node: Raft, server_id: ServerID) -> Raft:
     """Return `node`, after checking that `server_id` is a member if the node is the leader.
 
     A follower skips the check, because it rejects the membership change anyway.
@@ -104,29 +106,29 @@ def _knowing(node: Raft, server_id: ServerID) -> Raft:
     return node
 
 
-def _transfer(node: Raft, server_id: ServerID) -> ServerID:
-    if server_id == inside(node).header.id and node.state() is RaftState.LEADER:
+def _transfer_leadership(node: Raft, server_id: ServerID) -> ServerID:
+    if server_id == internals_of(node).header.id and node.state() is RaftState.LEADER:
         return server_id  # the target is already the leader
     if server_id:
         server = find_member(node.get_configuration().result(), server_id)
         node.leadership_transfer_to_server(server.id, server.address).result()
     else:
         node.leadership_transfer().result()
-    return node.wait_for_leader(_ELECTION)[1]
+    return node.wait_for_leader(_NEW_LEADER_TIMEOUT)[1]
 
 
-def _of_leader(node: Raft, method: str) -> Any:
+def _run_on_leader(node: Raft, method: str) -> Any:
     if node.state() is not RaftState.LEADER:
-        raise inside(node).not_leader()
+        raise internals_of(node).not_leader_error()
     return _METHODS[method](node)
 
 
 def _serves_shared(node: Raft) -> bool:
     """Return True if the node's state machine includes that of `raft.shared`. Never blocks."""
-    return any(isinstance(machine, PartsFSM) for machine in inside(node).machines)
+    return any(isinstance(machine, PartsFSM) for machine in internals_of(node).fsm_layers)
 
 
-def _do(method: Callable[..., object], node: Raft, *arguments: Any) -> Any:
+def _call_node_method(method: Callable[..., object], node: Raft, *arguments: Any) -> Any:
     """Call a `Raft` method with a client's positional arguments, and return plain data."""
     names = list(inspect.signature(method).parameters)[1:]
     # An older client may send fewer arguments. Extra ones from a newer client must be an error.
@@ -140,16 +142,20 @@ def _do(method: Callable[..., object], node: Raft, *arguments: Any) -> Any:
 
 # Handlers by request name. Each must return plain data, which includes named tuples.
 _METHODS: dict[str, Callable[..., Any]] = {
-    **{name: partial(_do, method) for name, method in OPERATIONS.items()},
+    **{name: partial(_call_node_method, method) for name, method in OPERATIONS.items()},
     "stats": lambda node: node.stats() | ({"shared": "true"} if _serves_shared(node) else {}),
     "explain": lambda node: node.explain(),
     "peers": lambda node: [asdict(peer) for peer in node.peers()],
     "is_ready": lambda node: node.is_ready(),
     "get_configuration": lambda node: encode_configuration(node.get_configuration().result()),
-    "of_leader": _of_leader,
-    "demote_voter": lambda node, *rest: _do(Raft.demote_voter, _knowing(node, rest[0]), *rest),
-    "remove_server": lambda node, *rest: _do(Raft.remove_server, _knowing(node, rest[0]), *rest),
-    "leadership_transfer": _transfer,
+    "of_leader": _run_on_leader,
+    "demote_voter": lambda node, *rest: _call_node_method(
+        Raft.demote_voter, _require_member(node, rest[0]), *rest
+    ),
+    "remove_server": lambda node, *rest: _call_node_method(
+        Raft.remove_server, _require_member(node, rest[0]), *rest
+    ),
+    "leadership_transfer": _transfer_leadership,
     "snapshot": lambda node: node.snapshot().result(),
     "reload_config": lambda node, *values: node.reload_config(ReloadableConfig(*values)),
     "reload_all": lambda node, changes: node.reload_all(dict(changes)),
@@ -162,46 +168,51 @@ _FILE_METHODS: dict[str, Callable[..., Any]] = {
 }
 
 
-class _NobodyAnswersError(Exception):
+class _LeaderUnreachableError(Exception):
     """The leader is unknown or unreachable, so the admin request was not sent."""
 
 
-class _Errand(futures.Future[bytes]):
+class _ForwardedRequest(futures.Future[bytes]):
     """The encoded result of an admin request that this node runs for another server."""
 
-    def end(self, answer: Any) -> None:
+    def complete(self, answer: Any) -> None:
         """Encode the result and complete the future. An oversized result becomes an error."""
-        packed = pack(answer)
-        if len(packed) > _MOST_BYTES:
-            packed = pack(
+        packed = encode_result(answer)
+        if len(packed) > _MAX_RESULT_BYTES:
+            packed = encode_result(
                 Raised(AnswerLostError("the result is too large to send between servers"))
             )
         self.set_result(packed)
 
 
-class Errands:
+class AdminService:
     """Runs clients' admin requests on this node, or forwards them to the leader. Thread-safe."""
 
     def __init__(self, node: Raft, *, has_files: bool) -> None:
         """Register with the node. Clients may back up and restore only if `has_files` is true."""
         self._node = node
         own = {name: partial(method, node) for name, method in _METHODS.items()}
-        self._copies = Copies(node)
-        self._methods = own | self._copies.methods()  # also offered to other voters
-        self.names: Collection[str] = (self._methods | _FILE_METHODS) if has_files else _METHODS
-        self._errands: dict[bytes, _Errand] = {}  # by request id, oldest first
-        self._willing = ("", 0)  # id and term of the last leader known to accept admin requests
-        self._inside = inside(node)
-        self._inside.take_errand = self.take
+        self._transfers = BackupTransfers(node)
+        self._methods = own | self._transfers.methods()  # also offered to other voters
+        self.method_names: Collection[str] = (
+            (self._methods | _FILE_METHODS) if has_files else _METHODS
+        )
+        self._forwarded: dict[bytes, _ForwardedRequest] = {}  # by request id, oldest first
+        self._accepting_leader = (
+            "",
+            0,
+        )  # id and term of the last leader known to accept admin requests
+        self._internals = internals_of(node)
+        self._internals.admin_request_handler = self.handle_forwarded
 
     def close(self) -> None:
         """Stop accepting forwarded requests, and abort all backup transfers.
 
         If another endpoint has since registered its own handler, that handler stays in place.
         """
-        if self._inside.take_errand == self.take:
-            self._inside.take_errand = None
-        self._copies.close()
+        if self._internals.admin_request_handler == self.handle_forwarded:
+            self._internals.admin_request_handler = None
+        self._transfers.close()
 
     def run(self, method: str, arguments: Sequence[Any]) -> Any:
         """Run an admin request and return its result, forwarding it to the leader if necessary.
@@ -212,129 +223,133 @@ class Errands:
         if method in _FILE_METHODS:
             return _FILE_METHODS[method](self._node, *arguments)
         # Status queries fail fast, so that the caller can fall back to this node's own view.
-        patience = 0.0 if method == "of_leader" else _PATIENCE
-        until = THREADS.monotonic() + patience
+        timeout = 0.0 if method == "of_leader" else _LEADER_RETRY_TIMEOUT
+        until = THREADS.monotonic() + timeout
         while True:
             try:
                 return self._methods[method](*arguments)
             except NotLeaderError as refusal:
                 # A leader that removes itself shuts down, often before it has responded.
-                is_its_end = [method, *arguments[:1]] == ["remove_server", refusal.leader_id]
-                outcome = partial(self._removed_at, refusal.leader_id) if is_its_end else int
+                removes_leader = [method, *arguments[:1]] == ["remove_server", refusal.leader_id]
+                outcome = partial(self._removal_index, refusal.leader_id) if removes_leader else int
                 try:
-                    return self._ask_leader(refusal, pack([method, *arguments]), patience, outcome)
+                    return self._forward_to_leader(
+                        refusal, encode_result([method, *arguments]), timeout, outcome
+                    )
                 except OutcomeUnknownError:
                     if index := outcome():
                         return index
                     raise
-                except _NobodyAnswersError:  # retry, in case a new leader is elected
+                except _LeaderUnreachableError:  # retry, in case a new leader is elected
                     if THREADS.monotonic() >= until:
                         raise refusal from None
-            threading.Event().wait(_PAUSE)
+            threading.Event().wait(_RETRY_DELAY)
 
-    def _removed_at(self, server_id: ServerID) -> int:
+    def _removal_index(self, server_id: ServerID) -> int:
         """Return the index of the committed configuration if it omits the server, or else 0."""
         committed, members = self._node.commit_index(), self._node.get_configuration()
         is_gone = members.result().server(server_id) is None and members.index() <= committed
         return members.index() if is_gone else 0
 
-    def _ask_leader(
-        self, refusal: NotLeaderError, question: bytes, patience: float, outcome: Callable[[], int]
+    def _forward_to_leader(
+        self, refusal: NotLeaderError, question: bytes, timeout: float, outcome: Callable[[], int]
     ) -> Any:
         """Forward an encoded request to the leader, and poll until the result is ready.
 
         Raises `refusal` if the leader does not accept the request, in which case nothing was done.
         """
-        core, leader, new = self._inside, refusal.leader_id, os.urandom(16)
+        core, leader, new = self._internals, refusal.leader_id, os.urandom(16)
         transport = core.transport
         if not isinstance(transport, WithErrands):
             raise refusal
         if leader in ("", core.header.id):
-            raise _NobodyAnswersError
+            raise _LeaderUnreachableError
 
         def ask(number: bytes = new, question: bytes = b"") -> ErrandResponse:
             request = ErrandRequest(core.header, number, question)
-            return transport.run_errand(leader, refusal.leader_address, request, _ANSWER)
+            return transport.run_errand(leader, refusal.leader_address, request, _RPC_TIMEOUT)
 
         leadership = leader, self._node.current_term()
-        if leadership != self._willing:
+        if leadership != self._accepting_leader:
             try:
                 try:
-                    is_willing = ask(_NO_ERRAND).is_known
+                    is_willing = ask(_PROBE_REQUEST_ID).is_known
                 # Either the leader's host is down, or an older release closed the connection on an
                 # unknown RPC.
                 except ConnectionLostError:
-                    is_willing = ask(_NO_ERRAND).is_known
+                    is_willing = ask(_PROBE_REQUEST_ID).is_known
             except (PeerUnreachableError, RPCTimeoutError, OSError):
-                raise _NobodyAnswersError from None
+                raise _LeaderUnreachableError from None
             except RaftError:
                 is_willing = False
             if not is_willing:
                 raise refusal
-            self._willing = leadership
-        answer = _insist(partial(ask, question=question), patience, outcome)
+            self._accepting_leader = leadership
+        answer = _retry_rpc(partial(ask, question=question), timeout, outcome)
         if not answer.is_known:
             raise refusal
         while not answer.answer:
-            answer = _insist(ask, patience, outcome)
+            answer = _retry_rpc(ask, timeout, outcome)
             if not answer.is_known:
                 raise OutcomeUnknownError(
                     f"leader {leader} restarted after it received the request: see `raft status`"
                 )
-        found = unpack_answer(answer.answer)
+        found = decode_result(answer.answer)
         if isinstance(found, Raised):
             raise found.error
         return found
 
     # ---- requests forwarded by other servers ----
 
-    def take(self, rpc: RPC, may_begin: bool) -> None:
+    def handle_forwarded(self, rpc: RPC, may_begin: bool) -> None:
         """Start a request forwarded by another server, or report its progress. Never blocks.
 
         Only voters may start a request (`may_begin`). Any server may poll, so a voter that
         requested its own demotion still gets the result.
         """
-        start("raft-errand", self._serve, rpc, may_begin)
+        start_daemon_thread("raft-errand", self._serve, rpc, may_begin)
 
     def _serve(self, rpc: RPC, may_begin: bool) -> None:
-        request, header = cast(ErrandRequest, rpc.command), self._inside.header
-        errand = self._errands.get(request.number)
+        request, header = cast(ErrandRequest, rpc.command), self._internals.header
+        errand = self._forwarded.get(request.number)
         if errand is None and may_begin and request.question:
-            new = _Errand()
-            errand = self._errands.setdefault(request.number, new)
+            new = _ForwardedRequest()
+            errand = self._forwarded.setdefault(request.number, new)
             if errand is new:  # otherwise a concurrent duplicate has already started it
                 try:
-                    start("raft-errand", self._do, errand, request.question)
+                    start_daemon_thread(
+                        "raft-errand", self._execute_forwarded, errand, request.question
+                    )
                 except NotAppliedError as error:
-                    errand.end(Raised(error))
+                    errand.complete(Raised(error))
         if errand is None:
-            rpc.respond(ErrandResponse(header, may_begin and request.number == _NO_ERRAND))
+            rpc.respond(ErrandResponse(header, may_begin and request.number == _PROBE_REQUEST_ID))
         else:
-            futures.wait([errand], _LOOK)
+            futures.wait([errand], _LONG_POLL_TIMEOUT)
             rpc.respond(ErrandResponse(header, True, errand.result() if errand.done() else b""))
 
-    def _do(self, errand: _Errand, question: bytes) -> None:
+    def _execute_forwarded(self, errand: _ForwardedRequest, question: bytes) -> None:
         try:
-            method, *arguments = unpack_answer(question)
+            method, *arguments = decode_result(question)
             if method not in self._methods:
                 raise NotAppliedError(f"this server does not know {method!r}: upgrade it")
-            errand.end(self._methods[method](*arguments))
+            errand.complete(self._methods[method](*arguments))
         except Exception as error:  # noqa: BLE001 - returned to the client
-            errand.end(Raised(error))
-        over = [number for number, each in list(self._errands.items()) if each.done()]
-        for number in over[:-_MOST_KEPT]:
-            self._errands.pop(number, None)
+            errand.complete(Raised(error))
+        over = [number for number, each in list(self._forwarded.items()) if each.done()]
+        for number in over[:-_MAX_CACHED_RESULTS]:
+            self._forwarded.pop(number, None)
 
 
-def _insist(
-    ask: Callable[[], ErrandResponse], patience: float, outcome: Callable[[], int]
+def _retry_rpc(
+    ask: Callable[[], ErrandResponse], timeout: float, outcome: Callable[[], int]
 ) -> ErrandResponse:
     """Retry an RPC to the leader until it succeeds, and return the response.
 
-    Raises `OutcomeUnknownError` after `patience` seconds, or as soon as `outcome()` shows that the
+    Raises `OutcomeUnknownError` after `timeout` seconds, or as soon as `outcome()` shows that the
     request has taken effect.
     """
-    until = THREADS.monotonic() + patience
+    until = THREADS.monotonic() + timeout
     while True:
         try:
             return ask()
@@ -344,4 +359,4 @@ def _insist(
                     "the leader stopped responding after the request was sent:"
                     f" {describe_error(error)}. See `raft status`"
                 ) from None
-        threading.Event().wait(_PAUSE)
+        threading.Event().wait(_RETRY_DELAY)

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from io import BytesIO
 from typing import Any, cast
 
-from raft.backup import Place, open_backup, open_state, write_backup
+from raft.backup import PathOrFile, open_backup, take_and_open_snapshot, write_backup
 from raft.errors import LogNotFoundError, NotAppliedError, RaftError, SnapshotError
-from raft.ipc.node_internals import inside
+from raft.ipc.node_internals import internals_of
 from raft.messages import SnapshotReader
 from raft.node import Raft
 from raft.runtime import THREADS
@@ -24,23 +24,27 @@ from raft.snapshots import FileSnapshotStore
 from raft.snapshots.metadata import decode_metadata, encode_metadata, with_checksum
 from raft.types import LogType, RaftState, SnapshotMeta
 
-_PIECE = 56 * 1024  # bytes per chunk, small enough for a message between servers
-_FEW = 1000  # log entries to scan for a command when deciding whether a cluster is new
-_MOST_COPIES = 16  # concurrent transfers per node; each holds an open file
-_MOST_READ = 1 << 20  # bytes returned by one `read_state` request
+_CHUNK_BYTES = 56 * 1024  # bytes per chunk, small enough for a message between servers
+_MAX_NEW_CLUSTER_ENTRIES = (
+    1000  # log entries to scan for a command when deciding whether a cluster is new
+)
+_MAX_TRANSFERS = 16  # concurrent transfers per node; each holds an open file
+_MAX_READ_BYTES = 1 << 20  # bytes returned by one `read_state` request
 # Seconds after which an idle transfer is dropped. A transfer normally ends with its client's
 # connection, but the leader is not notified if the node that forwards for the client crashes.
-_LONGEST_PAUSE = 600.0
-_UNKNOWN = "the node no longer has this backup or restore in progress: start it again"
+_IDLE_TIMEOUT = 600.0
+_UNKNOWN_TRANSFER_MESSAGE = (
+    "the node no longer has this backup or restore in progress: start it again"
+)
 
-Ask = Callable[..., Any]
+SendRequest = Callable[..., Any]
 
 
-def _pack(meta: SnapshotMeta) -> bytes:
+def _pack_metadata(meta: SnapshotMeta) -> bytes:
     return encode_metadata(meta, int(meta.checksum, 16) if meta.checksum else None)
 
 
-def _unpack(data: bytes) -> SnapshotMeta:
+def _unpack_metadata(data: bytes) -> SnapshotMeta:
     meta, crc = decode_metadata(data)
     return meta if crc is None else with_checksum(meta, crc)
 
@@ -49,13 +53,13 @@ def _unpack(data: bytes) -> SnapshotMeta:
 
 
 @dataclass(slots=True)
-class _Copy:
+class _Transfer:
     meta: SnapshotMeta
     content: Any  # the snapshot reader for a backup, or the temporary file for a restore
     used_at: float
 
 
-class Copies:
+class BackupTransfers:
     """The backup and restore transfers in progress on one node.
 
     Each client request runs on its own thread, so methods may block and may run concurrently.
@@ -63,8 +67,8 @@ class Copies:
 
     def __init__(self, node: Raft) -> None:
         self._node = node
-        self._copies: dict[bytes, _Copy] = {}
-        self._places = threading.Semaphore(_MOST_COPIES)  # only acquired without blocking
+        self._transfers: dict[bytes, _Transfer] = {}
+        self._slots = threading.Semaphore(_MAX_TRANSFERS)  # only acquired without blocking
 
     def methods(self) -> dict[str, Callable[..., Any]]:
         """Return the handlers for backup and restore requests, by request name."""
@@ -80,7 +84,7 @@ class Copies:
 
     def close(self) -> None:
         """Abort all transfers and close their files."""
-        for number in list(self._copies):
+        for number in list(self._transfers):
             self._drop(number)
 
     def _add(self, begin: Callable[[], tuple[SnapshotMeta, object]]) -> tuple[bytes, SnapshotMeta]:
@@ -88,67 +92,70 @@ class Copies:
 
         Drops idle transfers first. Raises `NotAppliedError` if too many are still in progress.
         """
-        for number, copy in list(self._copies.items()):
-            if THREADS.monotonic() - copy.used_at > _LONGEST_PAUSE:
+        for number, copy in list(self._transfers.items()):
+            if THREADS.monotonic() - copy.used_at > _IDLE_TIMEOUT:
                 self._drop(number)
-        if not self._places.acquire(blocking=False):
+        if not self._slots.acquire(blocking=False):
             raise NotAppliedError(
-                f"{_MOST_COPIES} backups and restores are in progress on this node: try again"
+                f"{_MAX_TRANSFERS} backups and restores are in progress on this node: try again"
                 " when one has finished, or stop the programs that started them"
             )
         try:
             meta, content = begin()
         except BaseException:
-            self._places.release()
+            self._slots.release()
             raise
         number = os.urandom(16)
-        self._copies[number] = _Copy(meta, content, THREADS.monotonic())
+        self._transfers[number] = _Transfer(meta, content, THREADS.monotonic())
         return number, meta
 
     def _drop(self, number: bytes) -> None:
-        copy = self._copies.pop(number, None)
+        copy = self._transfers.pop(number, None)
         if copy is not None:
-            self._end(copy)
+            self._release(copy)
 
-    def _end(self, copy: _Copy) -> None:
-        self._places.release()
+    def _release(self, copy: _Transfer) -> None:
+        self._slots.release()
         with suppress(OSError):  # flushing can fail on a full disk, but the data is not needed
             copy.content.close()
 
-    def _find(self, number: bytes) -> _Copy:
-        copy = self._copies.get(number)
+    def _find(self, number: bytes) -> _Transfer:
+        copy = self._transfers.get(number)
         if copy is None:
-            raise SnapshotError(_UNKNOWN)
+            raise SnapshotError(_UNKNOWN_TRANSFER_MESSAGE)
         copy.used_at = THREADS.monotonic()
         return copy
 
     def open_state(self) -> list[bytes]:
         """Take a snapshot for a backup, and return the transfer id and the encoded metadata."""
-        number, meta = self._add(lambda: open_state(self._node))
-        return [number, _pack(meta)]
+        number, meta = self._add(lambda: take_and_open_snapshot(self._node))
+        return [number, _pack_metadata(meta)]
 
     def describe_state(self) -> bytes:
         """Return encoded snapshot metadata for the current state, or b"" if the cluster is new.
 
         A cluster is new if its log is short, uncompacted and contains no command.
         """
-        logs, last = inside(self._node).log_store, self._node.last_index()
+        logs, last = internals_of(self._node).log_store, self._node.last_index()
         try:
-            first = (logs.get_log(index).type for index in range(1, min(last, _FEW) + 1))
-            if LogType.COMMAND not in first and last <= _FEW:
+            first = (
+                logs.get_log(index).type
+                for index in range(1, min(last, _MAX_NEW_CLUSTER_ENTRIES) + 1)
+            )
+            if LogType.COMMAND not in first and last <= _MAX_NEW_CLUSTER_ENTRIES:
                 return b""
         except LogNotFoundError:
             pass  # the log has been compacted, so the cluster is not new
-        meta, reader = open_state(self._node)
+        meta, reader = take_and_open_snapshot(self._node)
         reader.close()
-        return _pack(meta)
+        return _pack_metadata(meta)
 
     def read_state(self, number: bytes, size: int) -> bytes:
         """Return the next chunk of a backup, or b"" at the end, which closes the transfer.
 
         A `size` of 0 closes the transfer early.
         """
-        size = size if 0 <= size <= _MOST_READ else _MOST_READ
+        size = size if 0 <= size <= _MAX_READ_BYTES else _MAX_READ_BYTES
         data = cast(bytes, self._find(number).content.read(size)) if size else b""
         if not data:
             self._drop(number)
@@ -156,116 +163,122 @@ class Copies:
 
     def begin_restore(self, packed: bytes) -> bytes:
         """Allocate temporary storage for an uploaded backup, and return the transfer id."""
-        self._check_leads()
-        meta, store = _unpack(packed), inside(self._node).snapshots
+        self._require_leader()
+        meta, store = _unpack_metadata(packed), internals_of(self._node).snapshots
         if isinstance(store, FileSnapshotStore):
             return self._add(lambda: (meta, store.scratch(meta.size)))[0]
         return self._add(lambda: (meta, BytesIO()))[0]
 
     def write_restore(self, number: bytes, offset: int, data: bytes) -> None:
         """Write one chunk of an uploaded backup at `offset`. Repeating a write is harmless."""
-        if number not in self._copies:
-            self._check_leads()
+        if number not in self._transfers:
+            self._require_leader()
         copy = self._find(number)
         file, size = copy.content, copy.meta.size
-        there = file.seek(0, os.SEEK_END)
-        if not 0 <= offset <= min(there, size - len(data)):
+        received = file.seek(0, os.SEEK_END)
+        if not 0 <= offset <= min(received, size - len(data)):
             raise SnapshotError(
                 f"cannot write {len(data):,} bytes at offset {offset:,}: the backup has {size:,}"
-                f" bytes, and {there:,} were received. Retry with a file that is not being modified"
+                f" bytes, and {received:,} were received. Retry with a file that is not being"
+                " modified"
             )
         file.seek(offset)
         file.write(data)
 
     def restore(self, number: bytes) -> int:
         """Restore the cluster from a fully uploaded backup, and return the backup's last index."""
-        if number not in self._copies:
-            self._check_leads()
-        copy = self._copies.pop(number, None)  # so that no other thread closes the file mid-restore
+        if number not in self._transfers:
+            self._require_leader()
+        copy = self._transfers.pop(
+            number, None
+        )  # so that no other thread closes the file mid-restore
         if copy is None:
-            raise SnapshotError(_UNKNOWN)
+            raise SnapshotError(_UNKNOWN_TRANSFER_MESSAGE)
         try:
             copy.content.seek(0)
             self._node.restore(copy.meta, copy.content)
         finally:
-            self._end(copy)
+            self._release(copy)
         return copy.meta.index
 
     def drop_copy(self, number: bytes) -> None:
         """Abort a transfer. On a follower, an unknown id raises `NotLeaderError`."""
-        if number not in self._copies:
-            self._check_leads()
+        if number not in self._transfers:
+            self._require_leader()
         self._drop(number)
 
-    def _check_leads(self) -> None:
+    def _require_leader(self) -> None:
         """Raise `NotLeaderError` on a non-leader, so that the request gets forwarded."""
         if self._node.state() is not RaftState.LEADER:
-            raise inside(self._node).not_leader()
+            raise internals_of(self._node).not_leader_error()
 
 
-class BegunCopies:
+class ConnectionTransfers:
     """Tracks the transfers that one connection has started, to abort them when it closes."""
 
     def __init__(self, run: Callable[[str, Sequence[Any]], Any]) -> None:
         self._run = run
-        self.numbers: set[bytes] = set()
+        self.transfer_ids: set[bytes] = set()
 
     def run(self, method: str, arguments: Sequence[Any]) -> Any:
         """Run an admin request, and record any transfer that it starts or ends. Thread-safe."""
         if method in ("restore", "drop_copy"):
-            self.numbers.discard(arguments[0])  # first, so a disconnect cannot abort a restore
+            self.transfer_ids.discard(arguments[0])  # first, so a disconnect cannot abort a restore
         answer = self._run(method, arguments)
         if method == "open_state":
-            self.numbers.add(answer[0])
+            self.transfer_ids.add(answer[0])
         elif method == "begin_restore":
-            self.numbers.add(answer)
+            self.transfer_ids.add(answer)
         elif method == "read_state" and not answer:
-            self.numbers.discard(arguments[0])
+            self.transfer_ids.discard(arguments[0])
         return answer
 
-    def drop(self) -> None:
+    def abort_all(self) -> None:
         """Abort this connection's transfers. May block while contacting the leader."""
-        for number in list(self.numbers):
-            with suppress(RaftError, TimeoutError):  # `_LONGEST_PAUSE` is the fallback
+        for number in list(self.transfer_ids):
+            with suppress(RaftError, TimeoutError):  # `_IDLE_TIMEOUT` is the fallback
                 self.run("drop_copy", [number])
 
 
 # ---- client side ----
 
 
-class _Reader:
+class _RemoteSnapshotReader:
     """A file-like reader for a snapshot that a node has opened for backup."""
 
-    def __init__(self, ask: Ask, number: bytes) -> None:
-        self._ask = ask
-        self._number = number
+    def __init__(self, ask: SendRequest, number: bytes) -> None:
+        self._send_request = ask
+        self._transfer_id = number
 
     def read(self, size: int = -1, /) -> bytes:
         """Return the next chunk of the snapshot, or b"" at the end."""
-        return cast(bytes, self._ask("read_state", self._number, size if size > 0 else _PIECE))
+        return cast(
+            bytes,
+            self._send_request("read_state", self._transfer_id, size if size > 0 else _CHUNK_BYTES),
+        )
 
     def close(self) -> None:
         """Ask the node to close the snapshot, in case it was not read to the end."""
         with suppress(RaftError):
-            self._ask("read_state", self._number, 0)
+            self._send_request("read_state", self._transfer_id, 0)
 
 
-def fetch_state(ask: Ask, path: Place) -> int:
+def download_backup(ask: SendRequest, path: PathOrFile) -> int:
     """Write the state of a node to a backup file; return the index of its last entry."""
     number, packed = ask("open_state")
-    reader: SnapshotReader = _Reader(ask, number)
+    reader: SnapshotReader = _RemoteSnapshotReader(ask, number)
     try:
-        return write_backup(_unpack(packed), reader, path).index
+        return write_backup(_unpack_metadata(packed), reader, path).index
     finally:
         reader.close()
 
 
-def send_state(ask: Ask, path: Place) -> int:
+def upload_backup(ask: SendRequest, path: PathOrFile) -> int:
     """Replace the state of all servers by a backup file; return the index of its last entry."""
     with open_backup(path) as (meta, reader):
-        number, offset = ask("begin_restore", _pack(meta)), 0
+        number, offset = ask("begin_restore", _pack_metadata(meta)), 0
         try:
-            while data := reader.read(_PIECE):
+            while data := reader.read(_CHUNK_BYTES):
                 ask("write_restore", number, offset, data)
                 offset += len(data)
         except Exception:
@@ -275,7 +288,7 @@ def send_state(ask: Ask, path: Place) -> int:
         return cast(int, ask("restore", number))
 
 
-def describe_state(ask: Ask) -> SnapshotMeta | None:
+def describe_state(ask: SendRequest) -> SnapshotMeta | None:
     """Return snapshot metadata for the node's current state, or None if the cluster is new."""
     packed = ask("describe_state")
-    return _unpack(packed) if packed else None
+    return _unpack_metadata(packed) if packed else None

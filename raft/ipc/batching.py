@@ -11,28 +11,28 @@ from concurrent import futures
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from raft.engine.batching import make_crowd
-from raft.engine.forwarding.forwarder import Numbered
-from raft.engine.fsm.forwarded_calls import Call
+from raft.engine.batching import make_request_batcher
+from raft.engine.forwarding.forwarder import SessionHeader
+from raft.engine.fsm.forwarded_calls import ForwardedCall
 from raft.errors import ResultTimeoutError
 from raft.futures import Future, IndexFuture
-from raft.ipc.node_internals import inside
+from raft.ipc.node_internals import internals_of
 from raft.ipc.submissions import Submissions
 from raft.messages import ReadIndexRequest, ReadIndexResponse, Response
 from raft.node import Raft
 from raft.runtime import THREADS, Deadline
-from raft.util.lockfree import Relay, take_out
+from raft.util.lockfree import WakeChain, drain
 
-_MOST = 512  # largest number of requests that a batch waits to collect
+_MAX_BATCH_SIZE = 512  # largest number of requests that a batch waits to collect
 
 
-class _Prompt:
+class _InlineFutureHost:
     """A `FutureHost` that runs callbacks on the thread that completes the future.
 
     This is safe because the endpoint's callbacks do not block.
     """
 
-    relay = Relay()
+    relay = WakeChain()
     gate = staticmethod(THREADS.gate)
 
     def run_callback(self, callback: Callable[[], None]) -> None:
@@ -42,62 +42,62 @@ class _Prompt:
         """Do nothing, because no thread waits on these futures."""
 
 
-_PROMPT = _Prompt()
+_INLINE_HOST = _InlineFutureHost()
 T = TypeVar("T")
-_Question = tuple[bytes, Future[Any], Deadline]
+_PendingQuery = tuple[bytes, Future[Any], Deadline]
 # A request's future, and a function to stop waiting.
-_Begun = tuple[Future[Any], Callable[[], object]]
+_StartedRequest = tuple[Future[Any], Callable[[], object]]
 
 
-class _Group(Generic[T]):
+class _RequestGroup(Generic[T]):
     """Requests of one kind, batched by the same policy as requests from in-process callers."""
 
     def __init__(self) -> None:
         self.waiting: deque[T] = deque()
-        self._crowd = make_crowd(_MOST, THREADS)
-        self._unanswered: set[futures.Future[Any]] = set()  # includes unsent requests
-        self._under_way = 0  # requests sent but not completed, as of the last `look`
+        self._batcher = make_request_batcher(_MAX_BATCH_SIZE, THREADS)
+        self._pending: set[futures.Future[Any]] = set()  # includes unsent requests
+        self._in_flight = 0  # requests sent but not completed, as of the last `report_completions`
 
-    def look(self) -> None:
+    def report_completions(self) -> None:
         """Report newly completed requests to the batcher. Call this before adding a request."""
-        under_way = max(0, len(self._unanswered) - len(self.waiting))
-        if under_way < self._under_way:
-            self._crowd.answered(self._under_way - under_way, len(self.waiting))
-            self._under_way = under_way
+        in_flight = max(0, len(self._pending) - len(self.waiting))
+        if in_flight < self._in_flight:
+            self._batcher.record_completed(self._in_flight - in_flight, len(self.waiting))
+            self._in_flight = in_flight
 
-    def expect(self, future: futures.Future[Any]) -> None:
+    def track(self, future: futures.Future[Any]) -> None:
         """Track a new request until its future completes."""
-        self._unanswered.add(future)
-        future.add_done_callback(self.answer)
+        self._pending.add(future)
+        future.add_done_callback(self.mark_completed)
 
-    def answer(self, future: futures.Future[Any]) -> None:
+    def mark_completed(self, future: futures.Future[Any]) -> None:
         """Record that a request no longer waits for the other servers. Thread-safe."""
-        self._unanswered.discard(future)
+        self._pending.discard(future)
 
-    def patience(self) -> float | None:
+    def send_delay(self) -> float | None:
         """Return how many more seconds to hold the batch, or None if it must be sent now."""
-        self.look()
+        self.report_completions()
         if not (count := len(self.waiting)):
             return None
         now = THREADS.monotonic()
-        at = self._crowd.leaves_at(count, now)
+        at = self._batcher.dispatch_time(count, now)
         if at > now:
             return at - now
-        self._crowd.left(count)
-        self._under_way += count
+        self._batcher.record_dispatched(count)
+        self._in_flight += count
         return None
 
 
-class Batch:
+class ClientBatcher:
     """Collects commands and queries until the next `send`. Used only by the I/O thread."""
 
     def __init__(self, node: Raft) -> None:
         self._node = node
-        self._core = inside(node)
-        self._line = self._core.line
-        self._calls: _Group[Call] = _Group()
-        self._questions: _Group[_Question] = _Group()
-        self.submissions = Submissions(node, _PROMPT)
+        self._core = internals_of(node)
+        self._leader_client = self._core.leader_client
+        self._calls: _RequestGroup[ForwardedCall] = _RequestGroup()
+        self._queries: _RequestGroup[_PendingQuery] = _RequestGroup()
+        self.submissions = Submissions(node, _INLINE_HOST)
 
     def call(
         self,
@@ -106,38 +106,42 @@ class Batch:
         extensions: bytes,
         place: bytes = b"",
         is_in_doubt: int = False,
-    ) -> _Begun:
+    ) -> _StartedRequest:
         """Start `Raft.call` without blocking. `place` is the command's position in its session.
 
         A client that sends `is_in_doubt` as 0 or 1, instead of a bool, asks to be notified if its
         session has expired. Older nodes treat both forms alike.
         """
         is_told = type(is_in_doubt) is int
-        numbered = Numbered(place, bool(is_in_doubt), is_told) if place else None
-        return self._begin(command, operation_id, extensions, numbered)
+        numbered = SessionHeader(place, bool(is_in_doubt), is_told) if place else None
+        return self._start_call(command, operation_id, extensions, numbered)
 
-    def open_session(self) -> _Begun:
+    def open_session(self) -> _StartedRequest:
         """Start opening a client session, without blocking."""
-        return self._begin(b"", None, b"", self._core.forwarder.place_of_opening())
+        return self._start_call(b"", None, b"", self._core.forwarder.new_session_header())
 
-    def _begin(
-        self, command: bytes, operation_id: str | None, extensions: bytes, place: Numbered | None
-    ) -> _Begun:
-        self._calls.look()
+    def _start_call(
+        self,
+        command: bytes,
+        operation_id: str | None,
+        extensions: bytes,
+        place: SessionHeader | None,
+    ) -> _StartedRequest:
+        self._calls.report_completions()
         begin = self._node._begin_call
-        begun = begin(command, operation_id, extensions, _PROMPT, self._calls.waiting, place)
-        self._calls.expect(begun[0])
+        begun = begin(command, operation_id, extensions, _INLINE_HOST, self._calls.waiting, place)
+        self._calls.track(begun[0])
         return begun
 
-    def query(self, question: bytes, timeout: float | None, is_consistent: bool) -> _Begun:
+    def query(self, question: bytes, timeout: float | None, is_consistent: bool) -> _StartedRequest:
         """Start `Raft.query` without blocking."""
-        future: Future[Any] = Future(_PROMPT)
+        future: Future[Any] = Future(_INLINE_HOST)
         if is_consistent:
-            self._questions.look()
-            self._questions.waiting.append((question, future, Deadline(THREADS, timeout)))
-            self._questions.expect(future)
+            self._queries.report_completions()
+            self._queries.waiting.append((question, future, Deadline(THREADS, timeout)))
+            self._queries.track(future)
         else:
-            self._core.fsm.questions.ask(question, future)
+            self._core.fsm.queries.submit(question, future)
         return future, partial(future.fail, ResultTimeoutError("no answer in time"))
 
     def send(self) -> float | None:
@@ -147,54 +151,56 @@ class Batch:
         request. Return the seconds until `send` must be called again, or None if nothing is held
         back.
         """
-        calls_wait = self._calls.patience()
+        calls_wait = self._calls.send_delay()
         if calls_wait is None:
             self._core.forwarder.send(self._calls.waiting)
-        questions_wait = self._questions.patience()
+        questions_wait = self._queries.send_delay()
         if questions_wait is None:
-            self._ask()
+            self._send_queries()
         waits = (calls_wait, questions_wait, self.submissions.flush())
         return min((each for each in waits if each is not None), default=None)
 
-    def _ask(self) -> None:
-        questions = take_out(self._questions.waiting)
-        if questions and self._line.is_here():
-            request = ReadIndexRequest(self._line.header)
-            self._line.ask_here(request, partial(self._confirmed, questions))
+    def _send_queries(self) -> None:
+        questions = drain(self._queries.waiting)
+        if questions and self._leader_client.is_local_leader():
+            request = ReadIndexRequest(self._leader_client.header)
+            self._leader_client.send_local(request, partial(self._on_read_index, questions))
         else:
             self._wait_for_leader(questions)
 
     # ---- called from any thread ----
 
-    def _confirmed(
-        self, questions: list[_Question], answer: Response | None, _: Exception | None
+    def _on_read_index(
+        self, questions: list[_PendingQuery], answer: Response | None, _: Exception | None
     ) -> None:
         """Run the queries if the ReadIndex request succeeded; otherwise wait for a leader."""
         if isinstance(answer, ReadIndexResponse) and answer.index:
             for question, future, _deadline in questions:
-                self._read(question, future)
+                self._run_query(question, future)
         else:
             self._wait_for_leader(questions)
 
-    def _wait_for_leader(self, questions: list[_Question]) -> None:
+    def _wait_for_leader(self, questions: list[_PendingQuery]) -> None:
         """Queue each query behind a read barrier, which completes once a leader confirms it."""
         for question, future, deadline in questions:
-            if not self._line.is_possible():
-                future.fail(self._core.not_leader())
+            if not self._leader_client.supports_forwarding():
+                future.fail(self._core.not_leader_error())
                 continue
-            barrier: IndexFuture[int] = IndexFuture(_PROMPT)
-            barrier.add_done_callback(partial(self._read_behind, question, future))
+            barrier: IndexFuture[int] = IndexFuture(_INLINE_HOST)
+            barrier.add_done_callback(partial(self._on_barrier_done, question, future))
             self._core.follower_reads.add(barrier, deadline)
 
-    def _read_behind(
+    def _on_barrier_done(
         self, question: bytes, future: Future[Any], barrier: futures.Future[int]
     ) -> None:
         error = barrier.exception(0)
         if error is None:
-            self._read(question, future)
+            self._run_query(question, future)
         else:
             future.fail(error)
 
-    def _read(self, question: bytes, future: Future[Any]) -> None:
-        self._questions.answer(future)  # do not wait for the FSM, which may respond much later
-        self._core.fsm.questions.ask(question, future)
+    def _run_query(self, question: bytes, future: Future[Any]) -> None:
+        self._queries.mark_completed(
+            future
+        )  # do not wait for the FSM, which may respond much later
+        self._core.fsm.queries.submit(question, future)

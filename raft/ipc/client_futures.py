@@ -9,14 +9,14 @@ from concurrent import futures
 from typing import Any
 
 from raft.compat.texts import is_unknown_method
-from raft.encoding.results import Raised, unpack_answer
+from raft.encoding.results import Raised, decode_result
 from raft.errors import AnswerLostError, ForkedProcessError, NotAppliedError, ProtocolError
 from raft.futures import STANDALONE, IndexFuture
 from raft.runtime import THREADS, start_thread
-from raft.util.lockfree import Chore, Relay, take_out
+from raft.util.lockfree import CombiningQueue, WakeChain, drain
 
 
-class ClientHost:
+class ClientFutureHost:
     """The `FutureHost` of the futures that one client returns in one process.
 
     Callbacks run one after another on a separate thread, as they do on a node. On the thread that
@@ -26,16 +26,16 @@ class ClientHost:
     gate = staticmethod(THREADS.gate)
 
     def __init__(self) -> None:
-        self.relay = Relay()
+        self.relay = WakeChain()
         self.pid = os.getpid()
-        self._callbacks: Chore[Callable[[], None]] = Chore(THREADS, _run_all)
+        self._callbacks: CombiningQueue[Callable[[], None]] = CombiningQueue(THREADS, _run_all)
 
     def run_callback(self, callback: Callable[[], None]) -> None:
         self._callbacks.items.append(callback)
         try:
-            start_thread("raft-client-events", self._callbacks.do)
+            start_thread("raft-client-events", self._callbacks.process)
         except RuntimeError:  # no thread can be started
-            self._callbacks.do()
+            self._callbacks.process()
 
     def check_may_wait(self) -> None:
         if self.pid != os.getpid():
@@ -46,11 +46,13 @@ class ClientHost:
 
 
 def _run_all(callbacks: deque[Callable[[], None]]) -> None:
-    for callback in take_out(callbacks):
+    for callback in drain(callbacks):
         STANDALONE.run_callback(callback)
 
 
-def complete(future: IndexFuture[Any], _client: object, reply: futures.Future[Any]) -> None:
+def complete_from_reply(
+    future: IndexFuture[Any], _client: object, reply: futures.Future[Any]
+) -> None:
     """Complete the user's future from the node's reply: a log index and a packed outcome.
 
     Binding `_client` keeps the client alive, and so its connection open, until the reply is there.
@@ -64,7 +66,7 @@ def complete(future: IndexFuture[Any], _client: object, reply: futures.Future[An
     index, packed = reply.result(0)
     future.set_index(index)
     try:
-        outcome = unpack_answer(packed)
+        outcome = decode_result(packed)
     except (ProtocolError, ValueError, TypeError) as unreadable:
         outcome = Raised(AnswerLostError(f"the answer cannot be read: {unreadable}"))
     if isinstance(outcome, Raised):

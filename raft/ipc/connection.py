@@ -8,7 +8,7 @@ from collections import deque
 from itertools import count
 from typing import Any
 
-from raft.encoding.results import Raised, unpack_answer
+from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import dump_value
 from raft.errors import (
     AnswerLostError,
@@ -21,14 +21,16 @@ from raft.errors import (
     describe_error,
 )
 from raft.futures import Future
-from raft.ipc.protocol import HANDSHAKE, MOST_REQUESTS, Address, frame, read_frames
-from raft.runtime import THREADS, Deadline, LateThread, after_fork_in_child, may_run_handlers
+from raft.ipc.protocol import HANDSHAKE_TIMEOUT, MAX_IN_FLIGHT_REQUESTS, Address, frame, read_frames
+from raft.runtime import THREADS, Deadline, LazyThread, after_fork_in_child, can_run_signal_handlers
 from raft.transport.stream import SocketStream
-from raft.util.lockfree import Chore, Waiters, take_out
+from raft.util.lockfree import CombiningQueue, Waiters, drain
 
-_MOST_BYTES = 1 << 30  # size limit of one response
-_PROGRESS = 10.0  # seconds a send may stall because the node is not reading
-_LAST_WORD = 1.0  # extra seconds after a timeout, to finish connecting or to learn a call's outcome
+_MAX_RESPONSE_BYTES = 1 << 30  # size limit of one response
+_SEND_STALL_TIMEOUT = 10.0  # seconds a send may stall because the node is not reading
+_TIMEOUT_GRACE = (
+    1.0  # extra seconds after a timeout, to finish connecting or to learn a call's outcome
+)
 
 
 class LinkLostError(OutcomeUnknownError):
@@ -39,7 +41,7 @@ class NotServedError(NotAppliedError):
     """The request was not sent, because the connection could not be opened or is closed."""
 
 
-class Link:
+class ClientConnection:
     """One connection to a node. It opens on the first request and is never reopened.
 
     Background threads connect and read. They also send on behalf of the interpreter's main thread,
@@ -52,17 +54,19 @@ class Link:
         self._address = address
         self._pid = os.getpid()
         self._stream: SocketStream | None = None
-        self._numbers = count(1)
-        self._waiting: dict[int, Future[Any]] = {}
-        self._room = Waiters(THREADS)  # callers blocked by the limit on in-flight requests
+        self._request_ids = count(1)
+        self._pending: dict[int, Future[Any]] = {}
+        self._capacity_waiters = Waiters(
+            THREADS
+        )  # callers blocked by the limit on in-flight requests
         self._unsent: dict[int, bytes] = {}  # the thread that pops a request sends or cancels it
         # Ids of the requests to send. A negated id asks the node to respond to that request now.
-        self._outbox: Chore[int] = Chore(THREADS, self._send)
-        self._news = THREADS.gate()  # wakes the sender thread
-        self._thread = LateThread("raft-client", self._run)
+        self._outbox: CombiningQueue[int] = CombiningQueue(THREADS, self._send)
+        self._sender_wakeup = THREADS.gate()  # wakes the sender thread
+        self._thread = LazyThread("raft-client", self._run)
         self._dialed = Future[None]()  # done when connecting has succeeded or failed
-        self._why = "the connection was closed"
-        self._successor: dict[str, Link] = {}
+        self._close_reason = "the connection was closed"
+        self._successor: dict[str, ClientConnection] = {}
         self.is_open = True
         self.is_forbidden = False  # connecting failed with a permission error; do not retry
 
@@ -70,21 +74,25 @@ class Link:
         """Return True if the connection has been established and is still open."""
         return self.is_open and self._stream is not None
 
-    def ask(self, deadline: Deadline, method: str, *arguments: Any) -> Any:
+    def request(self, deadline: Deadline, method: str, *arguments: Any) -> Any:
         """Send a request, block for the response, and return its result or raise its error.
 
         Raises `NotServedError` if the request was never sent.
         """
-        self._wait_for_room(deadline)
-        number, data, future = next(self._numbers), dump_value([method, *arguments]), Future[Any]()
+        self._wait_for_capacity(deadline)
+        number, data, future = (
+            next(self._request_ids),
+            dump_value([method, *arguments]),
+            Future[Any](),
+        )
         try:
             self._enqueue(number, data, future)
             future.exception(deadline.remaining())
         except ResultTimeoutError:
-            return self._last_word(number, future)
+            return self._request_outcome(number, future)
         except BaseException:
-            if not self._take_back(number):
-                self._put_out(-number)
+            if not self._withdraw(number):
+                self._schedule_send(-number)
             raise
         return future.result(0)
 
@@ -96,72 +104,73 @@ class Link:
         """
         if not self.is_connected():
             self._connect(deadline)
-        self._wait_for_room(deadline)
-        number, data = next(self._numbers), dump_value([method, *arguments])
+        self._wait_for_capacity(deadline)
+        number, data = next(self._request_ids), dump_value([method, *arguments])
         try:
             self._enqueue(number, data, future, may_block=False)
         except BaseException:  # raised by a signal handler
-            if not self._take_back(number):
-                self._put_out(-number)
+            if not self._withdraw(number):
+                self._schedule_send(-number)
             raise
 
     def _connect(self, deadline: Deadline) -> None:
         self._thread.start()
         left = deadline.remaining()
         try:
-            self._dialed.result(None if left is None else left + _LAST_WORD)
+            self._dialed.result(None if left is None else left + _TIMEOUT_GRACE)
         except ResultTimeoutError:
             raise NotServedError("it does not answer") from None
         if not self.is_connected():
-            raise NotServedError(self._why)
+            raise NotServedError(self._close_reason)
 
-    def _wait_for_room(self, deadline: Deadline) -> None:
+    def _wait_for_capacity(self, deadline: Deadline) -> None:
         while self._is_full():
-            if not self._room.wait(self._is_full, deadline):
+            if not self._capacity_waiters.wait(self._is_full, deadline):
                 raise EnqueueTimeoutError(
-                    f"{MOST_REQUESTS} requests from this client are pending: the node is busy"
+                    f"{MAX_IN_FLIGHT_REQUESTS} requests from this client are pending: the node is"
+                    " busy"
                 )
 
     def _enqueue(
         self, number: int, data: bytes, future: Future[Any], *, may_block: bool = True
     ) -> None:
-        self._waiting[number] = future
+        self._pending[number] = future
         self._unsent[number] = frame(number, data)
-        self._put_out(number, may_block=may_block)
+        self._schedule_send(number, may_block=may_block)
         self._thread.start()
         if not self.is_open:
-            self._lose()
+            self._fail_pending()
 
     def _is_full(self) -> bool:
-        return len(self._waiting) >= MOST_REQUESTS and self.is_open
+        return len(self._pending) >= MAX_IN_FLIGHT_REQUESTS and self.is_open
 
-    def _last_word(self, number: int, future: Future[Any]) -> Any:
+    def _request_outcome(self, number: int, future: Future[Any]) -> Any:
         """Ask the node for the outcome of a timed-out request, and wait briefly for the response.
 
         Only the node knows whether the request can still take effect.
         """
-        self._put_out(-number)
+        self._schedule_send(-number)
         try:
-            return future.result(_LAST_WORD)
+            return future.result(_TIMEOUT_GRACE)
         except ResultTimeoutError:
-            if self._take_back(number):
+            if self._withdraw(number):
                 raise NotServedError("it does not answer") from None
             raise
 
-    def _take_back(self, number: int) -> bool:
+    def _withdraw(self, number: int) -> bool:
         """Withdraw an unsent request. Return False if it has already been sent."""
         if self._unsent.pop(number, None) is None:
             return False
-        self._waiting.pop(number, None)
-        self._room.wake()
+        self._pending.pop(number, None)
+        self._capacity_waiters.wake()
         return True
 
-    def _put_out(self, number: int, *, may_block: bool = True) -> None:
+    def _schedule_send(self, number: int, *, may_block: bool = True) -> None:
         self._outbox.items.append(number)
-        if not may_block or self._stream is None or may_run_handlers(THREADS):
-            self._news.open()
+        if not may_block or self._stream is None or can_run_signal_handlers(THREADS):
+            self._sender_wakeup.open()
         else:
-            self._outbox.do()
+            self._outbox.process()
 
     def _send(self, numbers: deque[int]) -> None:
         """Send all queued requests. Close the connection if the write does not complete.
@@ -169,107 +178,113 @@ class Link:
         After a partial frame, the node could not parse any further request.
         """
         assert self._stream is not None
-        is_whole = False
+        sent_all = False
         try:
             data = [
                 self._unsent.pop(number, b"") if number > 0 else frame(-number, b"")
-                for number in take_out(numbers)
+                for number in drain(numbers)
             ]
-            self._stream.send(b"".join(data), _PROGRESS)
-            is_whole = True
+            self._stream.send(b"".join(data), _SEND_STALL_TIMEOUT)
+            sent_all = True
         except (OSError, RaftError):
             pass  # closing the connection below fails all pending requests
         finally:
-            if not is_whole:
-                self._end()
+            if not sent_all:
+                self._shut_down()
 
-    def successor(self) -> Link:
+    def successor(self) -> ClientConnection:
         """Return the connection that replaces this one. Concurrent callers get the same object."""
         if self._pid != os.getpid():
-            self._leave_to_parent()  # a fork from C code may skip Python's at-fork hooks
-        return self._successor.get("") or self._successor.setdefault("", Link(self._address))
+            self._close_after_fork()  # a fork from C code may skip Python's at-fork hooks
+        return self._successor.get("") or self._successor.setdefault(
+            "", ClientConnection(self._address)
+        )
 
     def is_usable(self) -> bool:
         """Return True if the connection is open and was not inherited through a fork."""
         return self.is_open and self._pid == os.getpid()
 
-    def _leave_to_parent(self) -> None:
+    def _close_after_fork(self) -> None:
         """Close the inherited socket in a forked child, so the node notices if the parent exits."""
         if self._stream is not None:
             self._stream.abandon()
 
     def close(self) -> None:
         """Close this connection and its successors, and fail all pending requests."""
-        link: Link | None = self
+        link: ClientConnection | None = self
         while link is not None:
-            link._end()
+            link._shut_down()
             link = link._successor.get("")
 
-    def let_go(self) -> None:
+    def request_close(self) -> None:
         """Signal the sender thread to close the connection. Lock-free, for use in `__del__`."""
         self.is_open = False
-        self._news.open()
+        self._sender_wakeup.open()
 
-    def _end(self) -> None:
-        self.let_go()
+    def _shut_down(self) -> None:
+        self.request_close()
         if self._stream is not None and self._pid == os.getpid():
             self._stream.close()
         else:
-            self._leave_to_parent()
+            self._close_after_fork()
         self._dialed.respond(None)
-        self._lose()
+        self._fail_pending()
 
-    def _lose(self) -> None:
-        for number in list(self._waiting):
-            future = self._waiting.get(number)
-            if self._take_back(number):
-                error: RaftError = NotServedError(self._why)
+    def _fail_pending(self) -> None:
+        for number in list(self._pending):
+            future = self._pending.get(number)
+            if self._withdraw(number):
+                error: RaftError = NotServedError(self._close_reason)
             else:
                 error = LinkLostError("the node's process has ended, or the client was closed")
-            self._waiting.pop(number, None)
+            self._pending.pop(number, None)
             if future is not None:
                 future.fail(error)
-        self._room.wake_all()
+        self._capacity_waiters.wake_all()
 
     # ---- background threads ----
 
     def _run(self) -> None:
         """Connect, start the reader thread, and send queued requests until closed."""
         try:
-            self._stream = self._address.dial(HANDSHAKE)
-            after_fork_in_child(self._leave_to_parent)
+            self._stream = self._address.dial(HANDSHAKE_TIMEOUT)
+            after_fork_in_child(self._close_after_fork)
             threading.Thread(target=self._read, name="raft-client-read", daemon=True).start()
             self._dialed.respond(None)
             while self.is_open:
-                self._news.wait()
-                self._outbox.do()
+                self._sender_wakeup.wait()
+                self._outbox.process()
         except Exception as error:  # noqa: BLE001 - reported to all pending requests
-            self._why = describe_error(error)
+            self._close_reason = describe_error(error)
             if isinstance(error, PermissionError):
                 self.is_forbidden = True
-                self._why += f": the node runs as another user than this process, {os.geteuid()}"
+                self._close_reason += (
+                    f": the node runs as another user than this process, {os.geteuid()}"
+                )
         finally:
-            self._end()
+            self._shut_down()
 
     def _read(self) -> None:
         assert self._stream is not None
         try:
-            for number, data in read_frames(self._stream, _MOST_BYTES):
-                future = self._waiting.pop(number, None)
-                self._room.wake()
+            for number, data in read_frames(self._stream, _MAX_RESPONSE_BYTES):
+                future = self._pending.pop(number, None)
+                self._capacity_waiters.wake()
                 if future is None:
                     continue
                 try:
-                    _answer(future, unpack_answer(data or b""))  # data is None if oversized
+                    _complete_future(
+                        future, decode_result(data or b"")
+                    )  # data is None if oversized
                 except ProtocolError as error:
                     future.fail(AnswerLostError(f"the answer cannot be read: {error}"))
         except (OSError, RaftError, ValueError, TypeError):
             pass  # closing the connection below fails all pending requests
         finally:
-            self._end()
+            self._shut_down()
 
 
-def _answer(future: Future[Any], answer: Any) -> None:
+def _complete_future(future: Future[Any], answer: Any) -> None:
     if isinstance(answer, Raised):
         future.fail(answer.error)
     else:

@@ -19,63 +19,67 @@ from typing import Protocol
 
 from raft.errors import ConnectionLostError
 from raft.logs import get_logger
-from raft.runtime import THREADS, LateThread, may_run_handlers
+from raft.runtime import THREADS, LazyThread, can_run_signal_handlers
 from raft.transport.stream import SocketStream
-from raft.util.lockfree import take_out
+from raft.util.lockfree import drain
 
 _log = get_logger(__name__)
 
-_PIECE = 256 * 1024  # bytes read from a socket at a time
-_PATIENCE = 60.0  # seconds a client may go without reading its responses before it is dropped
+_READ_BUFFER_BYTES = 256 * 1024  # bytes read from a socket at a time
+_SLOW_CLIENT_TIMEOUT = (
+    60.0  # seconds a client may go without reading its responses before it is dropped
+)
 
 
 class Client(Protocol):
     """A connection served by the I/O loop. Methods run under the I/O lock and must not block."""
 
     stream: SocketStream
-    """The connected stream, used only by the I/O loop from `add` until `end`."""
+    """The connected stream, used only by the I/O loop from `add` until `connection_lost`."""
 
-    def take(self, data: memoryview) -> None:
+    def data_received(self, data: memoryview) -> None:
         """Handle received bytes. An exception closes the connection."""
 
-    def give(self) -> bytes:
+    def data_to_send(self) -> bytes:
         """Return the next bytes to send, or b"" if there are none."""
 
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """Return the number of bytes buffered for this client. Thread-safe."""
 
-    def end(self, error: Exception | None) -> None:
+    def connection_lost(self, error: Exception | None) -> None:
         """Release all resources, including the stream, after the connection has ended."""
 
     def close(self) -> None:
         """Shut the socket down, so that the I/O loop ends the connection. Thread-safe."""
 
 
-class Switchboard:
+class IOLoop:
     """A selector loop that serves each added client until its connection ends."""
 
-    def __init__(self, name: str, on_taken: Callable[[], float | None]) -> None:
+    def __init__(self, name: str, after_reads: Callable[[], float | None]) -> None:
         """Create the loop, whose thread starts with the first client.
 
-        `on_taken` is called after each round of reads. It returns the longest time in seconds until
-        it must be called again, or None for no limit.
+        `after_reads` is called after each round of reads. It returns the longest time in seconds
+        until it must be called again, or None for no limit.
         """
         self.clients: dict[Client, None] = {}
-        self._on_taken = on_taken
-        self._thread = LateThread(name, self._run)
+        self._after_reads = after_reads
+        self._thread = LazyThread(name, self._run)
         self._selector = selectors.DefaultSelector()
-        self._bell, self._ear = socket.socketpair()  # wakes the I/O thread from select()
-        self._selector.register(self._ear, EVENT_READ)
+        self._wakeup_writer, self._wakeup_reader = (
+            socket.socketpair()
+        )  # wakes the I/O thread from select()
+        self._selector.register(self._wakeup_reader, EVENT_READ)
         # The I/O lock. The I/O thread holds it at all times, except while it waits in select().
-        self._turn = threading.Lock()
-        self._turn.acquire()
+        self._io_lock = threading.Lock()
+        self._io_lock.acquire()
         # Non-empty while the I/O thread may be in select(). The thread that pops the item wakes it.
-        self._sleeps: list[bool] = []
-        self._new: deque[Client] = deque()
+        self._needs_wakeup: list[bool] = []
+        self._new_clients: deque[Client] = deque()
         self._ready: deque[Client] = deque()  # clients with responses to send
         # For each client whose socket is full: its deadline to resume reading, and the unsent
         # bytes. Ordered by deadline, earliest first.
-        self.unread: dict[Client, tuple[float, memoryview]] = {}
+        self.stalled_writes: dict[Client, tuple[float, memoryview]] = {}
         self._is_closed = False
 
     # ---- called from any thread ----
@@ -84,45 +88,46 @@ class Switchboard:
         """Start serving a client. Raise `ConnectionLostError` if the loop has been closed."""
         self._thread.start()
         self.clients[client] = None
-        self._new.append(client)
-        self._ring()
+        self._new_clients.append(client)
+        self._wake()
         if self._is_closed:  # the I/O thread may have exited without seeing this client
             raise ConnectionLostError("closed on this side")
 
     def send_to(self, client: Client, *, is_alone: bool = False) -> None:
         """Send a client's pending responses, directly or through the I/O thread.
 
-        `is_alone` means that no other response is expected soon, so batching would gain nothing.
+        `is_only_voter` means that no other response is expected soon, so batching would gain
+        nothing.
         """
         # A signal handler that raises on this thread could leave the I/O lock held.
-        is_safe = is_alone and not may_run_handlers(THREADS)
-        if is_safe and self._turn.acquire(blocking=False):
+        is_safe = is_alone and not can_run_signal_handlers(THREADS)
+        if is_safe and self._io_lock.acquire(blocking=False):
             try:
-                if client not in self.unread:  # otherwise sent once the socket is writable
+                if client not in self.stalled_writes:  # otherwise sent once the socket is writable
                     self._send(client)
-                is_unread = client in self.unread
+                is_unread = client in self.stalled_writes
             finally:
-                self._turn.release()
+                self._io_lock.release()
             if is_unread:  # the I/O thread must wait for the socket to become writable
-                self._ring()
+                self._wake()
         else:
             self._ready.append(client)
-            self._ring()
+            self._wake()
 
     def close(self, timeout: float | None) -> None:
         """Close all connections, and wait up to `timeout` seconds for the I/O thread to exit."""
         self._is_closed = True
-        self._ring()
-        if (thread := self._thread.chosen()) is not None:
+        self._wake()
+        if (thread := self._thread.thread()) is not None:
             thread.join(timeout)
-        for each in (self._selector, self._bell, self._ear):
+        for each in (self._selector, self._wakeup_writer, self._wakeup_reader):
             each.close()
 
-    def _ring(self) -> None:
-        if self._sleeps:
+    def _wake(self) -> None:
+        if self._needs_wakeup:
             try:
-                self._sleeps.pop()
-                self._bell.send(b"\0")
+                self._needs_wakeup.pop()
+                self._wakeup_writer.send(b"\0")
             except (IndexError, OSError):
                 pass  # another thread is already waking the I/O thread, or it has exited
 
@@ -130,52 +135,52 @@ class Switchboard:
 
     def _run(self) -> None:
         try:
-            self._serve(memoryview(bytearray(_PIECE)))
+            self._serve(memoryview(bytearray(_READ_BUFFER_BYTES)))
         except Exception:  # noqa: BLE001 - top of the thread, so log any failure
             _log.exception("endpoint I/O loop failed, no longer serving clients")
         finally:
             self._is_closed = True
             for client in list(self.clients):
-                self._end(client, None)
+                self._disconnect(client, None)
 
     def _serve(self, piece: memoryview) -> None:
         seconds: float | None = None
         while not self._is_closed:
             for key, events in self._wait(seconds):
                 if key.data is None:
-                    self._ear.recv(1)
+                    self._wakeup_reader.recv(1)
                     continue
                 if events & EVENT_WRITE:
                     self._send(key.data)
                 if events & EVENT_READ:
                     self._receive(key.data, piece)
-            for client in take_out(self._new):
+            for client in drain(self._new_clients):
                 with suppress(ValueError):  # the socket is already closed
                     self._selector.register(client.stream.sock, EVENT_READ, client)
                 self._receive(client, piece)  # data may have arrived with the handshake
-            seconds = self._on_taken()
-            for client in dict.fromkeys(take_out(self._ready)):
-                if client not in self.unread:
+            seconds = self._after_reads()
+            for client in dict.fromkeys(drain(self._ready)):
+                if client not in self.stalled_writes:
                     self._send(client)
 
     def _wait(self, seconds: float | None) -> list[tuple[selectors.SelectorKey, int]]:
         """Drop clients that have stopped reading, then wait up to `seconds` for socket events."""
-        self._sleeps.append(True)  # set before checking the queues, so no wake-up is lost
-        while self.unread:
-            client, (until, _) = next(iter(self.unread.items()))
+        self._needs_wakeup.append(True)  # set before checking the queues, so no wake-up is lost
+        while self.stalled_writes:
+            client, (until, _) = next(iter(self.stalled_writes.items()))
             left = until - THREADS.monotonic()
             if left > 0.0:
                 seconds = left if seconds is None else min(left, seconds)
                 break
-            self._end(client, ConnectionLostError("the client is not reading its responses"))
-        if self._new or self._ready or self._is_closed:
+            self._disconnect(client, ConnectionLostError("the client is not reading its responses"))
+        if self._new_clients or self._ready or self._is_closed:
             seconds = 0.0
-        self._turn.release()
+        self._io_lock.release()
         try:
             return self._selector.select(seconds)
         finally:
-            self._turn.acquire()
-            self._sleeps.clear()
+            self._io_lock.acquire()
+            self._needs_wakeup.clear()
 
     def _receive(self, client: Client, piece: memoryview) -> None:
         """Read the available bytes from a client's socket and pass them to the client object."""
@@ -184,44 +189,44 @@ class Switchboard:
             # The selector has already waited, so this read does not block.
             while client in self.clients and (count := stream._try_receive(piece)) is not None:
                 if not count:
-                    self._end(client, None)
+                    self._disconnect(client, None)
                     return
-                client.take(piece[:count])
-                if not stream._may_hold:
+                client.data_received(piece[:count])
+                if not stream._may_have_buffered:
                     return  # the stream buffers nothing, so the selector reports any more data
         except ConnectionError:
-            self._end(client, None)  # the client disconnected with responses unread
+            self._disconnect(client, None)  # the client disconnected with responses unread
         except Exception as error:  # noqa: BLE001 - close only this connection
-            self._end(client, error)
+            self._disconnect(client, error)
 
     def _send(self, client: Client) -> None:
         """Write as much of a client's pending output as its socket accepts without blocking."""
         if client not in self.clients:
             return
-        _, rest = self.unread.get(client, (0.0, memoryview(b"")))
+        _, rest = self.stalled_writes.get(client, (0.0, memoryview(b"")))
         try:
-            while rest or (rest := memoryview(client.give())):
+            while rest or (rest := memoryview(client.data_to_send())):
                 sent = client.stream._try_send(rest)
                 rest = rest[sent:]
                 if rest:
                     break
         except OSError:
-            self._end(client, None)  # the client has disconnected
+            self._disconnect(client, None)  # the client has disconnected
             return
         except Exception as error:  # noqa: BLE001 - close only this connection
-            self._end(client, error)
+            self._disconnect(client, error)
             return
-        if bool(rest) != (client in self.unread):
+        if bool(rest) != (client in self.stalled_writes):
             wanted = EVENT_READ | (EVENT_WRITE if rest else 0)
             self._selector.modify(client.stream.sock, wanted, client)
-        self.unread.pop(client, None)
+        self.stalled_writes.pop(client, None)
         if rest:
-            self.unread[client] = (THREADS.monotonic() + _PATIENCE, rest)
+            self.stalled_writes[client] = (THREADS.monotonic() + _SLOW_CLIENT_TIMEOUT, rest)
 
-    def _end(self, client: Client, error: Exception | None) -> None:
+    def _disconnect(self, client: Client, error: Exception | None) -> None:
         if client in self.clients:
             del self.clients[client]
-            self.unread.pop(client, None)
+            self.stalled_writes.pop(client, None)
             with suppress(KeyError, ValueError):  # the socket may not be registered yet
                 self._selector.unregister(client.stream.sock)
-            client.end(error)
+            client.connection_lost(error)

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from raft.config import Config
 from raft.engine.forwarding.forwarder import Forwarder
-from raft.engine.forwarding.leader_client import Line
+from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.read_index import FollowerReads
 from raft.engine.fsm.runner import FsmRunner
 from raft.errors import NotLeaderError
@@ -20,26 +20,26 @@ from raft.messages import RPC, RPCHeader
 from raft.node import Raft
 
 
-class Inside(Protocol):
+class NodeInternals(Protocol):
     """The node components that the endpoint uses. Each class documents its own thread safety."""
 
     config: Config
     header: RPCHeader  # the header of this server's RPCs
     transport: Transport
-    line: Line  # sends requests to the leader
+    leader_client: LeaderClient  # sends requests to the leader
     forwarder: Forwarder  # forwards commands to the leader
     follower_reads: FollowerReads  # runs read barriers on a follower
     fsm: FsmRunner  # runs queries against the state machine
     log_store: LogStore  # the endpoint must not write to it
     snapshots: SnapshotStore
-    machines: tuple[FSM, ...]  # the state machine, followed by the ones that it wraps
+    fsm_layers: tuple[FSM, ...]  # the state machine, followed by the ones that it wraps
     # Handles admin requests forwarded by other servers. Set by an endpoint; must not block.
-    take_errand: Callable[[RPC, bool], None] | None
+    admin_request_handler: Callable[[RPC, bool], None] | None
 
-    def not_leader(self) -> NotLeaderError:
+    def not_leader_error(self) -> NotLeaderError:
         """Return the `NotLeaderError` with which this server rejects a leader-only request."""
 
 
-def inside(node: Raft) -> Inside:
+def internals_of(node: Raft) -> NodeInternals:
     """Return the node's internal components, limited to those that the endpoint may use."""
     return node._core

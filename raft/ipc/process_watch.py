@@ -19,25 +19,27 @@ from raft.transport.stream import wait_for
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 # Hard-coded, because a Python built on an old system lacks these constants even on a new kernel.
 _SO_PEERPIDFD, _PIDFD_OPEN = 77, 434
-_OTHER_NUMBERS = ("alpha", "ia64", "mips", "parisc", "sparc")
-_HAS_PIDFD = sys.platform == "linux" and not os.uname().machine.startswith(_OTHER_NUMBERS)
+_UNSUPPORTED_ARCHITECTURES = ("alpha", "ia64", "mips", "parisc", "sparc")
+_HAS_PIDFD = sys.platform == "linux" and not os.uname().machine.startswith(
+    _UNSUPPORTED_ARCHITECTURES
+)
 
 
-class Process:
+class PeerProcess:
     """A handle on the peer process of a Unix socket, used to detect that it has exited."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self._descriptor = -1
+        self._pidfd = -1
         if sock.family == socket.AF_UNIX and _HAS_PIDFD:
             with suppress(OSError):  # the kernel is too old, or the process has already exited
-                self._descriptor = _open_peer(sock)
+                self._pidfd = _open_peer_pidfd(sock)
 
-    def has_ended(self, timeout: float) -> bool:
+    def wait_for_exit(self, timeout: float) -> bool:
         """Return True if the process exits within `timeout` seconds, or already has.
 
         This closes the pidfd, so call it only once. Returns False if there is no pidfd.
         """
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor, self._pidfd = self._pidfd, -1
         if descriptor < 0:
             return False
         try:
@@ -46,12 +48,12 @@ class Process:
             os.close(descriptor)
 
 
-def _open_peer(sock: socket.socket) -> int:
+def _open_peer_pidfd(sock: socket.socket) -> int:
     """Return a pidfd for the socket's peer. Return -1 or raise `OSError` if none is available."""
     with suppress(OSError):  # needs Linux 6.5; works even if the peer is in another container
         return sock.getsockopt(socket.SOL_SOCKET, _SO_PEERPIDFD)
     if not hasattr(socket, "SO_PEERCRED"):
         return -1
-    said = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    process = ctypes.c_long(_CREDENTIALS.unpack(said)[0])
+    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    process = ctypes.c_long(_CREDENTIALS.unpack(credentials)[0])
     return int(ctypes.CDLL(None).syscall(ctypes.c_long(_PIDFD_OPEN), process, ctypes.c_long(0)))

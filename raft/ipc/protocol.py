@@ -24,26 +24,28 @@ from raft.transport.certificates import MutualTLS
 from raft.transport.listening import split_address
 from raft.transport.secret import SecretStream, check_secrets
 from raft.transport.stream import SocketStream
-from raft.transport.tcp import tune
+from raft.transport.tcp import set_socket_options
 from raft.transport.tls import TLSStream
 from raft.types import ServerID
-from raft.util.files import warn_of_others
+from raft.util.files import warn_if_insecure
 
 VERSION = 1
 GREETING = b"raft endpoint %d\n" % VERSION
 """The first bytes that each side sends, to agree on the protocol version."""
-FULL = b"raft serves all\n"
+FULL_GREETING = b"raft serves all\n"
 """Sent instead of `GREETING` by an endpoint at its client limit. Both have the same length."""
 
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
-_HEAD = struct.Struct(">IQ")  # frame header: payload length, request id
-LARGE = 64 * 1024  # bytes above which a payload is checked against the endpoint's memory limit
-_PIECE = 32 * 1024  # bytes in each client connection's read buffer
-MOST_REQUESTS = 512  # in-flight requests per client; further requests wait in the client
-HANDSHAKE = 10.0  # seconds allowed for connecting and authenticating
+_FRAME_HEADER = struct.Struct(">IQ")  # frame header: payload length, request id
+LARGE_PAYLOAD_BYTES = (
+    64 * 1024
+)  # bytes above which a payload is checked against the endpoint's memory limit
+_READ_BUFFER_BYTES = 32 * 1024  # bytes in each client connection's read buffer
+MAX_IN_FLIGHT_REQUESTS = 512  # in-flight requests per client; further requests wait in the client
+HANDSHAKE_TIMEOUT = 10.0  # seconds allowed for connecting and authenticating
 _BACKLOG = 1024  # connections that may wait to be accepted
 # OS limit on a socket path, in bytes.
-_LONGEST_PATH = 107 if sys.platform.startswith("linux") else 103
+_MAX_SOCKET_PATH_BYTES = 107 if sys.platform.startswith("linux") else 103
 _UNIX, _TCP = "unix://", "tcp://"
 
 
@@ -67,9 +69,10 @@ class Address:
             raise InvalidConfigError(f"authorize must be a set of server ids, not {authorize!r}")
         self._authorized = frozenset(authorize)
         if self.path:
-            if len(os.fsencode(self.path)) > _LONGEST_PATH:
+            if len(os.fsencode(self.path)) > _MAX_SOCKET_PATH_BYTES:
                 raise InvalidConfigError(
-                    f"the path of a socket has at most {_LONGEST_PATH} bytes: {self.path} is"
+                    f"the path of a socket has at most {_MAX_SOCKET_PATH_BYTES} bytes: {self.path}"
+                    " is"
                     " longer. Set RAFT_SOCKET to a shorter one"
                 )
             return
@@ -111,8 +114,8 @@ class Address:
         try:
             if not self.path:
                 return socket.create_server(self._target, backlog=_BACKLOG)
-            warn_of_others(os.path.dirname(self.path))
-            _remove_left_behind(self.path)
+            warn_if_insecure(os.path.dirname(self.path))
+            _remove_stale_socket(self.path)
             listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             try:
                 os.fchmod(listening.fileno(), 0o600)  # Linux creates the file with this mode
@@ -136,7 +139,7 @@ class Address:
             try:
                 sock.setblocking(False)  # a hung server could otherwise block connect() forever
                 sock.connect(self.path)
-                _check_user(sock, self.path)
+                _check_server_user(sock, self.path)
             except BaseException:
                 sock.close()
                 raise
@@ -144,16 +147,16 @@ class Address:
             sock = socket.create_connection(self._target, timeout)
         stream = self.stream(sock, str(self), inbound=False)
         try:
-            greet(stream, deadline)
+            handshake(stream, deadline)
         except BaseException:
             stream.close()
             raise
         return stream
 
     def stream(self, sock: socket.socket, peer: str, *, inbound: bool) -> SocketStream:
-        """Wrap a connected socket in a stream. Call `greet` on the stream before using it."""
+        """Wrap a connected socket in a stream. Call `handshake` on the stream before using it."""
         if not self.path:
-            tune(sock)
+            set_socket_options(sock)
         if self._secrets is not None:
             return SecretStream(sock, peer, THREADS, _ignore, self._secrets, inbound=inbound)
         if self._tls is not None:
@@ -168,7 +171,7 @@ def _ignore(_: SocketStream) -> None:
     """Do nothing when a stream closes, because these streams are not tracked."""
 
 
-def _remove_left_behind(path: str) -> None:
+def _remove_stale_socket(path: str) -> None:
     """Remove a stale socket file. Raise `InvalidConfigError` if it is in use or not a socket."""
     if not os.path.lexists(path):
         return
@@ -191,7 +194,7 @@ def _is_bound(path: str) -> bool:
         return True
 
 
-def _check_user(sock: socket.socket, path: str) -> None:
+def _check_server_user(sock: socket.socket, path: str) -> None:
     """Raise `WrongServerError` unless the server runs as this user or as root.
 
     A client that runs as root also trusts the owner of the socket's directory. Any other user could
@@ -199,72 +202,75 @@ def _check_user(sock: socket.socket, path: str) -> None:
     """
     if not hasattr(socket, "SO_PEERCRED"):
         return
-    said = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, user, _ = _CREDENTIALS.unpack(said)
+    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    _, user, _ = _CREDENTIALS.unpack(credentials)
     own = os.geteuid() or os.stat(os.path.dirname(path)).st_uid
     if user not in (own, 0):
         raise WrongServerError(
-            f"{path} is served by another user (uid {user}): use a directory that only you can write to"
+            f"{path} is served by another user (uid {user}): use a directory that only you can"
+            " write to"
         )
 
 
-def greet(stream: SocketStream, deadline: Deadline, greeting: bytes = GREETING) -> None:
+def handshake(stream: SocketStream, deadline: Deadline, greeting: bytes = GREETING) -> None:
     """Authenticate both sides and check the protocol version. Raise if the handshake fails."""
     proven = stream.secure(deadline.remaining())
     if proven is not None and not proven:
         raise WrongServerError(f"the certificate of {stream.peer} names no server")
     stream.send(greeting, deadline.remaining())
-    said = bytearray(len(GREETING))
-    rest = memoryview(said)
+    received = bytearray(len(GREETING))
+    rest = memoryview(received)
     while rest:
         count = stream.receive_into(rest, deadline.remaining())
         if not count:
             raise ProtocolError(f"{stream.peer} closed the connection during the handshake")
         rest = rest[count:]
-    if said == FULL:
+    if received == FULL_GREETING:
         raise RaftError("the endpoint has too many clients: close those that are not used")
-    if said != GREETING:
+    if received != GREETING:
         raise ProtocolError(f"{stream.peer} does not speak version {VERSION} of this protocol")
 
 
 def frame(number: int, data: bytes) -> bytes:
     """Return the frame that carries a request or response with this request id."""
-    return _HEAD.pack(len(data), number) + data
+    return _FRAME_HEADER.pack(len(data), number) + data
 
 
-class Frames:
+class FrameParser:
     """An incremental parser that splits a byte stream into frames."""
 
-    def __init__(self, most: int, has_room: Callable[[int], bool] = lambda _: True) -> None:
-        """Discard payloads that exceed `most` bytes, and large ones that `has_room` rejects."""
-        self._most = most
+    def __init__(self, max_bytes: int, has_room: Callable[[int], bool] = lambda _: True) -> None:
+        """Discard payloads that exceed `max_bytes`, and large ones that `has_room` rejects."""
+        self._max_bytes = max_bytes
         self._has_room = has_room
-        self.lacked_room = False  # True if `has_room` rejected the most recent frame
+        self.exceeded_budget = False  # True if `has_room` rejected the most recent frame
         self._buffer = bytearray()
-        self._ignored = 0  # bytes of a discarded frame that have yet to arrive
+        self._bytes_to_skip = 0  # bytes of a discarded frame that have yet to arrive
 
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """Return the number of bytes buffered for an incomplete frame."""
         return len(self._buffer)
 
-    def take(self, piece: memoryview) -> Iterator[tuple[int, bytes | None]]:
+    def feed(self, piece: memoryview) -> Iterator[tuple[int, bytes | None]]:
         """Add received bytes, and yield the request id and payload of each complete frame.
 
         The payload is None if the frame was discarded.
         """
-        skipped = min(self._ignored, len(piece))
-        self._ignored -= skipped
+        skipped = min(self._bytes_to_skip, len(piece))
+        self._bytes_to_skip -= skipped
         buffer = self._buffer
         buffer += piece[skipped:]
         at = 0
-        while len(buffer) - at >= _HEAD.size:
-            size, number = _HEAD.unpack_from(buffer, at)
-            begin = at + _HEAD.size
-            self.lacked_room = LARGE < size <= self._most and not self._has_room(size)
-            if size > self._most or self.lacked_room:
+        while len(buffer) - at >= _FRAME_HEADER.size:
+            size, number = _FRAME_HEADER.unpack_from(buffer, at)
+            begin = at + _FRAME_HEADER.size
+            self.exceeded_budget = (
+                LARGE_PAYLOAD_BYTES < size <= self._max_bytes and not self._has_room(size)
+            )
+            if size > self._max_bytes or self.exceeded_budget:
                 yield number, None
                 at = min(begin + size, len(buffer))
-                self._ignored = begin + size - at
+                self._bytes_to_skip = begin + size - at
             elif len(buffer) < begin + size:
                 break
             else:
@@ -273,11 +279,11 @@ class Frames:
         del buffer[:at]
 
 
-def read_frames(stream: SocketStream, most: int) -> Iterator[tuple[int, bytes | None]]:
+def read_frames(stream: SocketStream, max_bytes: int) -> Iterator[tuple[int, bytes | None]]:
     """Yield `(request id, payload)` for each frame, until the peer closes the connection.
 
-    The payload is None if it exceeds `most` bytes.
+    The payload is None if it exceeds `max_bytes` bytes.
     """
-    piece, frames = memoryview(bytearray(_PIECE)), Frames(most)
+    piece, frames = memoryview(bytearray(_READ_BUFFER_BYTES)), FrameParser(max_bytes)
     while count := stream.receive_into(piece, None):
-        yield from frames.take(piece[:count])
+        yield from frames.feed(piece[:count])

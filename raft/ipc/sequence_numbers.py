@@ -11,36 +11,38 @@ from collections import deque
 from itertools import count
 
 from raft.runtime import THREADS
-from raft.util.lockfree import Chore, take_out
+from raft.util.lockfree import CombiningQueue, drain
 
 
-class Numbers:
+class SequenceNumbers:
     """Allocates the sequence numbers of one session. Safe in any thread or signal handler."""
 
     def __init__(self, session: str) -> None:
         self._session = session
         self._pid = os.getpid()
         self._next = count(1)
-        self._ended: set[int] = set()
-        self._needed = 1  # the lowest sequence number whose result may still be needed
-        self._news: Chore[int] = Chore(THREADS, self._look)
+        self._finished: set[int] = set()
+        self._lowest_pending = 1  # the lowest sequence number whose result may still be needed
+        self._finish_queue: CombiningQueue[int] = CombiningQueue(
+            THREADS, self._advance_lowest_pending
+        )
 
-    def is_ours(self) -> bool:
+    def belongs_to_this_process(self) -> bool:
         """Return True if this process opened the session. A forked child must open its own."""
         return self._pid == os.getpid()
 
-    def take(self) -> tuple[int, bytes]:
+    def allocate(self) -> tuple[int, bytes]:
         """Return the next sequence number, and the session tag to store with its command."""
         number = next(self._next)
-        return number, f"once/{self._session}/{number}/{self._needed}/".encode()
+        return number, f"once/{self._session}/{number}/{self._lowest_pending}/".encode()
 
-    def end(self, number: int) -> None:
+    def finish(self, number: int) -> None:
         """Mark a command as finished, so that the servers may discard its cached result."""
-        self._news.items.append(number)
-        self._news.do()
+        self._finish_queue.items.append(number)
+        self._finish_queue.process()
 
-    def _look(self, ended: deque[int]) -> None:
-        self._ended.update(take_out(ended))
-        while self._needed in self._ended:
-            self._ended.remove(self._needed)
-            self._needed += 1
+    def _advance_lowest_pending(self, ended: deque[int]) -> None:
+        self._finished.update(drain(ended))
+        while self._lowest_pending in self._finished:
+            self._finished.remove(self._lowest_pending)
+            self._lowest_pending += 1

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from raft.engine.inbox_messages import ReadBarrier
 from raft.errors import EnqueueTimeoutError
 from raft.futures import FutureHost, IndexFuture
-from raft.ipc.node_internals import inside
+from raft.ipc.node_internals import internals_of
 from raft.node import Raft
 from raft.runtime import THREADS, Deadline
 from raft.types import LogType, check_type
@@ -48,8 +48,8 @@ class Submissions:
 
     def read_barrier(self, timeout: float | None, lease: bool) -> IndexFuture[Any]:
         """Start `Raft.read_barrier` without blocking, and return its future."""
-        core = inside(self._node)
-        if core.line.is_here() or not core.line.is_possible():
+        core = internals_of(self._node)
+        if core.leader_client.is_local_leader() or not core.leader_client.supports_forwarding():
             return self._add(partial(self._read_on_leader, lease), timeout)
         future: IndexFuture[int] = IndexFuture(self._host)
         core.follower_reads.add(future, Deadline(THREADS, timeout))

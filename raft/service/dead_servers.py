@@ -16,8 +16,8 @@ from raft.logs import get_logger
 from raft.node import Raft
 from raft.types import RaftState, ServerID, ServerSuffrage
 
-LEAST_VOTERS = 3  # never shrink below this, because two voters tolerate no failure
-_PATIENCE = 30.0  # seconds to wait for each step of a removal
+MIN_VOTERS = 3  # never shrink below this, because two voters tolerate no failure
+_REMOVAL_TIMEOUT = 30.0  # seconds to wait for each step of a removal
 
 _log = get_logger(__name__)
 
@@ -34,15 +34,15 @@ def remove_dead_server(node: Raft, after: float) -> ServerID:
     """
     if node.state() is not RaftState.LEADER:
         return ""
-    server_id = _most_silent(node, after)
+    server_id = _longest_unreachable(node, after)
     if not server_id:
         return ""
     try:
         # Contact the peers again first: they may only look dead because this process was paused.
-        node.verify_leader().result(_PATIENCE)
-        if server_id != _most_silent(node, after):
+        node.verify_leader().result(_REMOVAL_TIMEOUT)
+        if server_id != _longest_unreachable(node, after):
             return ""
-        node.remove_server(server_id, timeout=_PATIENCE).result(_PATIENCE)
+        node.remove_server(server_id, timeout=_REMOVAL_TIMEOUT).result(_REMOVAL_TIMEOUT)
     except RaftError as error:
         _log.warning("dead server not removed peer=%s error=%s", server_id, describe_error(error))
         return ""
@@ -50,7 +50,7 @@ def remove_dead_server(node: Raft, after: float) -> ServerID:
     return server_id
 
 
-def _most_silent(node: Raft, after: float) -> ServerID:
+def _longest_unreachable(node: Raft, after: float) -> ServerID:
     peers = node.peers()
     voters = 1 + sum(peer.suffrage is ServerSuffrage.VOTER for peer in peers)
     silent = [
@@ -58,6 +58,6 @@ def _most_silent(node: Raft, after: float) -> ServerID:
         for peer in peers
         if peer.last_contact is not None
         and peer.last_contact > after
-        and (peer.suffrage is not ServerSuffrage.VOTER or voters > LEAST_VOTERS)
+        and (peer.suffrage is not ServerSuffrage.VOTER or voters > MIN_VOTERS)
     ]
     return max(silent)[1] if silent else ""

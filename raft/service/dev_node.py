@@ -11,13 +11,13 @@ from raft.transport import InmemTransport
 
 _NAME = "dev"
 _ADDRESS = "dev:0"
-_WAIT = 3.0  # seconds to wait for a previous process to release the data directory
+_LOCK_TIMEOUT = 3.0  # seconds to wait for a previous process to release the data directory
 
 
-def open_lone_node(folder: str | Path, fsm: FSM) -> Raft:
+def open_dev_node(folder: str | Path, fsm: FSM) -> Raft:
     """Start a single-node cluster on an in-memory transport.
 
     It opens no port, so several can run on one machine, and other users cannot connect to it.
     """
     transport = InmemTransport(_ADDRESS)
-    return open_node(folder, fsm, _NAME, {_NAME: _ADDRESS}, transport=transport, wait=_WAIT)
+    return open_node(folder, fsm, _NAME, {_NAME: _ADDRESS}, transport=transport, wait=_LOCK_TIMEOUT)

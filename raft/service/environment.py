@@ -12,9 +12,9 @@ from raft.errors import InvalidConfigError
 from raft.transport import MutualTLS, TCPTransport, TLSTransport
 from raft.transport.listening import split_address
 from raft.types import ServerAddress, ServerID
-from raft.util.files import warn_of_readers
+from raft.util.files import warn_if_secret_exposed
 
-_WAIT = 30.0  # seconds to wait for a previous process to release the address
+_BIND_TIMEOUT = 30.0  # seconds to wait for a previous process to release the address
 
 
 def read_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
@@ -44,11 +44,11 @@ def open_transport(
     """
     listen = read_address(environment, "RAFT_LISTEN")
     where = (listen, address) if listen else (address, None)
-    secret, tls = _read_proof(environment)
+    secret, tls = _read_secret_or_tls(environment)
     if tls:
-        return TLSTransport(*where, ssl_context=tls, bind_timeout=_WAIT)
+        return TLSTransport(*where, ssl_context=tls, bind_timeout=_BIND_TIMEOUT)
     if secret is not None or listen:
-        return TCPTransport(*where, secret=secret, bind_timeout=_WAIT)
+        return TCPTransport(*where, secret=secret, bind_timeout=_BIND_TIMEOUT)
     return None
 
 
@@ -62,7 +62,7 @@ class Credentials(TypedDict):
 
 def read_credentials(environment: Mapping[str, str], address: str) -> Credentials:
     """Return the credentials for a TCP endpoint or client. Raise `InvalidConfigError` if unset."""
-    secret, tls = _read_proof(environment)
+    secret, tls = _read_secret_or_tls(environment)
     names = _split(environment.get("RAFT_AUTHORIZE", ""))
     if secret is None and tls is None:
         raise InvalidConfigError(
@@ -77,7 +77,9 @@ def read_credentials(environment: Mapping[str, str], address: str) -> Credential
     return Credentials(secret=secret, tls=tls, authorize=names)
 
 
-def _read_proof(environment: Mapping[str, str]) -> tuple[list[bytes] | None, MutualTLS | None]:
+def _read_secret_or_tls(
+    environment: Mapping[str, str],
+) -> tuple[list[bytes] | None, MutualTLS | None]:
     secret_file, tls = (environment.get(name, "").strip() for name in ("SECRET_FILE", "RAFT_TLS"))
     if secret_file and tls:
         raise InvalidConfigError("SECRET_FILE and RAFT_TLS are both set: keep one, on all servers")
@@ -126,7 +128,7 @@ def _read_secrets(listed: str) -> list[bytes]:
     secrets = []
     for path in [listed] if os.path.exists(listed) else _split(listed):
         secrets.append(Path(path).read_bytes())
-        warn_of_readers(path, "secret")
+        warn_if_secret_exposed(path, "secret")
     return secrets
 
 

@@ -35,17 +35,17 @@ def leader_peers(client: RaftClient) -> list[Peer]:
     return client.peers()
 
 
-def moment(at: float) -> str:
+def format_local_time(at: float) -> str:
     """Format a Unix timestamp as a local date and time."""
     return time.strftime("%Y-%m-%d %X", time.localtime(at))
 
 
-def check_free(client: RaftClient, server_id: str, address: str) -> None:
+def check_id_unused(client: RaftClient, server_id: str, address: str) -> None:
     """Raise `RaftError` if a live server already uses this id at a different address.
 
     Reassigning the id would cost the cluster the live server's vote.
     """
-    present = present_address(client, server_id)
+    present = live_address(client, server_id)
     if present not in ("", address):
         raise RaftError(
             f"{server_id} answers at {present}, so a server at {address} needs another id. If"
@@ -53,7 +53,7 @@ def check_free(client: RaftClient, server_id: str, address: str) -> None:
         )
 
 
-def present_address(client: RaftClient, server_id: str) -> str:
+def live_address(client: RaftClient, server_id: str) -> str:
     """Return the address at which a server responds to the leader, or "" if it does not respond."""
     address, leader = client.leader_with_id()
     living = {
@@ -64,10 +64,10 @@ def present_address(client: RaftClient, server_id: str) -> str:
     return (living | {leader: address}).get(server_id, "")
 
 
-def wait_for(is_so: Callable[[], bool], seconds: float) -> bool:
+def wait_for(predicate: Callable[[], bool], seconds: float) -> bool:
     """Poll a predicate until it holds and return True, or return False after `seconds`."""
     until, pause = THREADS.monotonic() + seconds, threading.Event()
-    while not is_so():
+    while not predicate():
         if THREADS.monotonic() > until:
             return False
         pause.wait(_POLL_INTERVAL)
@@ -80,10 +80,10 @@ def check_majority(client: RaftClient, leaver: str) -> None:
     The check uses the leader's view, because only the leader knows which voters are reachable.
     """
     peers = {peer.id: peer for peer in leader_peers(client)}
-    check_rest(client.get_configuration(), peers, leaver)
+    check_remaining_quorum(client.get_configuration(), peers, leaver)
 
 
-def check_rest(members: Configuration, peers: Mapping[str, Peer], leaver: str) -> None:
+def check_remaining_quorum(members: Configuration, peers: Mapping[str, Peer], leaver: str) -> None:
     """Raise if the voters other than `leaver` lack a quorum, according to the given peer status."""
     voters = [server.id for server in members.voters() if server.id != leaver]
     if not voters and members.has_vote(leaver):

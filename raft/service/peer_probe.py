@@ -16,20 +16,20 @@ from raft.interfaces import Transport, WithPreVote
 from raft.messages import KnownVoters, RequestPreVoteRequest, RPCHeader
 from raft.types import NO_INDEX, NO_TERM, ServerAddress, ServerID
 
-_ANSWER = 2.0  # seconds to wait for each server's response
+_PROBE_TIMEOUT = 2.0  # seconds to wait for each server's response
 
 
 @dataclass(slots=True)
-class Heard:
+class ProbeResults:
     """The responses collected by probing the other servers."""
 
     # The voters that each responding server knows. Only servers that could lead report them.
     voters: dict[ServerID, KnownVoters] = field(default_factory=dict)
-    led: list[ServerID] = field(default_factory=list)  # servers that know a leader
+    with_leader: list[ServerID] = field(default_factory=list)  # servers that know a leader
     # Servers that turned out to belong to a different cluster.
     foreign: list[tuple[ServerID, ServerAddress]] = field(default_factory=list)
 
-    def later_than(self, index: int) -> tuple[ServerID, tuple[ServerID, ...]] | None:
+    def voters_newer_than(self, index: int) -> tuple[ServerID, tuple[ServerID, ...]] | None:
         """Return the server with the newest configuration, and that configuration's voters.
 
         Return None if no server reported a configuration newer than log index `index`.
@@ -40,14 +40,14 @@ class Heard:
         return who, self.voters[who].ids
 
 
-def ask_everybody(
+def probe_peers(
     transport: Transport, own: RPCHeader, named: Iterable[tuple[ServerID, ServerAddress]]
-) -> Heard:
+) -> ProbeResults:
     """Probe the servers one by one, trying each address until the server reports its voters.
 
     The probe is a pre-vote request for an empty log, which changes no state. Blocks.
     """
-    heard, asked = Heard(), {own.id}
+    heard, asked = ProbeResults(), {own.id}
     if not isinstance(transport, WithPreVote):
         return heard
     request = RequestPreVoteRequest(own, NO_TERM, NO_INDEX, NO_TERM)
@@ -55,7 +55,7 @@ def ask_everybody(
         if server_id in asked:
             continue
         try:
-            answer = transport.request_pre_vote(server_id, address, request, _ANSWER)
+            answer = transport.request_pre_vote(server_id, address, request, _PROBE_TIMEOUT)
         except ClusterMismatchError:
             heard.foreign.append((server_id, address))
         except (RaftError, OSError):
@@ -65,11 +65,11 @@ def ask_everybody(
                 heard.voters[server_id] = answer.voters
                 asked.add(server_id)
             if names_a_leader(answer.reason):
-                heard.led.append(server_id)
+                heard.with_leader.append(server_id)
     return heard
 
 
-def describe_later(
+def describe_missed_changes(
     own: ServerID, address: ServerAddress, who: ServerID, voters: tuple[ServerID, ...]
 ) -> str:
     """Return advice for the operator of a server that has missed membership changes."""

@@ -17,22 +17,22 @@ from functools import partial
 from typing import Any, BinaryIO, ParamSpec, TypeVar, Unpack, overload
 
 from raft.client import RaftClient
-from raft.compat.names import keep_importable
+from raft.compat.names import register_import_aliases
 from raft.folder import open_node
 from raft.interfaces import FSM
 from raft.node import Raft
 from raft.service.environment import open_transport, prepare_metrics, read_members
 from raft.sessions import ExactlyOnce
 from raft.shared.aio import AsyncShared
-from raft.shared.client.connection import Parts
-from raft.shared.client.validation import part_of
+from raft.shared.client.connection import SharedConnection
+from raft.shared.client.validation import make_namespace
 from raft.shared.dicts import Counter, Entry, SharedDict, VersionError
 from raft.shared.durable.functions import Function, Options
 from raft.shared.durable.handles import Run, RunInfo, StepInfo, list_runs
 from raft.shared.durable.results import RunFailedError, RunNotFoundError, StepError
 from raft.shared.durable.steps import sleep, step, step_key, wait_for
 from raft.shared.durable.workers import Worker
-from raft.shared.fsm.machine import SharedFullError, Table
+from raft.shared.fsm.machine import SharedFSM, SharedFullError
 from raft.shared.fsm.watches import DictChange
 from raft.shared.jobs import Job, Runner, Turn
 from raft.shared.locks import Lock, LockLostError, LockTakenError
@@ -71,7 +71,7 @@ __all__ = [
     "wait_for",
 ]
 
-keep_importable()
+register_import_aliases()
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -87,10 +87,10 @@ class SharedMachine(ExactlyOnce):
     # The maximum number of sessions per server: one for each client on its host, including clients
     # that have exited. All servers must use the same limit, so the default in `ExactlyOnce` stays
     # at its released value.
-    _most_sessions = 1024
+    _max_sessions = 1024
 
     def __init__(self, fsm: FSM | None = None, *, lifetime: float = 3600.0) -> None:
-        self._table = Table(fsm)
+        self._table = SharedFSM(fsm)
         super().__init__(self._table, lifetime=lifetime)
 
     def restore_sessions(self, reader: BinaryIO) -> None:
@@ -99,7 +99,7 @@ class SharedMachine(ExactlyOnce):
         The application's FSM is not restored, because it has persisted its own state.
         """
         super().restore_sessions(reader)
-        self._table.restore_parts(reader)
+        self._table.restore_shared_state(reader)
 
 
 class Shared:
@@ -118,11 +118,11 @@ class Shared:
     def __init__(
         self, node: str | Raft | RaftClient | None = None, *, timeout: float | None = 10.0
     ) -> None:
-        self._parts = Parts(node, timeout)
+        self._parts = SharedConnection(node, timeout)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the address and the timeout, so that another process connects on its own."""
-        return partial(Shared, timeout=self._parts.timeout), (self._parts.address_for_others(),)
+        return partial(Shared, timeout=self._parts.timeout), (self._parts.shareable_address(),)
 
     def close(self) -> None:
         """Close the connection, unless other instances use it. Calls in progress get an error.
@@ -143,7 +143,7 @@ class Shared:
         With `is_consistent=False`, reads use this host's replica. They need no leader, but may be
         stale.
         """
-        return SharedDict(self._parts, part_of("dict", name), is_consistent=is_consistent)
+        return SharedDict(self._parts, make_namespace("dict", name), is_consistent=is_consistent)
 
     def counter(self, name: str) -> Counter:
         """Return the cluster-wide atomic counter called `name`."""
@@ -251,7 +251,7 @@ class Shared:
 
     def sizes(self) -> Mapping[str, Any]:
         """Return the key count of each namespace and the total bytes, from the local replica."""
-        return dict(self._parts.ask("sizes", is_consistent=False))
+        return dict(self._parts.query("sizes", is_consistent=False))
 
 
 def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
@@ -274,9 +274,9 @@ def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
     config, serve_metrics = prepare_metrics(environment, name)
     transport = open_transport(environment, members[name])
     node = open_node(folder, SharedMachine(), name, members, config=config, transport=transport)
-    with ExitStack() as failed:
-        failed.enter_context(node)
+    with ExitStack() as cleanup:
+        cleanup.enter_context(node)
         # Bind the metrics port only after `open_node` has waited for the previous process to exit.
         serve_metrics()
-        failed.pop_all()
+        cleanup.pop_all()
     return node

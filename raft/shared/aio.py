@@ -23,67 +23,67 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-class _Awaited:
+class _AsyncWrapper:
     """Base class of the async wrappers. Cancelling a call does not undo the operation."""
 
     def __init__(self, of: Any) -> None:
-        self._of = of
+        self._wrapped = of
 
 
-def _awaited(
+def _make_async(
     method: Callable[Concatenate[S, P], T],
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     @wraps(method)
-    async def call(self: _Awaited, /, *arguments: P.args, **named: P.kwargs) -> T:
-        return await async_bridge.in_thread(partial(method, self._of, *arguments, **named))
+    async def call(self: _AsyncWrapper, /, *arguments: P.args, **named: P.kwargs) -> T:
+        return await async_bridge.in_thread(partial(method, self._wrapped, *arguments, **named))
 
     return call
 
 
-class AsyncDict(_Awaited):
+class AsyncDict(_AsyncWrapper):
     """Async version of `SharedDict`. The result of `copy` is local, so read it without `await`."""
 
-    get = _awaited(SharedDict.get)
-    get_many = _awaited(SharedDict.get_many)
-    entry = _awaited(SharedDict.entry)
-    items = _awaited(SharedDict.items)
-    set = _awaited(SharedDict.set)
-    add = _awaited(SharedDict.add)
-    update = _awaited(SharedDict.update)
-    change = _awaited(SharedDict.change)
-    count = _awaited(SharedDict.count)
-    touch = _awaited(SharedDict.touch)
-    delete = _awaited(SharedDict.delete)
-    clear = _awaited(SharedDict.clear)
-    copy = _awaited(SharedDict.copy)
+    get = _make_async(SharedDict.get)
+    get_many = _make_async(SharedDict.get_many)
+    entry = _make_async(SharedDict.entry)
+    items = _make_async(SharedDict.items)
+    set = _make_async(SharedDict.set)
+    add = _make_async(SharedDict.add)
+    update = _make_async(SharedDict.update)
+    change = _make_async(SharedDict.change)
+    count = _make_async(SharedDict.count)
+    touch = _make_async(SharedDict.touch)
+    delete = _make_async(SharedDict.delete)
+    clear = _make_async(SharedDict.clear)
+    copy = _make_async(SharedDict.copy)
 
     async def watch(
         self, prefix: str = "", *, since: int | None = None
     ) -> AsyncIterator[DictChange]:
         """Yield changes, as `SharedDict.watch` does."""
-        changes = await async_bridge.in_thread(partial(self._of.watch, prefix, since=since))
+        changes = await async_bridge.in_thread(partial(self._wrapped.watch, prefix, since=since))
         while True:
             yield await async_bridge.in_thread(partial(next, changes))
 
 
-class AsyncCounter(_Awaited):
+class AsyncCounter(_AsyncWrapper):
     """Async version of `Counter`."""
 
-    add = _awaited(Counter.add)
-    get = _awaited(Counter.get)
+    add = _make_async(Counter.add)
+    get = _make_async(Counter.get)
 
 
-class AsyncRateLimit(_Awaited):
+class AsyncRateLimit(_AsyncWrapper):
     """Async version of `RateLimit`."""
 
-    hit = _awaited(RateLimit.hit)
+    hit = _make_async(RateLimit.hit)
 
 
-class AsyncQueue(_Awaited):
+class AsyncQueue(_AsyncWrapper):
     """Async version of `Queue`."""
 
-    put = _awaited(Queue.put)
-    size = _awaited(Queue.__len__)
+    put = _make_async(Queue.put)
+    size = _make_async(Queue.__len__)
 
     def take(self, wait: float | None = None) -> AbstractAsyncContextManager[Work]:
         """Lease the next item in an `async with` block, as `Queue.take` does for `with`."""
@@ -91,7 +91,9 @@ class AsyncQueue(_Awaited):
 
     @asynccontextmanager
     async def _take(self, wait: float | None) -> AsyncIterator[Work]:
-        work = await async_bridge.take(partial(self._of.take, wait), Work.put_back)
+        work = await async_bridge.acquire_in_thread(
+            partial(self._wrapped.take, wait), Work.put_back
+        )
         try:
             yield work
         except BaseException as error:

@@ -10,13 +10,20 @@ from typing import Any, NamedTuple
 
 from raft.errors import NotAppliedError, RaftError
 from raft.runtime import after_fork_in_child, start_thread
-from raft.shared.client.connection import Parts
-from raft.shared.client.validation import Value, check_amount, check_ttl, pack, part_of, unpack
+from raft.shared.client.connection import SharedConnection
+from raft.shared.client.validation import (
+    Value,
+    check_amount,
+    check_ttl,
+    make_namespace,
+    pack,
+    unpack,
+)
 from raft.shared.fsm.commands import DeleteKeys, Increment, SetKeys, SetTTL
 from raft.shared.fsm.keyspace import SetResult
 from raft.shared.fsm.watches import DictChange
 
-_PAGE = 1000  # maximum number of keys that `items` fetches per query
+_PAGE_SIZE = 1000  # maximum number of keys that `items` fetches per query
 
 
 class Entry(NamedTuple):
@@ -46,9 +53,9 @@ class SharedDict:
     supported, because `prices["tea"] += 1` would look atomic but lose concurrent updates.
     """
 
-    def __init__(self, parts: Parts, part: str, *, is_consistent: bool = True) -> None:
+    def __init__(self, parts: SharedConnection, part: str, *, is_consistent: bool = True) -> None:
         self._parts = parts
-        self._part = part
+        self._namespace = part
         self._is_consistent = is_consistent
 
     def get(self, key: str, default: Value = None) -> Value:
@@ -57,11 +64,11 @@ class SharedDict:
 
     def get_many(self, keys: list[str]) -> dict[str, Value]:
         """Read several keys atomically and return their values. Missing keys are omitted."""
-        return {key: entry.value for key, entry in self._ask("get", keys).items()}
+        return {key: entry.value for key, entry in self._query_entries("get", keys).items()}
 
     def entry(self, key: str) -> Entry | None:
         """Return a key's value, version and remaining TTL, or None if the key does not exist."""
-        return self._ask("get", [key]).get(key)
+        return self._query_entries("get", [key]).get(key)
 
     def items(
         self, prefix: str = "", *, after: str = "", most: int | None = None
@@ -73,17 +80,19 @@ class SharedDict:
         """
         found: dict[str, Value] = {}
         while most is None or len(found) < most:
-            wanted = _PAGE if most is None else min(_PAGE, most - len(found))
-            page = self._ask("list", prefix, after, wanted)
+            wanted = _PAGE_SIZE if most is None else min(_PAGE_SIZE, most - len(found))
+            page = self._query_entries("list", prefix, after, wanted)
             found |= {key: entry.value for key, entry in page.items()}
             if len(page) < wanted:
                 break
             after = next(reversed(page))
         return found
 
-    def _ask(self, name: str, *arguments: Any) -> dict[str, Entry]:
-        found = self._parts.ask(name, self._part, *arguments, is_consistent=self._is_consistent)
-        return {key: Entry(unpack(key, value), *rest) for key, (value, *rest) in found.items()}
+    def _query_entries(self, name: str, *arguments: Any) -> dict[str, Entry]:
+        rows = self._parts.query(
+            name, self._namespace, *arguments, is_consistent=self._is_consistent
+        )
+        return {key: Entry(unpack(key, value), *rest) for key, (value, *rest) in rows.items()}
 
     def set(
         self, key: str, value: Value, *, ttl: float | None = None, if_version: int | None = None
@@ -96,9 +105,9 @@ class SharedDict:
         result = self._set({key: value}, ttl, if_version)
         if result[0]:
             return result[1]
-        _, now, version, left = result
+        _, current, version, expires_in = result
         error = VersionError(f"{key!r} has version {version} now, not {if_version}")
-        error.entry = Entry(unpack(key, now), version, left) if version else None
+        error.entry = Entry(unpack(key, current), version, expires_in) if version else None
         raise error
 
     def add(self, key: str, value: Value, *, ttl: float | None = None) -> bool:
@@ -111,7 +120,7 @@ class SharedDict:
 
     def _set(self, items: Mapping[str, Value], ttl: float | None, version: int | None) -> SetResult:
         values = {key: pack(value) for key, value in items.items()}
-        return self._parts.do(SetKeys(self._part, values, check_ttl(ttl), version))
+        return self._parts.apply(SetKeys(self._namespace, values, check_ttl(ttl), version))
 
     def change(
         self, key: str, compute: Callable[[Value], Value], *, ttl: float | None = None
@@ -122,11 +131,11 @@ class SharedDict:
         so it must have no side effects. The key keeps its TTL, unless `ttl` is given.
         """
         while True:
-            old, version, left = self.entry(key) or Entry(None, 0, None)
+            old, version, expires_in = self.entry(key) or Entry(None, 0, None)
             value = compute(old)
-            kept = ttl if ttl is not None or left is None else max(left, 0.001)
+            new_ttl = ttl if ttl is not None or expires_in is None else max(expires_in, 0.001)
             with suppress(VersionError):
-                self.set(key, value, ttl=kept, if_version=version)
+                self.set(key, value, ttl=new_ttl, if_version=version)
                 return value
 
     def count(self, key: str, amount: int = 1, *, ttl: float | None = None) -> int:
@@ -134,24 +143,26 @@ class SharedDict:
 
         A missing key starts at 0. An existing key keeps its TTL.
         """
-        total = self._parts.do(Increment(self._part, key, check_amount(amount), check_ttl(ttl)))
+        total = self._parts.apply(
+            Increment(self._namespace, key, check_amount(amount), check_ttl(ttl))
+        )
         assert total is not None  # `Increment` returns None only if `must_exist` is set
         return total
 
     def touch(self, key: str, ttl: float | None = None) -> bool:
         """Reset a key's TTL, or remove the TTL with None. Return False if the key is missing."""
-        return self._parts.do(SetTTL(self._part, key, None, check_ttl(ttl)))
+        return self._parts.apply(SetTTL(self._namespace, key, None, check_ttl(ttl)))
 
     def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Delete a key, and return True if it was deleted.
 
         With `if_version`, the key is deleted only if it still has that version.
         """
-        return bool(self._parts.do(DeleteKeys(self._part, [key], if_version)))
+        return bool(self._parts.apply(DeleteKeys(self._namespace, [key], if_version)))
 
     def clear(self) -> int:
         """Remove all keys; return how many there were."""
-        return self._parts.do(DeleteKeys(self._part, None, None))
+        return self._parts.apply(DeleteKeys(self._namespace, None, None))
 
     def watch(
         self, prefix: str = "", *, since: int | None = None
@@ -164,8 +175,10 @@ class SharedDict:
         """
         known: dict[str, int] = {}
         if since is None:
-            since, _ = self._learn(self._now(prefix), known)
-        return (change for changes in self._follow(prefix, since, known) for change in changes)
+            since, _ = self._extract_changes(self._fetch_state(prefix), known)
+        return (
+            change for changes in self._poll_changes(prefix, since, known) for change in changes
+        )
 
     def copy(self) -> Mapping[str, Value]:
         """Return a local copy that a background thread keeps current, so reads need no request.
@@ -173,37 +186,39 @@ class SharedDict:
         Updates continue until the client or node is closed, also in a forked child. Copying or
         pickling the result gives a plain dict of its current contents.
         """
-        return _Copy(self)
+        return _LocalCopy(self)
 
-    def _now(self, prefix: str) -> Any:
+    def _fetch_state(self, prefix: str) -> Any:
         """Fetch all keys under `prefix` as a watch response, subject to the call timeout."""
-        return self._parts.ask("watch", self._part, prefix, -1)
+        return self._parts.query("watch", self._namespace, prefix, -1)
 
-    def _follow(self, prefix: str, since: int, known: dict[str, int]) -> Iterator[list[DictChange]]:
+    def _poll_changes(
+        self, prefix: str, since: int, known: dict[str, int]
+    ) -> Iterator[list[DictChange]]:
         """Yield batches of changes after version `since`, forever. -1 starts with all keys."""
         while True:
-            news = self._parts.news(self._part, prefix, since)
-            if news is not None:
-                since, changes = self._learn(news, known, prefix)
+            response = self._parts.wait_for_changes(self._namespace, prefix, since)
+            if response is not None:
+                since, changes = self._extract_changes(response, known, prefix)
                 yield changes
 
-    def _learn(
-        self, news: Any, known: dict[str, int], prefix: str = ""
+    def _extract_changes(
+        self, response: Any, known: dict[str, int], prefix: str = ""
     ) -> tuple[int, list[DictChange]]:
         """Convert a watch response into its version and a list of changes.
 
         `known` maps each key that the watcher has seen to its version, and is updated in place. If
         the response holds the full state, the changes are its differences from `known`.
         """
-        kind, since, rows = news
+        kind, since, rows = response
         # Clients of earlier releases could store keys that are not strings. Skip those keys.
         rows = [row for row in rows if type(row[0]) is str and row[0].startswith(prefix)]
         if kind == "state":
-            there = {key for key, *_ in rows}
-            gone: list[Any] = [[key, None, since, "deleted"] for key in known.keys() - there]
+            present = {key for key, *_ in rows}
+            gone: list[Any] = [[key, None, since, "deleted"] for key in known.keys() - present]
             rows = gone + [row for row in rows if known.get(row[0]) != row[2]]
-        for key, value, at, _ in rows:
-            known[key] = at
+        for key, value, version, _ in rows:
+            known[key] = version
             if value is None:
                 del known[key]
         return since, [
@@ -211,78 +226,78 @@ class SharedDict:
         ]
 
 
-class _Copy(dict[str, Any]):
+class _LocalCopy(dict[str, Any]):
     """A local copy of a `SharedDict` that a background thread keeps up to date.
 
     Iteration uses a snapshot, so concurrent updates do not affect a running loop.
     """
 
-    def __init__(self, of: SharedDict) -> None:
+    def __init__(self, source: SharedDict) -> None:
         super().__init__()
-        self._of = of
-        self._known: dict[str, int] = {}
-        since, changes = of._learn(of._now(""), self._known)
-        self._take(changes)
-        self._follow(since)
+        self._source = source
+        self._versions: dict[str, int] = {}
+        since, changes = source._extract_changes(source._fetch_state(""), self._versions)
+        self._apply_changes(changes)
+        self._start_updater(since)
 
-    def _follow(self, since: int = -1) -> None:
+    def _start_updater(self, since: int = -1) -> None:
         """Start the update thread, and register to start it again in a forked child."""
-        after_fork_in_child(self._follow)
-        start_thread("raft-shared-copy", partial(self._run, weakref.ref(self), self._of, since))
+        after_fork_in_child(self._start_updater)
+        start_thread("raft-shared-copy", partial(self._run, weakref.ref(self), self._source, since))
 
     @staticmethod
-    def _run(reference: weakref.ref[_Copy], of: SharedDict, since: int) -> None:
+    def _run(reference: weakref.ref[_LocalCopy], source: SharedDict, since: int) -> None:
         """Keep a copy current until it is garbage collected."""
         with suppress(RaftError):  # the client or the node was closed
             while reference() is not None:
-                news = of._parts.news(of._part, "", since)
-                if news is not None and (copy := reference()) is not None:
-                    since, changes = of._learn(news, copy._known)
-                    copy._take(changes)
+                response = source._parts.wait_for_changes(source._namespace, "", since)
+                if response is not None and (copy := reference()) is not None:
+                    since, changes = source._extract_changes(response, copy._versions)
+                    copy._apply_changes(changes)
                     del copy  # let the copy be garbage collected during the next long poll
 
-    def _take(self, changes: list[DictChange]) -> None:
+    def _apply_changes(self, changes: list[DictChange]) -> None:
         for change in changes:
             if change.why in ("deleted", "expired"):
                 self.pop(change.key, None)
             else:
                 self[change.key] = change.value
 
-    def _now(self) -> dict[str, Any]:
+    def _snapshot(self) -> dict[str, Any]:
         while True:
             with suppress(RuntimeError):  # retry if the update thread changed the dict
                 return dict(super().items())
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Copy and pickle the contents as a plain dict, without the connection."""
-        return dict, (self._now(),)
+        return dict, (self._snapshot(),)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._now())
+        return iter(self._snapshot())
 
     def keys(self) -> Any:
         """Return a snapshot of the keys."""
-        return self._now().keys()
+        return self._snapshot().keys()
 
     def values(self) -> Any:
         """Return a snapshot of the values."""
-        return self._now().values()
+        return self._snapshot().values()
 
     def items(self) -> Any:
         """Return a snapshot of the key-value pairs."""
-        return self._now().items()
+        return self._snapshot().items()
 
 
 class Counter:
     """A cluster-wide atomic counter, created by `Shared.counter`. Thread-safe."""
 
-    def __init__(self, parts: Parts, name: str) -> None:
-        self._numbers = SharedDict(parts, part_of("counter", name))
+    def __init__(self, parts: SharedConnection, name: str) -> None:
+        self._dict = SharedDict(parts, make_namespace("counter", name))
 
     def add(self, amount: int = 1) -> int:
         """Atomically add `amount` to the counter, and return the new value."""
-        return self._numbers.count("", amount)
+        return self._dict.count("", amount)
 
     def get(self) -> int:
         """Return the current value of the counter, which starts at 0."""
-        return int(self._numbers.get("", 0))
+        return int(self._dict.get("", 0))

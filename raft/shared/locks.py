@@ -5,9 +5,9 @@ longer than the TTL, the lease expires and another process can acquire the lock.
 cannot be notified, so the owner treats the lock as lost, by its own clock, slightly before the
 cluster can grant it to anyone else.
 
-This module is the client side. The state machine grants a lock in `Items.acquire_lease` and expires
-it in `Items.expire_keys`, both in `raft/shared/fsm/keyspace.py`. The renewal thread is in
-`raft/shared/client/lease.py`.
+This module is the client side. The state machine grants a lock in `Keyspace.acquire_lease` and
+expires it in `Keyspace.expire_keys`, both in `raft/shared/fsm/keyspace.py`. The renewal thread is
+in `raft/shared/client/lease.py`.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from typing import NamedTuple, Self
 from raft.errors import InvalidConfigError, NotAppliedError, RaftError
 from raft.runtime import THREADS
 from raft.shared.client import async_bridge
-from raft.shared.client.connection import Parts
-from raft.shared.client.lease import Hold
-from raft.shared.client.validation import check_seconds, part_of
+from raft.shared.client.connection import SharedConnection
+from raft.shared.client.lease import HeldLease
+from raft.shared.client.validation import check_seconds, make_namespace
 
 # Seconds that a thread waits for a lock that it already holds, in case another thread releases it,
 # before reporting a self-deadlock.
@@ -44,11 +44,11 @@ class LockLostError(RaftError):
     """The lock has expired, so another process may hold it now."""
 
 
-class _Use(NamedTuple):
+class _OpenBlock(NamedTuple):
     """A `with` block on a lock that has been entered but not yet exited."""
 
-    who: object  # the thread or task that entered the block
-    hold: Hold
+    holder: object  # the thread or task that entered the block
+    hold: HeldLease
     scope: object  # the generator or exit stack that entered the block; see `_scope_of`
 
 
@@ -66,7 +66,7 @@ class Lock:
 
     def __init__(
         self,
-        parts: Parts,
+        parts: SharedConnection,
         name: str,
         most: int,
         ttl: float,
@@ -78,145 +78,149 @@ class Lock:
             raise InvalidConfigError(f"a semaphore must have 1 to 10,000 slots, not {most!r}")
         if check_seconds("ttl", ttl) < 1.0:
             raise InvalidConfigError(f"the ttl of a lock must be at least 1 second, not {ttl!r}")
-        self.part = part_of("semaphore" if most > 1 else kind, name)
+        self.part = make_namespace("semaphore" if most > 1 else kind, name)
         self.ttl = ttl
         # In 0.0.3, a semaphore of size one was stored as the lock of the same name. Acquire that
         # lock as well, to exclude processes that still run that release.
-        self._early = part_of("lock", name) if most == 1 and kind == "semaphore" else ""
+        self._legacy_namespace = (
+            make_namespace("lock", name) if most == 1 and kind == "semaphore" else ""
+        )
         self._parts = parts
-        self._most = most
+        self._slots = most
         self._wait = wait
         self._on_lost = on_lost
-        self._uses: list[_Use] = []
+        self._open_blocks: list[_OpenBlock] = []
         # The lease of the most recently entered block, even after it has exited.
-        self._latest: Hold | None = None
+        self._latest_lease: HeldLease | None = None
 
     # ---- acquiring without a `with` block ----
 
-    def take(self, is_over: Callable[[], bool] = lambda: False) -> Hold:
+    def take(self, is_over: Callable[[], bool] = lambda: False) -> HeldLease:
         """Acquire the lock and return its lease. Raise `LockTakenError` after `wait` seconds."""
-        until = THREADS.elapsed() + (inf if self._wait is None else self._wait)
-        hold = self._take(self.part, until, is_over)
-        if self._early:
+        deadline = THREADS.elapsed() + (inf if self._wait is None else self._wait)
+        hold = self._acquire_slot(self.part, deadline, is_over)
+        if self._legacy_namespace:
             try:
-                hold.also = self._take(self._early, until, is_over)
+                hold.companion = self._acquire_slot(self._legacy_namespace, deadline, is_over)
             except BaseException:
-                hold.give_back()
+                hold.release()
                 raise
         return hold
 
-    def _take(self, part: str, until: float, is_over: Callable[[], bool]) -> Hold:
+    def _acquire_slot(self, part: str, deadline: float, is_over: Callable[[], bool]) -> HeldLease:
         while True:
-            found = self._parts.take(part, self.ttl, self._most, until, is_over)
-            if found is None:
+            lease = self._parts.acquire_lease(part, self.ttl, self._slots, deadline, is_over)
+            if lease is None:
                 raise LockTakenError(f"could not acquire {part} within {self._wait or 0:g} s")
-            hold = Hold(self._parts, part, self.ttl, found)
+            hold = HeldLease(self._parts, part, self.ttl, lease)
             if hold.is_held():  # if the response arrived after the lease expired, acquire again
-                hold.keep(self._on_lost)
+                hold.start_renewal(self._on_lost)
                 return hold
 
     # ---- `with` blocks ----
 
     def __enter__(self) -> Self:
         """Block until the lock is acquired. Raise `LockTakenError` after `wait` seconds."""
-        self._refuse_own()
-        return self._begin(self.take(), sys._getframe(1))
+        self._check_self_deadlock()
+        return self._enter_block(self.take(), sys._getframe(1))
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         """Release the lock. Raise `LockLostError` if it expired, unless the block raised."""
-        if hold := self._end(error, sys._getframe(1)):
-            hold.give_back()
+        if hold := self._exit_block(error, sys._getframe(1)):
+            hold.release()
 
     async def __aenter__(self) -> Self:
         """Acquire the lock without blocking the event loop."""
-        self._refuse_own()
-        return self._begin(await async_bridge.take(self.take, Hold.give_back), sys._getframe(1))
+        self._check_self_deadlock()
+        return self._enter_block(
+            await async_bridge.acquire_in_thread(self.take, HeldLease.release), sys._getframe(1)
+        )
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         """Release the lock like `__exit__`, without blocking the event loop."""
-        if hold := self._end(error, sys._getframe(1)):
-            await async_bridge.in_thread(hold.give_back)
+        if hold := self._exit_block(error, sys._getframe(1)):
+            await async_bridge.in_thread(hold.release)
 
-    def _refuse_own(self) -> None:
+    def _check_self_deadlock(self) -> None:
         """Raise `LockTakenError` if the caller would wait forever for a lock that it holds."""
-        if self._wait is None and self._waits_for_itself():
+        if self._wait is None and self._would_self_deadlock():
             raise LockTakenError(
                 f"the caller already holds {self.part} and would wait for itself. If another thread"
                 " will release the lock, pass wait=SECONDS"
             )
 
-    def _waits_for_itself(self) -> bool:
+    def _would_self_deadlock(self) -> bool:
         """Return True if the caller already holds every slot, so that acquiring would deadlock.
 
         If the caller may have handed the lock to another thread, first wait for that thread to
         release it.
         """
-        who, blocks = async_bridge.who_runs(), self._parts.blocks
+        who, blocks = async_bridge.current_task_or_thread(), self._parts.open_blocks
         own = blocks.get((who, self.part, "0"))
-        if self._most == 1 and own is not None and own.part == self.part:
-            is_reentry = any(use[:2] == (who, own) for use in tuple(self._uses))
-            may_wait = not is_reentry and not async_bridge.runs_loop()
+        if self._slots == 1 and own is not None and own.part == self.part:
+            is_reentry = any(use[:2] == (who, own) for use in tuple(self._open_blocks))
+            may_wait = not is_reentry and not async_bridge.in_event_loop()
             if not own.wait_until_released(own.handover_timeout if may_wait else 0.0):
                 return True
         # A dispatcher thread may acquire every slot of a semaphore and hand them to slow workers.
         # That is not a deadlock, so count only slots that cannot have been handed over.
-        for part in filter(None, (self.part, self._early)):
-            slots = (blocks.get((who, part, str(slot))) for slot in range(self._most))
+        for part in filter(None, (self.part, self._legacy_namespace)):
+            slots = (blocks.get((who, part, str(slot))) for slot in range(self._slots))
             if all(hold and not hold.handover_timeout and hold.is_held() for hold in slots):
                 return True
         return False
 
-    def _begin(self, hold: Hold, caller: FrameType) -> Self:
+    def _enter_block(self, hold: HeldLease, caller: FrameType) -> Self:
         """Record that the caller entered a `with` block; return a lock object bound to it."""
-        who = async_bridge.who_runs()
+        who = async_bridge.current_task_or_thread()
         if _may_hand_over(caller.f_code):
             hold.handover_timeout = _HANDOVER_TIMEOUT
-        self._uses.append(_Use(who, hold, _scope_of(caller)))
-        for each in filter(None, (hold, hold.also)):
-            self._parts.blocks[who, each.part, each.key] = hold
-        self._latest = hold
+        self._open_blocks.append(_OpenBlock(who, hold, _scope_of(caller)))
+        for each in filter(None, (hold, hold.companion)):
+            self._parts.open_blocks[who, each.part, each.key] = hold
+        self._latest_lease = hold
         use = copy(self)
-        use._uses, use._latest = [_Use(None, hold, None)], hold
+        use._open_blocks, use._latest_lease = [_OpenBlock(None, hold, None)], hold
         return use
 
-    def _end(self, error: object, caller: FrameType) -> Hold | None:
+    def _exit_block(self, error: object, caller: FrameType) -> HeldLease | None:
         """Record that the caller left its `with` block, and return the lease to release, if any.
 
         Raise `LockLostError` if the block no longer held the lock, unless that would mask `error`.
         """
-        use = self._entered_in(_scope_of(caller)) or self._mine()
+        use = self._latest_block_in(_scope_of(caller)) or self._current_block()
         if use is None:
             if error is None:
                 raise LockLostError(f"{self.part} was not taken")
             return None
-        self._uses.remove(use)
+        self._open_blocks.remove(use)
         who, hold, _ = use
-        for each in filter(None, (hold, hold.also)):
-            if self._parts.blocks.get((who, each.part, each.key)) is hold:
-                del self._parts.blocks[who, each.part, each.key]
+        for each in filter(None, (hold, hold.companion)):
+            if self._parts.open_blocks.get((who, each.part, each.key)) is hold:
+                del self._parts.open_blocks[who, each.part, each.key]
         if error is None and not hold.is_held():
-            hold.give_back()
-            raise self._lost()
+            hold.release()
+            raise self._lost_error()
         return hold
 
-    def _entered_in(self, scope: object) -> _Use | None:
+    def _latest_block_in(self, scope: object) -> _OpenBlock | None:
         """Return the most recent open block of a scope, which is the next one to exit there."""
-        me = async_bridge.who_runs()
-        for use in reversed(tuple(self._uses)):
-            if use.scope == scope and (scope is not None or use.who == me):
+        me = async_bridge.current_task_or_thread()
+        for use in reversed(tuple(self._open_blocks)):
+            if use.scope == scope and (scope is not None or use.holder == me):
                 return use
         return None
 
-    def _mine(self) -> _Use | None:
-        me, uses = async_bridge.who_runs(), tuple(self._uses)
-        own = tuple(use for use in uses if use.who == me)
+    def _current_block(self) -> _OpenBlock | None:
+        me, uses = async_bridge.current_task_or_thread(), tuple(self._open_blocks)
+        own = tuple(use for use in uses if use.holder == me)
         found = own or uses
         return found[-1] if found else None
 
-    def _current(self) -> Hold | None:
+    def _current_lease(self) -> HeldLease | None:
         """Return the lease of the caller's `with` block, or else of the most recent block."""
-        use = self._mine()
-        return use.hold if use else self._latest
+        use = self._current_block()
+        return use.hold if use else self._latest_lease
 
     # ---- inspecting the lock ----
 
@@ -226,34 +230,34 @@ class Lock:
 
         Pass it to the resource that the lock protects, and make that resource reject lower tokens.
         """
-        hold = self._current()
+        hold = self._current_lease()
         # A semaphore of size one also acquires the lock of the same name. Only that second lease's
         # token is guaranteed to exceed the tokens of the lock's earlier owners.
-        return (hold.also or hold).token if hold else 0
+        return (hold.companion or hold).token if hold else 0
 
     @property
     def until(self) -> float:
         """The earliest time at which the lock can expire, on the `THREADS.elapsed` clock."""
-        hold = self._current()
-        return hold.until if hold else 0.0
+        hold = self._current_lease()
+        return hold.valid_until if hold else 0.0
 
     def is_held(self) -> bool:
         """Return True if the lock is certainly still held."""
-        use = self._mine()
+        use = self._current_block()
         return use is not None and use.hold.is_held()
 
     def check(self) -> None:
         """Raise `LockLostError` unless the lock is certainly still held."""
         if self.is_held():
             return
-        hold = self._current()
+        hold = self._current_lease()
         if hold is None:
             raise LockLostError(f"{self.part} was not taken")
-        if hold.has_ended():
+        if hold.is_released():
             raise LockLostError(f"{self.part} was released: another owner may hold it now")
-        raise self._lost()
+        raise self._lost_error()
 
-    def _lost(self) -> LockLostError:
+    def _lost_error(self) -> LockLostError:
         return LockLostError(
             f"{self.part} may have another owner: it was not renewed for {self.ttl:g} s because"
             " this process or its node stalled, or it was acquired by a parent process"

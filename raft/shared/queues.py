@@ -9,15 +9,15 @@ from numbers import Real
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS
-from raft.shared.client.connection import Parts
-from raft.shared.client.lease import Hold
+from raft.shared.client.connection import SharedConnection
+from raft.shared.client.lease import HeldLease
 from raft.shared.client.validation import (
     Value,
     check_delay,
     check_seconds,
-    fit_key,
+    make_namespace,
     pack,
-    part_of,
+    sanitize_key,
     unpack,
 )
 from raft.shared.fsm.commands import DeleteKeys, Enqueue, HitMovingWindow, SetTTL
@@ -25,22 +25,22 @@ from raft.shared.fsm.commands import DeleteKeys, Enqueue, HitMovingWindow, SetTT
 _log = get_logger(__name__)
 
 # Backoff for a failing item, in seconds. It starts at the second failure and doubles each time.
-_PAUSE, _LONGEST_PAUSE = 0.5, 300.0
+_INITIAL_RETRY_DELAY, _MAX_RETRY_DELAY = 0.5, 300.0
 # The namespace in which 0.0.3 stored hits, keyed only by the limit's name.
-_EARLY_LIMITS = "rate/limits"
+_LEGACY_LIMITS_NAMESPACE = "rate/limits"
 
 
 class Queue:
     """A first-in, first-out queue that all hosts share. `Shared.queue` creates one."""
 
-    def __init__(self, parts: Parts, name: str, lease: float | None) -> None:
+    def __init__(self, parts: SharedConnection, name: str, lease: float | None) -> None:
         self._parts = parts
-        self._part = part_of("queue", name)
-        self._lease = None if lease is None else check_seconds("lease", lease)
+        self._namespace = make_namespace("queue", name)
+        self._lease_ttl = None if lease is None else check_seconds("lease", lease)
 
     def put(self, value: Value) -> int:
         """Add an item, and return its number. Later items have higher numbers."""
-        return self._parts.do(Enqueue(self._part, pack(value)))
+        return self._parts.apply(Enqueue(self._namespace, pack(value)))
 
     def take(self, wait: float | None = None, is_over: Callable[[], bool] = lambda: False) -> Work:
         """Lease the next item, for use in a `with` block. Raise `TimeoutError` after `wait`
@@ -50,18 +50,22 @@ class Queue:
         exception in the block, the item is retried at once. Further retries back off exponentially,
         so that a bad item does not block the queue.
         """
-        until = THREADS.elapsed() + (inf if wait is None else wait)
-        found = self._parts.take(self._part, self._lease, 0, until, is_over)
-        if found is None:
-            raise TimeoutError(f"no item became available in {self._part} within {wait or 0:g} s")
-        return Work(self._parts, Hold(self._parts, self._part, self._lease or inf, found))
+        deadline = THREADS.elapsed() + (inf if wait is None else wait)
+        lease = self._parts.acquire_lease(self._namespace, self._lease_ttl, 0, deadline, is_over)
+        if lease is None:
+            raise TimeoutError(
+                f"no item became available in {self._namespace} within {wait or 0:g} s"
+            )
+        return Work(
+            self._parts, HeldLease(self._parts, self._namespace, self._lease_ttl or inf, lease)
+        )
 
     def __len__(self) -> int:
         """Return the number of items in the queue, including those that are currently leased."""
         try:
-            return int(self._parts.ask("size", self._part))
+            return int(self._parts.query("size", self._namespace))
         except ValueError:  # a node running 0.0.3 has no "size" query
-            return int(self._parts.ask("sizes")["keys"].get(self._part, 0))
+            return int(self._parts.query("sizes")["keys"].get(self._namespace, 0))
 
 
 class LeaseLostError(RaftError):
@@ -76,10 +80,10 @@ class Work:
     tries: int
     """The number of times that the item has been taken, including this time."""
 
-    def __init__(self, parts: Parts, hold: Hold) -> None:
+    def __init__(self, parts: SharedConnection, hold: HeldLease) -> None:
         self._parts = parts
-        self._hold = hold
-        # Set by `put_back`, so that leaving the block does not remove the item.
+        self._lease = hold
+        # Set by `requeue_item`, so that leaving the block does not remove the item.
         self._is_put_back = False
         self._is_done = False
         self.value = unpack(hold.part, hold.value)
@@ -88,15 +92,15 @@ class Work:
     def done(self) -> None:
         """Remove the item from the queue. Raise `LeaseLostError` if the lease is no longer held.
 
-        After a `NotAppliedError` the item is still yours: call `done` again, or `put_back`.
+        After a `NotAppliedError` the item is still yours: call `done` again, or `requeue_item`.
         """
-        hold = self._hold
+        hold = self._lease
         if self._is_done:
             raise LeaseLostError("the item was already removed by an earlier call of done()")
         if self._is_put_back:
             raise LeaseLostError("the item was put back: another worker may have taken it")
-        is_removed = self._parts.do(DeleteKeys(hold.part, [hold.key], hold.token))
-        hold.end()
+        is_removed = self._parts.apply(DeleteKeys(hold.part, [hold.key], hold.token))
+        hold.mark_released()
         if not is_removed:
             raise LeaseLostError("the item's lease expired: another worker may process it, too")
         self._is_done = True
@@ -109,61 +113,65 @@ class Work:
         self._release(seconds)
 
     def _release(self, delay: float = 0.0) -> None:
-        hold = self._hold
+        hold = self._lease
         if delay <= 0.0:
-            hold.give_back()
-        elif hold.end():
+            hold.release()
+        elif hold.mark_released():
             try:
-                self._parts.do(SetTTL(hold.part, hold.key, hold.token, delay))
+                self._parts.apply(SetTTL(hold.part, hold.key, hold.token, delay))
             except (RaftError, TimeoutError) as error:
                 _log.warning(
                     "failed to requeue item, it returns when its lease expires cause=%s", error
                 )
 
     def __enter__(self) -> Work:
-        self._hold.adopt()
+        self._lease.adopt()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         if error is None:
-            if self._hold.is_inherited():
+            if self._lease.is_inherited():
                 raise LeaseLostError("this block began before a fork: the parent has the item")
             self.done()
         elif self.tries == 1:
             self._release()
         else:
-            self._release(min(_LONGEST_PAUSE, _PAUSE * 2 ** min(self.tries - 2, 20)))
+            self._release(
+                min(_MAX_RETRY_DELAY, _INITIAL_RETRY_DELAY * 2 ** min(self.tries - 2, 20))
+            )
 
 
 class RateLimit:
     """A sliding-window limit across all hosts. `Shared.rate_limit` creates one."""
 
-    def __init__(self, parts: Parts, name: object, most: int, per: float) -> None:
+    def __init__(self, parts: SharedConnection, name: object, most: int, per: float) -> None:
         if type(most) is not int or not 0 < most <= 100_000:
             raise InvalidConfigError(f"a rate limit must allow 1 to 100,000 hits, not {most!r}")
         if name is None:
             raise ValueError("the name of a rate limit is None: give it a string")
         self._parts = parts
-        self._name, self._most, self._per = name, most, check_seconds("per", per)
+        self._name, self._max_hits, self._period = name, most, check_seconds("per", per)
         # The name may contain untrusted input, so it may have to be hashed. The key includes the
         # count and the period, so that each combination is a separate limit.
-        self._key = fit_key(f"{name}/{most}/{self._per:g}")
+        self._key = sanitize_key(f"{name}/{most}/{self._period:g}")
 
     def hit(self) -> float:
         """Count a request and return 0.0 if it is allowed; else return the seconds to wait."""
-        early = self._early_hits()
-        if len(early) >= self._most:
-            return early[-self._most]
-        room = self._most - len(early)
-        wait = self._parts.do(HitMovingWindow("rate/shared", self._key, room, self._per, 1))
-        return float(min([wait, *early]))
+        legacy_hits = self._legacy_hits()
+        if len(legacy_hits) >= self._max_hits:
+            return legacy_hits[-self._max_hits]
+        room = self._max_hits - len(legacy_hits)
+        wait = self._parts.apply(HitMovingWindow("rate/shared", self._key, room, self._period, 1))
+        return float(min([wait, *legacy_hits]))
 
-    def _early_hits(self) -> list[float]:
+    def _legacy_hits(self) -> list[float]:
         """Return the seconds until each hit recorded by 0.0.3 expires, oldest hit first."""
-        if self._parts.is_abandoned(_EARLY_LIMITS):
+        if self._parts.is_legacy_namespace_empty(_LEGACY_LIMITS_NAMESPACE):
             return []
-        name = self._name if isinstance(self._name, bytes) else fit_key(f"{self._name}")
-        row = self._parts.ask("get", _EARLY_LIMITS, [name], is_consistent=False).get(name)
+        name = self._name if isinstance(self._name, bytes) else sanitize_key(f"{self._name}")
+        row = self._parts.query("get", _LEGACY_LIMITS_NAMESPACE, [name], is_consistent=False).get(
+            name
+        )
         times = unpack(self._key, row[0]) if row else None
         # The backend for the `limits` package stores counters in the same namespace.
         if not isinstance(times, list):

@@ -36,8 +36,10 @@ _FOLD_DEGREE = 2141
 _FOLD = (306, 242, 54, 43, 40, 38, 37, 32, 30, 26, 20, 13, 0)
 _FOLD_HIGHEST = _FOLD[0]
 
-_SHORT = 2400  # message length in bits below which the byte loop is faster than folding
-_BLOCK = 1 << 18  # bytes folded at a time; about ten integers of this size fit in the CPU cache
+_MIN_FOLD_BITS = 2400  # message length in bits below which the byte loop is faster than folding
+_BLOCK_BYTES = (
+    1 << 18
+)  # bytes folded at a time; about ten integers of this size fit in the CPU cache
 
 
 def _make_table() -> tuple[int, ...]:
@@ -76,14 +78,14 @@ def _load_native() -> Callable[[bytes, int, int], int] | None:
 def _compute(data: bytes | bytearray | memoryview, crc: int) -> int:
     register = crc ^ _MASK
     view = memoryview(data)
-    for start in range(0, len(view), _BLOCK):
-        register = _update(register, view[start : start + _BLOCK])
+    for start in range(0, len(view), _BLOCK_BYTES):
+        register = _update(register, view[start : start + _BLOCK_BYTES])
     return register ^ _MASK
 
 
 def _update(register: int, block: memoryview) -> int:
     short: bytes | memoryview = block
-    if len(block) * 8 > _SHORT:
+    if len(block) * 8 > _MIN_FOLD_BITS:
         short = _fold(int.from_bytes(block, "little") ^ register, len(block) * 8)
         register = 0
     table = _TABLE
@@ -100,7 +102,7 @@ def _fold(message: int, bits: int) -> bytes:
     shift.
     """
     scale = 1 << (bits // _FOLD_DEGREE).bit_length()
-    while bits > _SHORT:
+    while bits > _MIN_FOLD_BITS:
         while scale * _FOLD_DEGREE >= bits:
             scale >>= 1
         # Limit the bits folded in this step, so that no resulting term has a negative degree.
@@ -133,18 +135,18 @@ class CheckedReader:
         self._crc = crc64(data, self._crc)
         self._size += len(data)
         if not data and size != 0:
-            self._compare()
+            self._verify()
         return data
 
     def close(self) -> None:
         """Close the wrapped reader."""
         self._reader.close()
 
-    def _compare(self) -> None:
+    def _verify(self) -> None:
         meta = self._meta
-        found = f"{self._crc:016x}"
-        if self._size != meta.size or found != meta.checksum:
+        actual = f"{self._crc:016x}"
+        if self._size != meta.size or actual != meta.checksum:
             raise SnapshotCorruptError(
                 f"snapshot {meta.id} is damaged: expected {meta.size} bytes with checksum"
-                f" {meta.checksum}, found {self._size} bytes with {found}"
+                f" {meta.checksum}, found {self._size} bytes with {actual}"
             )

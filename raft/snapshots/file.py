@@ -27,44 +27,44 @@ from raft.messages import SnapshotReader
 from raft.runtime import THREADS, Runtime
 from raft.snapshots.crc64 import crc64
 from raft.snapshots.metadata import (
-    MOST_METADATA,
+    MAX_METADATA_BYTES,
+    add_metadata_checksum,
     decode_metadata,
     encode_metadata,
-    seal_metadata,
     with_checksum,
 )
 from raft.types import SNAPSHOT_VERSION, Configuration, EntryID, SnapshotMeta
 from raft.util.files import (
-    check_link,
+    check_not_symlink,
     check_owner,
     make_directories,
     open_file,
     read_file,
     sync,
     sync_directory,
-    warn_of_others,
+    warn_if_insecure,
 )
 
 _log = get_logger(__name__)
 
-_META, _STATE, _UNFINISHED = "meta.json", "state.bin", ".tmp"
-_PROBE = "permTest"
-_ID = re.compile(r"\d+-\d+-\d+", re.ASCII)
+_META_FILE, _STATE_FILE, _TEMP_SUFFIX = "meta.json", "state.bin", ".tmp"
+_PERMISSION_TEST_FILE = "permTest"
+_SNAPSHOT_ID_PATTERN = re.compile(r"\d+-\d+-\d+", re.ASCII)
 
 # Error codes that show corruption: the file is unreadable, too large, or not a regular file.
-_SPOILT = frozenset(
+_CORRUPTION_ERRNOS = frozenset(
     {errno.EIO, errno.EISDIR, errno.ELOOP, errno.ENOTDIR, errno.EINVAL, errno.EFBIG, errno.ENXIO}
 )
 
-_NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+_CREATE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 
 # Disk space in bytes that snapshots leave free: twice the log store's default low-water mark.
-_KEPT_FREE = 32 << 20
-_FILES_KEPT_FREE = 16
+_DEFAULT_KEEP_FREE = 32 << 20
+_MIN_FREE_INODES = 16
 
-_BLOCK = 1 << 18  # bytes written and checksummed at a time
+_BLOCK_BYTES = 1 << 18  # bytes written and checksummed at a time
 # Bytes written between fsyncs. One large fsync at the end would stall the log's own fsyncs.
-_SYNC_EVERY = 8 << 20
+_SYNC_INTERVAL_BYTES = 8 << 20
 
 
 class FileSnapshotStore:
@@ -87,7 +87,7 @@ class FileSnapshotStore:
         retain: int = 2,
         *,
         read_only: bool = False,
-        keep_free: int = _KEPT_FREE,
+        keep_free: int = _DEFAULT_KEEP_FREE,
         runtime: Runtime = THREADS,
     ) -> None:
         if retain < 1:
@@ -101,16 +101,16 @@ class FileSnapshotStore:
         self._unreadable: set[str] = set()  # ids of snapshots whose content could not be read
         if read_only:
             return
-        with _explained("permissions test failed"):
-            check_link(self._directory)
+        with _translate_errors("permissions test failed"):
+            check_not_symlink(self._directory)
             make_directories(self._directory)
             check_owner(self._directory)
-            probe = self._directory / _PROBE
+            probe = self._directory / _PERMISSION_TEST_FILE
             probe.unlink(missing_ok=True)
-            os.close(open_file(probe, _NEW))
+            os.close(open_file(probe, _CREATE_FLAGS))
             probe.unlink()
-            warn_of_others(self._directory)
-        self._remove_leftovers()
+            warn_if_insecure(self._directory)
+        self._remove_abandoned()
 
     def __repr__(self) -> str:
         return f"<FileSnapshotStore {self._directory.parent} retain={self._retain}>"
@@ -128,11 +128,11 @@ class FileSnapshotStore:
         """Start a snapshot and return its sink. The snapshot is listed once the sink is closed."""
         if version != SNAPSHOT_VERSION:
             raise SnapshotError(f"unsupported snapshot version {version}")
-        with _explained("cannot begin a snapshot"):
+        with _translate_errors("cannot begin a snapshot"):
             make_directories(self._directory)
-            path = self._make_unfinished(f"{term}-{index}-")
+            path = self._create_temp_directory(f"{term}-{index}-")
             meta = SnapshotMeta(
-                path.name.removesuffix(_UNFINISHED),
+                path.name.removesuffix(_TEMP_SUFFIX),
                 index,
                 term,
                 configuration,
@@ -151,15 +151,15 @@ class FileSnapshotStore:
 
         Also raises if the file system is almost out of inodes.
         """
-        with _explained("cannot determine the free disk space"):
-            found = os.statvfs(self._directory)
-        free, files = found.f_bavail * found.f_frsize, found.f_favail
+        with _translate_errors("cannot determine the free disk space"):
+            status = os.statvfs(self._directory)
+        free, files = status.f_bavail * status.f_frsize, status.f_favail
         if free < size + self._keep_free:
             raise SnapshotError(
                 f"no room for {size} bytes of a snapshot in {self._directory}: {free} bytes are"
                 f" free, of which {self._keep_free} are reserved. Free some disk space"
             )
-        if found.f_files and files < _FILES_KEPT_FREE:
+        if status.f_files and files < _MIN_FREE_INODES:
             raise SnapshotError(f"no room in {self._directory}: only {files} inodes are free")
 
     def scratch(self, size: int) -> BinaryIO:
@@ -167,7 +167,7 @@ class FileSnapshotStore:
         self.check_room(size)
         return tempfile.TemporaryFile(dir=self._directory)
 
-    def _make_unfinished(self, prefix: str) -> Path:
+    def _create_temp_directory(self, prefix: str) -> Path:
         """Create the temporary directory for a new snapshot whose id starts with `prefix`.
 
         Snapshots with the same prefix are ordered by timestamp, so the new timestamp exceeds all of
@@ -175,11 +175,11 @@ class FileSnapshotStore:
         """
         stamp = self._runtime.wall_time_ns() // 1_000_000
         for path in self._directory.glob(prefix + "*"):
-            if _ID.fullmatch(path.name):
+            if _SNAPSHOT_ID_PATTERN.fullmatch(path.name):
                 stamp = max(stamp, int(path.name.removeprefix(prefix)) + 1)
         while True:
             finished = self._directory / f"{prefix}{stamp}"
-            path = finished.with_name(finished.name + _UNFINISHED)
+            path = finished.with_name(finished.name + _TEMP_SUFFIX)
             if not finished.exists():
                 try:
                     path.mkdir(mode=0o700)
@@ -199,10 +199,10 @@ class FileSnapshotStore:
             SnapshotError: a snapshot is temporarily unreadable, for example because too many files
                 are open.
         """
-        with _explained("cannot list the snapshots"):
-            everything = self._all()
-        doomed = self._beyond_retention(everything)
-        return [meta for meta in everything if meta not in doomed]
+        with _translate_errors("cannot list the snapshots"):
+            everything = self._list_all()
+        expired = self._beyond_retention(everything)
+        return [meta for meta in everything if meta not in expired]
 
     def open(self, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
         """Return a snapshot's metadata and a reader, after reading the content once to verify it.
@@ -211,12 +211,12 @@ class FileSnapshotStore:
             SnapshotCorruptError: the content does not match its size or checksum.
             SnapshotError: the snapshot does not exist or cannot be read.
         """
-        if not _ID.fullmatch(snapshot_id):
+        if not _SNAPSHOT_ID_PATTERN.fullmatch(snapshot_id):
             raise SnapshotError(f"there is no snapshot {snapshot_id!r}")
         path = self._directory / snapshot_id
-        with _explained(f"cannot open snapshot {snapshot_id}"):
+        with _translate_errors(f"cannot open snapshot {snapshot_id}"):
             meta, crc = _read_metadata(path)
-            state = os.fdopen(open_file(path / _STATE), "rb")
+            state = os.fdopen(open_file(path / _STATE_FILE), "rb")
             try:
                 _check_content(state, meta, crc)
                 state.seek(0)
@@ -242,17 +242,19 @@ class FileSnapshotStore:
     def settle(self, snapshot_id: str) -> None:
         """Durably clear a snapshot's `unsettled` flag. Do nothing if the flag is not set."""
         path = self._directory / snapshot_id
-        with self._lock, _explained(f"cannot settle snapshot {snapshot_id}"):
+        with self._lock, _translate_errors(f"cannot settle snapshot {snapshot_id}"):
             meta, crc = _read_metadata(path)
             if meta.unsettled:
-                _replace_durably(path / _META, _metadata(replace(meta, unsettled=False), crc))
+                _replace_durably(
+                    path / _META_FILE, _encode_with_checksum(replace(meta, unsettled=False), crc)
+                )
                 self._reap()
 
     def remove(self, snapshot_id: str) -> None:
         """Remove a snapshot. Do nothing if it does not exist."""
-        if not _ID.fullmatch(snapshot_id):
+        if not _SNAPSHOT_ID_PATTERN.fullmatch(snapshot_id):
             return
-        with self._lock, _explained(f"cannot remove snapshot {snapshot_id}"):
+        with self._lock, _translate_errors(f"cannot remove snapshot {snapshot_id}"):
             try:
                 self._remove([snapshot_id])
             except FileNotFoundError:
@@ -266,7 +268,7 @@ class FileSnapshotStore:
     def _reap(self) -> None:
         """Remove snapshots beyond the retention limit. Failures are logged, not raised."""
         try:
-            self._remove([old.id for old in self._beyond_retention(self._all())])
+            self._remove([old.id for old in self._beyond_retention(self._list_all())])
         except (OSError, SnapshotError):
             _log.warning("cannot remove old snapshots path=%s", self._directory, exc_info=True)
 
@@ -275,20 +277,20 @@ class FileSnapshotStore:
 
         Unreadable and uncommitted snapshots do not count towards the limit.
         """
-        doomed, kept = [], 0
+        expired, kept = [], 0
         for meta in newest_first:
             if meta.unsettled:
                 continue
             if kept >= self._retain:
-                doomed.append(meta)
+                expired.append(meta)
             elif self._is_readable(meta):
                 kept += 1
-        return doomed
+        return expired
 
     def _is_readable(self, meta: SnapshotMeta) -> bool:
         """Return True if the snapshot's file has the expected size and has not failed a read."""
         try:
-            size = os.lstat(self._directory / meta.id / _STATE).st_size
+            size = os.lstat(self._directory / meta.id / _STATE_FILE).st_size
         except OSError:
             return False
         return size == meta.size and meta.id not in self._unreadable
@@ -298,11 +300,11 @@ class FileSnapshotStore:
 
         The values come from the directory names.
         """
-        with self._lock, _explained("cannot look for lost snapshots"):
+        with self._lock, _translate_errors("cannot look for lost snapshots"):
             names = [path.name.split("-") for path in self._scan()[1]]
         return [EntryID(int(term), int(index)) for term, index, _ in names]
 
-    def _all(self) -> Sequence[SnapshotMeta]:
+    def _list_all(self) -> Sequence[SnapshotMeta]:
         return self._scan()[0]
 
     def _scan(self) -> tuple[Sequence[SnapshotMeta], Sequence[Path]]:
@@ -313,7 +315,9 @@ class FileSnapshotStore:
         except FileNotFoundError:
             return [], []  # the directory was removed externally; `create` recreates it
         for entry in entries:
-            if not _ID.fullmatch(entry.name) or not entry.is_dir(follow_symlinks=False):
+            if not _SNAPSHOT_ID_PATTERN.fullmatch(entry.name) or not entry.is_dir(
+                follow_symlinks=False
+            ):
                 continue
             try:
                 meta, crc = _read_metadata(Path(entry.path))
@@ -326,7 +330,7 @@ class FileSnapshotStore:
             except SnapshotVersionError:
                 raise  # skipping this snapshot could roll back acknowledged state
             except (OSError, SnapshotError) as exc:
-                if isinstance(exc, OSError) and exc.errno not in _SPOILT:
+                if isinstance(exc, OSError) and exc.errno not in _CORRUPTION_ERRNOS:
                     raise  # the snapshot may be intact, for example if too many files are open
                 _log.warning("skipping snapshot path=%s cause=%s", entry.path, exc)
                 lost.append(Path(entry.path))
@@ -338,10 +342,12 @@ class FileSnapshotStore:
         found.sort(key=lambda meta: (meta.term, meta.index, meta.id), reverse=True)
         return found, lost
 
-    def _remove_leftovers(self) -> None:
+    def _remove_abandoned(self) -> None:
         """Remove the unfinished snapshots of crashed writers, which would otherwise leak space."""
-        for path in self._directory.glob("*" + _UNFINISHED):
-            if not _ID.fullmatch(path.name.removesuffix(_UNFINISHED)) or _has_writer(path):
+        for path in self._directory.glob("*" + _TEMP_SUFFIX):
+            if not _SNAPSHOT_ID_PATTERN.fullmatch(
+                path.name.removesuffix(_TEMP_SUFFIX)
+            ) or _has_writer(path):
                 continue
             _log.info("removing an unfinished snapshot path=%s", path)
             shutil.rmtree(path, ignore_errors=True)
@@ -349,12 +355,14 @@ class FileSnapshotStore:
     def _remove(self, snapshot_ids: Sequence[str]) -> None:
         # Rename durably before deleting, so that a crash cannot leave a listed snapshot without its
         # content.
-        doomed = [self._directory / (snapshot_id + _UNFINISHED) for snapshot_id in snapshot_ids]
-        for snapshot_id, path in zip(snapshot_ids, doomed, strict=True):
+        temp_paths = [
+            self._directory / (snapshot_id + _TEMP_SUFFIX) for snapshot_id in snapshot_ids
+        ]
+        for snapshot_id, path in zip(snapshot_ids, temp_paths, strict=True):
             (self._directory / snapshot_id).rename(path)
-        if doomed:
+        if temp_paths:
             sync_directory(self._directory)
-        for path in doomed:
+        for path in temp_paths:
             shutil.rmtree(path)
 
 
@@ -367,13 +375,15 @@ class FileSnapshotSink:
         self._path = path
         self._buffer = bytearray()
         self._size = 0  # bytes written to the file and included in the checksum
-        self._synced = 0
+        self._synced_bytes = 0
         self._crc = 0
-        self._is_over = False
+        self._is_closed = False
         self._error: BaseException | None = None
-        _write_durably(path / _META, _metadata(meta, None))
-        self._state = os.fdopen(open_file(path / _STATE, _NEW), "wb", buffering=0)
-        _mark_writer(self._state)
+        _write_durably(path / _META_FILE, _encode_with_checksum(meta, None))
+        self._state_file = os.fdopen(
+            open_file(path / _STATE_FILE, _CREATE_FLAGS), "wb", buffering=0
+        )
+        _lock_for_writing(self._state_file)
 
     def id(self) -> str:
         """Return the snapshot's id, which is also the name of its directory."""
@@ -381,68 +391,72 @@ class FileSnapshotSink:
 
     def write(self, data: bytes, /) -> int:
         """Append bytes to the snapshot. After a failed write, it can only be cancelled."""
-        if type(data) is bytes and len(self._buffer) + len(data) < _BLOCK and not self._is_over:
+        if (
+            type(data) is bytes
+            and len(self._buffer) + len(data) < _BLOCK_BYTES
+            and not self._is_closed
+        ):
             self._buffer += data  # fast path for state machines that make many small writes
             return len(data)
-        with self._failing():
-            if self._is_over:
+        with self._record_errors():
+            if self._is_closed:
                 raise SnapshotError(f"snapshot {self._meta.id} is closed")
             view = memoryview(data)
-            for start in range(0, len(view), _BLOCK):
-                self._buffer += view[start : start + _BLOCK]
-                if len(self._buffer) >= _BLOCK:
+            for start in range(0, len(view), _BLOCK_BYTES):
+                self._buffer += view[start : start + _BLOCK_BYTES]
+                if len(self._buffer) >= _BLOCK_BYTES:
                     self._flush()
             return len(view)
 
     def close(self) -> None:
         """Make the snapshot durable and visible, then apply the store's retention limit."""
-        if self._is_over:
+        if self._is_closed:
             return
         if self._error is not None:
             self.cancel()
             raise SnapshotError(f"snapshot {self._meta.id} is incomplete") from self._error
         try:
-            with self._failing():
+            with self._record_errors():
                 self._finish()
         finally:
-            self._abandon()
+            self._clean_up()
 
     def cancel(self) -> None:
         """Discard the snapshot, unless the sink is already closed."""
-        if not self._is_over:
-            self._abandon()
+        if not self._is_closed:
+            self._clean_up()
 
     def _finish(self) -> None:
         self._flush()
-        sync(self._state.fileno())
+        sync(self._state_file.fileno())
         meta = replace(self._meta, size=self._size)
-        _write_durably(self._path / _META, _metadata(meta, self._crc))
+        _write_durably(self._path / _META_FILE, _encode_with_checksum(meta, self._crc))
         sync_directory(self._path)
         self._store.publish(meta, self._path)
 
-    def _abandon(self) -> None:
+    def _clean_up(self) -> None:
         """Close the state file, and remove the temporary directory unless it was published."""
-        self._is_over = True
+        self._is_closed = True
         shutil.rmtree(self._path, ignore_errors=True)
-        self._state.close()
+        self._state_file.close()
 
     def _flush(self) -> None:
         rest = memoryview(self._buffer)
         self._crc = crc64(rest, self._crc)
         self._size += len(rest)
         while rest:
-            rest = rest[self._state.write(rest) :]
+            rest = rest[self._state_file.write(rest) :]
         rest.release()
         self._buffer = bytearray()
-        if self._size - self._synced >= _SYNC_EVERY:
+        if self._size - self._synced_bytes >= _SYNC_INTERVAL_BYTES:
             self._store.check_room(0)
-            sync(self._state.fileno())
-            self._synced = self._size
+            sync(self._state_file.fileno())
+            self._synced_bytes = self._size
 
     @contextmanager
-    def _failing(self) -> Iterator[None]:
+    def _record_errors(self) -> Iterator[None]:
         try:
-            with _explained(f"cannot write snapshot {self._meta.id}"):
+            with _translate_errors(f"cannot write snapshot {self._meta.id}"):
                 yield
         except BaseException as exc:
             self._error = exc
@@ -450,34 +464,34 @@ class FileSnapshotSink:
 
 
 @contextmanager
-def _explained(what: str) -> Iterator[None]:
+def _translate_errors(error_prefix: str) -> Iterator[None]:
     """Translate an `OSError` in the block into a `SnapshotError`."""
     try:
         yield
     except OSError as exc:
-        raise SnapshotError(f"{what}: {exc}") from exc
+        raise SnapshotError(f"{error_prefix}: {exc}") from exc
 
 
-def _metadata(meta: SnapshotMeta, crc: int | None) -> bytes:
-    return seal_metadata(encode_metadata(meta, crc))
+def _encode_with_checksum(meta: SnapshotMeta, crc: int | None) -> bytes:
+    return add_metadata_checksum(encode_metadata(meta, crc))
 
 
 def _read_metadata(path: Path) -> tuple[SnapshotMeta, int | None]:
-    check_link(path)
-    return decode_metadata(read_file(path / _META, MOST_METADATA))
+    check_not_symlink(path)
+    return decode_metadata(read_file(path / _META_FILE, MAX_METADATA_BYTES))
 
 
 def _check_content(state: BinaryIO, meta: SnapshotMeta, crc: int | None) -> None:
     actual = 0
     # Check the size first: a sparse file can be terabytes long without using disk space.
-    is_whole = os.fstat(state.fileno()).st_size == meta.size
-    while is_whole and (block := state.read(_BLOCK)):
+    size_matches = os.fstat(state.fileno()).st_size == meta.size
+    while size_matches and (block := state.read(_BLOCK_BYTES)):
         actual = crc64(block, actual)
-    if not is_whole or actual != crc:
+    if not size_matches or actual != crc:
         raise SnapshotCorruptError(f"snapshot {meta.id} is damaged: its checksum does not match")
 
 
-def _mark_writer(state: BinaryIO) -> None:
+def _lock_for_writing(state: BinaryIO) -> None:
     """Lock an unfinished snapshot's state file until it is closed. See `_has_writer`."""
     try:
         fcntl.flock(state.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -488,7 +502,7 @@ def _mark_writer(state: BinaryIO) -> None:
 def _has_writer(path: Path) -> bool:
     """Return True if an unfinished snapshot is still being written, or if that is unknown."""
     try:
-        with open(open_file(path / _STATE), "rb") as state:
+        with open(open_file(path / _STATE_FILE), "rb") as state:
             fcntl.flock(state.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except FileNotFoundError:
         return False
@@ -506,7 +520,7 @@ def _write_durably(path: Path, data: bytes) -> None:
 
 def _replace_durably(path: Path, data: bytes) -> None:
     """Atomically and durably replace the content of the file at `path`."""
-    fresh = path.with_name(path.name + _UNFINISHED)
+    fresh = path.with_name(path.name + _TEMP_SUFFIX)
     _write_durably(fresh, data)
     fresh.replace(path)
     sync_directory(path.parent)

@@ -29,8 +29,8 @@ class InmemSnapshotStore:
     def __init__(self, *, runtime: Runtime = THREADS) -> None:
         self._runtime = runtime
         self._lock = runtime.lock()  # guards all fields below
-        self._kept: dict[bool, tuple[SnapshotMeta, bytes]] = {}  # keyed by `meta.unsettled`
-        self._last_stamp = 0
+        self._snapshots: dict[bool, tuple[SnapshotMeta, bytes]] = {}  # keyed by `meta.unsettled`
+        self._last_timestamp = 0
 
     def create(
         self,
@@ -46,8 +46,8 @@ class InmemSnapshotStore:
         if version != SNAPSHOT_VERSION:
             raise SnapshotError(f"unsupported snapshot version {version}")
         with self._lock:
-            stamp = max(self._runtime.wall_time_ns() // 1_000_000, self._last_stamp + 1)
-            self._last_stamp = stamp
+            stamp = max(self._runtime.wall_time_ns() // 1_000_000, self._last_timestamp + 1)
+            self._last_timestamp = stamp
         meta = SnapshotMeta(
             f"{term}-{index}-{stamp}",
             index,
@@ -57,17 +57,19 @@ class InmemSnapshotStore:
             version=version,
             unsettled=unsettled,
         )
-        return InmemSnapshotSink(meta, self._keep)
+        return InmemSnapshotSink(meta, self._add)
 
     def list(self) -> Sequence[SnapshotMeta]:
         """Return the metadata of the stored snapshots, newest first."""
         with self._lock:
-            return sorted((meta for meta, _ in self._kept.values()), key=_rank, reverse=True)
+            return sorted(
+                (meta for meta, _ in self._snapshots.values()), key=_sort_key, reverse=True
+            )
 
     def open(self, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
         """Return a snapshot's metadata and a reader of its content, or raise `SnapshotError`."""
         with self._lock:
-            for meta, data in self._kept.values():
+            for meta, data in self._snapshots.values():
                 if meta.id == snapshot_id:
                     return with_checksum(meta, crc64(data)), io.BytesIO(data)
         raise SnapshotError(f"there is no snapshot {snapshot_id!r}")
@@ -75,27 +77,29 @@ class InmemSnapshotStore:
     def settle(self, snapshot_id: str) -> None:
         """Clear a snapshot's `unsettled` flag. It then replaces an older committed snapshot."""
         with self._lock:
-            meta, data = self._kept.get(True, (None, b""))
+            meta, data = self._snapshots.get(True, (None, b""))
             if meta is not None and meta.id == snapshot_id:
-                del self._kept[True]
-                self._put(replace(meta, unsettled=False), data)
+                del self._snapshots[True]
+                self._put_if_newer(replace(meta, unsettled=False), data)
 
     def remove(self, snapshot_id: str) -> None:
         """Remove a snapshot. Do nothing if it does not exist."""
         with self._lock:
-            self._kept = {u: kept for u, kept in self._kept.items() if kept[0].id != snapshot_id}
+            self._snapshots = {
+                u: kept for u, kept in self._snapshots.items() if kept[0].id != snapshot_id
+            }
 
-    def _keep(self, meta: SnapshotMeta, data: bytes) -> None:
+    def _add(self, meta: SnapshotMeta, data: bytes) -> None:
         with self._lock:
-            self._put(meta, data)
+            self._put_if_newer(meta, data)
 
-    def _put(self, meta: SnapshotMeta, data: bytes) -> None:
-        older = self._kept.get(meta.unsettled)
-        if older is None or _rank(older[0]) < _rank(meta):
-            self._kept[meta.unsettled] = (meta, data)
+    def _put_if_newer(self, meta: SnapshotMeta, data: bytes) -> None:
+        older = self._snapshots.get(meta.unsettled)
+        if older is None or _sort_key(older[0]) < _sort_key(meta):
+            self._snapshots[meta.unsettled] = (meta, data)
 
 
-def _rank(meta: SnapshotMeta) -> tuple[int, int, str]:
+def _sort_key(meta: SnapshotMeta) -> tuple[int, int, str]:
     return meta.term, meta.index, meta.id
 
 
@@ -104,7 +108,7 @@ class InmemSnapshotSink:
 
     def __init__(self, meta: SnapshotMeta, keep: Callable[[SnapshotMeta, bytes], None]) -> None:
         self._meta = meta
-        self._keep = keep
+        self._on_close = keep
         self._data = bytearray()
         self._done = False
 
@@ -119,7 +123,7 @@ class InmemSnapshotSink:
         """Finish the snapshot and hand it to the store, where it replaces an older one."""
         if not self._done:
             self._done = True
-            self._keep(replace(self._meta, size=len(self._data)), bytes(self._data))
+            self._on_close(replace(self._meta, size=len(self._data)), bytes(self._data))
 
     def cancel(self) -> None:
         """Discard the snapshot."""

@@ -23,13 +23,13 @@ from raft.types import (
 )
 
 # Size limit of `meta.json`, in bytes. Thousands of servers need only a few hundred kilobytes.
-MOST_METADATA = 4 << 20
+MAX_METADATA_BYTES = 4 << 20
 _LEGACY_VERSION = 0  # snapshot version with a peer list instead of a configuration; never written
 
 _SEAL_KEY = "Seal"
-_SEAL_MARK = b',"%s":"' % _SEAL_KEY.encode()
-_SEAL = _SEAL_MARK + b'%s"'
-_END = b"}\n"
+_SEAL_PREFIX = b',"%s":"' % _SEAL_KEY.encode()
+_SEAL_TEMPLATE = _SEAL_PREFIX + b'%s"'
+_JSON_END = b"}\n"
 
 # Characters that Go's JSON encoder escapes although JSON does not require it.
 _ESCAPES = {ord(char): f"\\u{ord(char):04x}" for char in "<>&\u2028\u2029"}
@@ -67,23 +67,25 @@ def encode_metadata(meta: SnapshotMeta, crc: int | None) -> bytes:
     return text.translate(_ESCAPES).encode() + b"\n"
 
 
-def seal_metadata(data: bytes) -> bytes:
+def add_metadata_checksum(data: bytes) -> bytes:
     """Add a "Seal" key to encoded metadata, holding a checksum of the metadata itself.
 
     The "CRC" key of hashicorp/raft covers only the snapshot's content. hashicorp/raft ignores the
     additional key.
     """
-    body = data.removesuffix(_END)
-    return body + _SEAL % _encode_base64(crc64(body).to_bytes(8, "big")).encode() + _END
+    body = data.removesuffix(_JSON_END)
+    return (
+        body + _SEAL_TEMPLATE % _encode_base64(crc64(body).to_bytes(8, "big")).encode() + _JSON_END
+    )
 
 
-def _check_seal(data: bytes) -> None:
+def _verify_metadata_checksum(data: bytes) -> None:
     """Raise `ValueError` if metadata does not match its "Seal" checksum.
 
     Metadata without that key, as other programs write it, is accepted.
     """
-    body, mark, _ = data.rpartition(_SEAL_MARK)
-    if mark and data != seal_metadata(body + _END):
+    body, mark, _ = data.rpartition(_SEAL_PREFIX)
+    if mark and data != add_metadata_checksum(body + _JSON_END):
         raise ValueError(
             "meta.json does not match its checksum. If you edited it on purpose, remove the"
             f" key {_SEAL_KEY}; otherwise the snapshot is damaged"
@@ -93,7 +95,7 @@ def _check_seal(data: bytes) -> None:
 def decode_metadata(data: bytes) -> tuple[SnapshotMeta, int | None]:
     """Decode `meta.json`. Return the metadata and the CRC, which is None if it is unfinished."""
     try:
-        _check_seal(data)
+        _verify_metadata_checksum(data)
         # Like hashicorp/raft, read the first JSON value, ignore the rest, and ignore the case of
         # keys.
         value, _ = json.JSONDecoder().raw_decode(data.decode().lstrip())

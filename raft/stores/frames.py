@@ -31,10 +31,10 @@ from raft.types import NO_TERM, Log
 
 KEY_BYTES = 16
 
-_GROUP = 256  # entries per encoded group; reading one entry decodes its whole group
+_ENTRIES_PER_GROUP = 256  # entries per encoded group; reading one entry decodes its whole group
 
 _HEADER = struct.Struct(f">{KEY_BYTES}sQQQQQI")
-_NUMBER = struct.Struct(">I")
+_UINT32 = struct.Struct(">I")
 
 
 class Frame(NamedTuple):
@@ -42,7 +42,7 @@ class Frame(NamedTuple):
 
     start: int
     first: int
-    length: int  # number of entries in the frame
+    entry_count: int  # number of entries in the frame
     lowest: int
     commit_index: int
     size: int
@@ -50,11 +50,11 @@ class Frame(NamedTuple):
 
     def last(self) -> int:
         """Return the index of the frame's last entry, or `first - 1` if the frame is empty."""
-        return self.first + self.length - 1
+        return self.first + self.entry_count - 1
 
-    def content(self) -> slice:
+    def payload_slice(self) -> slice:
         """Return the byte range of the frame's payload."""
-        begin = self.start + _HEADER.size + _NUMBER.size
+        begin = self.start + _HEADER.size + _UINT32.size
         return slice(begin, begin + self.size)
 
 
@@ -63,65 +63,67 @@ def pack_frame(
 ) -> bytes:
     """Encode `logs` as one frame. Raises `ValueError` if their indexes are not consecutive."""
     pieces: list[bytes] = []
-    for start in range(0, len(logs), _GROUP):
-        group = logs[start : start + _GROUP]
+    for start in range(0, len(logs), _ENTRIES_PER_GROUP):
+        group = logs[start : start + _ENTRIES_PER_GROUP]
         if group[0].index != first + start:
             raise ValueError(f"entry {first + start} is missing before entry {group[0].index}")
         packed = pack_entries(group)
-        pieces += (_NUMBER.pack(len(packed)), packed)
+        pieces += (_UINT32.pack(len(packed)), packed)
     content = b"".join(pieces)
     header = _HEADER.pack(
         key, first, len(logs), lowest, commit_index, len(content), zlib.crc32(content)
     )
-    return b"".join((header, _NUMBER.pack(zlib.crc32(header)), content))
+    return b"".join((header, _UINT32.pack(zlib.crc32(header)), content))
 
 
 def find_frames(data: bytes, key: bytes) -> list[Frame]:
     """Return the frames in `data` that have a valid header. `data` may be part of a file."""
-    found: list[Frame] = []
+    frames: list[Frame] = []
     position = 0
     while position >= 0:
         frame = _frame_at(data, position, key)
         if frame is None:
             position = data.find(key, position + 1)
         else:
-            found.append(frame)
-            position = frame.content().stop
-    return found
+            frames.append(frame)
+            position = frame.payload_slice().stop
+    return frames
 
 
 def _frame_at(data: bytes, position: int, key: bytes) -> Frame | None:
     end = position + _HEADER.size
-    if not data.startswith(key, position) or len(data) < end + _NUMBER.size:
+    if not data.startswith(key, position) or len(data) < end + _UINT32.size:
         return None
-    if _NUMBER.unpack_from(data, end) != (zlib.crc32(data[position:end]),):
+    if _UINT32.unpack_from(data, end) != (zlib.crc32(data[position:end]),):
         return None
     return Frame(position, *_HEADER.unpack_from(data, position)[1:])
 
 
 def is_intact(data: bytes, frame: Frame) -> bool:
     """Return True if the frame's payload matches its checksum."""
-    return zlib.crc32(data[frame.content()]) == frame.checksum
+    return zlib.crc32(data[frame.payload_slice()]) == frame.checksum
 
 
-def entries_of(data: bytes, frame: Frame, first: int, last: int) -> Iterator[Log]:
+def decode_entries(data: bytes, frame: Frame, first: int, last: int) -> Iterator[Log]:
     """Yield the frame's entries with indexes from `first` to `last`, inclusive.
 
     Corrupt entries are also yielded, but fail `Log.is_intact`.
     """
-    position = frame.content().start
-    for begin in range(frame.first, frame.last() + 1, _GROUP):
-        end = min(begin + _GROUP - 1, frame.last())
+    position = frame.payload_slice().start
+    for begin in range(frame.first, frame.last() + 1, _ENTRIES_PER_GROUP):
+        end = min(begin + _ENTRIES_PER_GROUP - 1, frame.last())
         packed = b""
-        if len(data) >= position + _NUMBER.size:
-            (size,) = _NUMBER.unpack_from(data, position)
-            position += _NUMBER.size + size
+        if len(data) >= position + _UINT32.size:
+            (size,) = _UINT32.unpack_from(data, position)
+            position += _UINT32.size + size
             packed = data[position - size : position]
         if first <= end and begin <= last:
-            yield from (log for log in _unpacked(packed, begin, end) if first <= log.index <= last)
+            yield from (
+                log for log in _decode_group(packed, begin, end) if first <= log.index <= last
+            )
 
 
-def _unpacked(packed: bytes, first: int, last: int) -> list[Log]:
+def _decode_group(packed: bytes, first: int, last: int) -> list[Log]:
     indexes = range(first, last + 1)
     try:
         logs = unpack_entries(packed)

@@ -31,7 +31,7 @@ class InmemStore:
         self._commit_index = NO_INDEX
         self._staged_commit_index = NO_INDEX
         self._values: dict[bytes, bytes] = {}
-        self._numbers: dict[bytes, int] = {}
+        self._integers: dict[bytes, int] = {}
 
     def __repr__(self) -> str:
         return f"<InmemStore {self._first}..{self._last}>"
@@ -60,15 +60,15 @@ class InmemStore:
         `first`.
         """
         with self._lock:
-            found = [self._get(first)]
-            size = found[0].size()
+            entries = [self._get(first)]
+            size = entries[0].size()
             for index in range(first + 1, min(last, self._last) + 1):
                 log = self._logs.get(index)
                 if log is None or size + log.size() > max_bytes:
                     break
                 size += log.size()
-                found.append(log)
-            return found
+                entries.append(log)
+            return entries
 
     def store_log(self, log: Log) -> None:
         """Store one log entry."""
@@ -158,12 +158,12 @@ class InmemStore:
         if not 0 <= value < 2**64:
             raise ValueError(f"{value} is not an unsigned 64-bit number")
         with self._lock:
-            self._numbers[key] = value
+            self._integers[key] = value
 
     def get_uint64(self, key: bytes) -> int:
         """Return the integer stored under `key`, or raise `KeyNotFoundError`."""
         with self._lock:
-            return _look_up(self._numbers, key)
+            return _look_up(self._integers, key)
 
 
 def _look_up(values: dict[bytes, T], key: bytes) -> T:

@@ -10,13 +10,13 @@ from functools import lru_cache
 
 from raft.errors import KeyNotFoundError, StoreError, StoreVersionError
 from raft.interfaces import StableStore
-from raft.stores.frames import KEY_BYTES, Frame, entries_of, find_frames, is_intact
-from raft.stores.segments import Places, Segment, SegmentEnd
+from raft.stores.frames import KEY_BYTES, Frame, decode_entries, find_frames, is_intact
+from raft.stores.segments import FrameIndex, Segment, SegmentWriter
 from raft.types import SEGMENT_LOG_KEY, Log
 
 _VERSION = 1
-_NAME = re.compile(r"(\d+)-(\d+)\.log")
-_REBUILD = "Rebuild this server from its peers (`raft help backup`)"
+_SEGMENT_FILE_NAME = re.compile(r"(\d+)-(\d+)\.log")
+_REBUILD_ADVICE = "Rebuild this server from its peers (`raft help backup`)"
 
 Segments = tuple[Segment, ...]
 """Segments in index order. Each supersedes earlier segments from its own first index on."""
@@ -25,49 +25,57 @@ Segments = tuple[Segment, ...]
 class SegmentFiles:
     """Creates, finds and reads the segment files in one directory.
 
-    `end` is the writer of the newest segment. It is None before the first write and after `close`.
-    Only one thread may write at a time, but any thread may read.
+    `writer` is the writer of the newest segment. It is None before the first write and after
+    `close`. Only one thread may write at a time, but any thread may read.
     """
 
     def __init__(self, folder: str, stable: StableStore, new_key: bytes) -> None:
-        self.key = new_key  # marks every frame; `find` replaces it with an existing log's key
-        self.end: SegmentEnd | None = None
+        self.key = (
+            new_key  # marks every frame; `list_segments` replaces it with an existing log's key
+        )
+        self.writer: SegmentWriter | None = None
         self._folder = folder
         self._stable = stable
         # Cache the frame indexes of older segments, because building one reads the whole file.
-        self._places_of = lru_cache(maxsize=4)(self._find_places)
+        self._cached_frame_index = lru_cache(maxsize=4)(self._build_frame_index)
 
     def read(
-        self, segment: Segment, places: Places | None, first: int, last: int, max_bytes: int
+        self,
+        segment: Segment,
+        frame_index: FrameIndex | None,
+        first: int,
+        last: int,
+        max_bytes: int,
     ) -> Iterator[Log]:
         """Yield the readable entries of `segment` from `first` to `last`, up to about `max_bytes`.
 
-        `places` is the in-memory frame index of the newest segment, or None for an older segment.
+        `frame_index` is the in-memory frame index of the newest segment, or None for an older
+        segment.
         """
-        places = places or self._places_of(segment)
-        data = segment.rescue(*places.find(first, last, max_bytes))
+        frame_index = frame_index or self._cached_frame_index(segment)
+        data = segment.read_skipping_errors(*frame_index.find(first, last, max_bytes))
         for frame in find_frames(data, self.key):
-            yield from entries_of(data, frame, first, last)
+            yield from decode_entries(data, frame, first, last)
 
-    def _find_places(self, segment: Segment) -> Places:
-        return Places.of(find_frames(segment.rescue(), self.key))
+    def _build_frame_index(self, segment: Segment) -> FrameIndex:
+        return FrameIndex.from_frames(find_frames(segment.read_skipping_errors(), self.key))
 
     # ---- writing ----
 
-    def begin(self, segments: Segments, first: int, content: bytes) -> Segments:
+    def start_segment(self, segments: Segments, first: int, content: bytes) -> Segments:
         """Durably create a new segment that contains `content`, and make it the one to append to.
 
         Return the new list of segments, without those that the new segment supersedes completely.
         """
-        newest = self._following(segments, first)
+        newest = self._next_segment(segments, first)
         unfinished = os.path.join(self._folder, "unfinished")
         try:
-            self._take(newest, SegmentEnd(unfinished, os.O_CREAT | os.O_TRUNC, content))
+            self._activate(newest, SegmentWriter(unfinished, os.O_CREAT | os.O_TRUNC, content))
         except BaseException:
             with suppress(FileNotFoundError):
                 os.unlink(unfinished)  # do not leave a partial file on a disk that may be full
             raise
-        return _with(segments, newest)
+        return _with_newest(segments, newest)
 
     def resume(self, segments: Segments, start: int, written: bytes) -> Segments:
         """Reopen the newest segment for appending, after rewriting `written` at offset `start`.
@@ -77,42 +85,44 @@ class SegmentFiles:
         segments.
         """
         older = segments[-1]
-        newest = self._following(segments, older.first)
+        newest = self._next_segment(segments, older.first)
         try:
             os.link(older.path, newest.path)
         except OSError:  # some file systems have no hard links, so copy the whole segment
-            return self.begin(segments, older.first, older.rescue(0, start) + written)
-        self._take(newest, SegmentEnd(newest.path, 0, written, start))
-        return _with(segments, newest)
+            return self.start_segment(
+                segments, older.first, older.read_skipping_errors(0, start) + written
+            )
+        self._activate(newest, SegmentWriter(newest.path, 0, written, start))
+        return _with_newest(segments, newest)
 
-    def _following(self, segments: Segments, first: int) -> Segment:
+    def _next_segment(self, segments: Segments, first: int) -> Segment:
         sequence = segments[-1].sequence + 1 if segments else 1
         return Segment(sequence, first, os.path.join(self._folder, f"{sequence:08d}-{first}.log"))
 
-    def _take(self, newest: Segment, end: SegmentEnd) -> None:
+    def _activate(self, newest: Segment, writer: SegmentWriter) -> None:
         """Give a segment its final name, record it in the stable store, and switch writes to it."""
         try:
-            end.rename(newest.path)
-            self._note(newest.sequence)
+            writer.rename(newest.path)
+            self._record_newest(newest.sequence)
         except BaseException:
-            end.close()
+            writer.close()
             raise
         self.close()
-        self.end = end
+        self.writer = writer
 
     def close(self) -> None:
         """Close the writer of the newest segment."""
-        if self.end is not None:
-            self.end.close()
-        self.end = None
+        if self.writer is not None:
+            self.writer.close()
+        self.writer = None
 
     # ---- discovery and recovery ----
 
-    def find(self, *, read_only: bool, moves: bool) -> Segments:
+    def list_segments(self, *, read_only: bool, migrating: bool) -> Segments:
         """Return all segments in the directory, in order of creation.
 
-        `moves` means that the log is about to be migrated from the stable store. Segments left by a
-        failed migration are then deleted, because the old store may have changed since.
+        `migrating` means that the log is about to be migrated from the stable store. Segments left
+        by a failed migration are then deleted, because the old store may have changed since.
 
         Raises `StoreError` if the newest segment is missing, or if the segments belong to another
         stable store.
@@ -123,7 +133,7 @@ class SegmentFiles:
             names = []
         found = sorted(
             Segment(int(match[1]), int(match[2]), os.path.join(self._folder, match[0]))
-            for match in filter(None, map(_NAME.fullmatch, names))
+            for match in filter(None, map(_SEGMENT_FILE_NAME.fullmatch, names))
         )
         try:
             version, key, sequence = self._stable.get(SEGMENT_LOG_KEY).split()
@@ -131,10 +141,11 @@ class SegmentFiles:
             if found:
                 raise StoreError(
                     f"the log in {self._folder} does not belong to {self._stable!r}. Pass the"
-                    f" stable store that it was created with. If that store is lost: {_REBUILD}"
+                    " stable store that it was created with. If that store is lost:"
+                    f" {_REBUILD_ADVICE}"
                 ) from None
             if not read_only:
-                self._note(0)
+                self._record_newest(0)
             return ()
         if int(version) > _VERSION:
             raise StoreVersionError(f"{self._folder} was written by a newer version: upgrade")
@@ -142,54 +153,57 @@ class SegmentFiles:
         # Reject a periodic key, such as all zeros, because it could match at many offsets of a
         # file.
         if len(self.key) != KEY_BYTES or self.key in (2 * self.key)[1:-1]:
-            raise StoreError(f"{self._folder} has an invalid frame key. {_REBUILD}")
-        if moves:
+            raise StoreError(f"{self._folder} has an invalid frame key. {_REBUILD_ADVICE}")
+        if migrating:
             for segment in found:
                 os.unlink(segment.path)
             return ()
         if int(sequence) > (found[-1].sequence if found else 0):
             raise StoreError(
                 f"{self._folder} is missing its newest segment, {int(sequence):08d}-*.log, which"
-                f" held acknowledged entries. {_REBUILD}"
+                f" held acknowledged entries. {_REBUILD_ADVICE}"
             )
         return tuple(found)
 
-    def load(self, newest: Segment) -> tuple[list[Frame], int, bytes]:
+    def load_newest(self, newest: Segment) -> tuple[list[Frame], int, bytes]:
         """Read the newest segment during recovery.
 
         Return its frames, the offset of the last frame that has entries, and the bytes from that
         offset to the end of the last frame. A torn final frame is dropped.
         """
-        content = newest.rescue()
+        content = newest.read_skipping_errors()
         frames = find_frames(content, self.key)
         if len(frames) > 1 and not is_intact(content, frames[-1]):
             # A torn write: a completed write would be followed by a confirmation frame.
             frames.pop()
         if not frames:
-            raise StoreError(f"{newest.path} is damaged: nothing in it can be read. {_REBUILD}")
-        start = max((frame.start for frame in frames if frame.length), default=0)
+            raise StoreError(
+                f"{newest.path} is damaged: nothing in it can be read. {_REBUILD_ADVICE}"
+            )
+        start = max((frame.start for frame in frames if frame.entry_count), default=0)
         try:
             # Read to the end of the file, because an unreadable block there could hold an entry.
             written = newest.read(start)
         except OSError as error:
             raise StoreError(
-                f"cannot read the end of {newest.path}: {error}. If this persists: {_REBUILD}"
+                f"cannot read the end of {newest.path}: {error}. If this persists:"
+                f" {_REBUILD_ADVICE}"
             ) from error
-        return frames, start, written[: frames[-1].content().stop - start]
+        return frames, start, written[: frames[-1].payload_slice().stop - start]
 
-    def _note(self, sequence: int) -> None:
+    def _record_newest(self, sequence: int) -> None:
         """Record the format version, frame key and newest sequence number in the stable store."""
-        note = f"{_VERSION} {self.key.hex()} {sequence}"
-        self._stable.set(SEGMENT_LOG_KEY, note.encode())
+        record = f"{_VERSION} {self.key.hex()} {sequence}"
+        self._stable.set(SEGMENT_LOG_KEY, record.encode())
 
 
-def visible(found: Segments) -> Segments:
+def live_segments(found: Segments) -> Segments:
     """Return the segments that are not completely superseded by a later segment."""
     segments: Segments = ()
     for segment in found:
-        segments = _with(segments, segment)
+        segments = _with_newest(segments, segment)
     return segments
 
 
-def _with(segments: Sequence[Segment], newest: Segment) -> Segments:
+def _with_newest(segments: Sequence[Segment], newest: Segment) -> Segments:
     return *(each for each in segments if each.first < newest.first), newest

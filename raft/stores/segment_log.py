@@ -28,8 +28,8 @@ from raft.interfaces import CommitTrackingLogStore, RangeLogStore, StableStore
 from raft.logs import get_logger
 from raft.runtime import THREADS, ForkGuard, Runtime
 from raft.stores.frames import KEY_BYTES, pack_frame
-from raft.stores.segment_files import SegmentFiles, Segments, visible
-from raft.stores.segments import NO_SPACE, Places
+from raft.stores.segment_files import SegmentFiles, Segments, live_segments
+from raft.stores.segments import DISK_FULL_ERRNOS, FrameIndex
 from raft.types import NO_INDEX, NO_TERM, Log, check_entries
 from raft.util.files import check_directory, make_directories
 
@@ -37,23 +37,23 @@ _log = get_logger(__name__)
 
 # Size in bytes at which a new segment starts. A node reads the whole newest segment at startup.
 _SEGMENT_BYTES = 8 << 20
-_MOVED_BYTES = 4 << 20  # bytes of entries per batch when migrating from the stable store
-_MOST_MISSING = 1024  # maximum placeholders that one read returns for unreadable entries
-_ALL = 1 << 62  # a `max_bytes` value that means no limit
+_MIGRATION_BATCH_BYTES = 4 << 20  # bytes of entries per batch when migrating from the stable store
+_MAX_PLACEHOLDERS = 1024  # maximum placeholders that one read returns for unreadable entries
+_UNLIMITED_BYTES = 1 << 62  # a `max_bytes` value that means no limit
 # Temporary errors: other parts of the application may be using all file descriptors.
-_NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)
-_DESCRIPTOR_WAIT = 0.05  # seconds before retrying a read that ran out of file descriptors
+_OUT_OF_DESCRIPTORS_ERRNOS = (errno.EMFILE, errno.ENFILE)
+_DESCRIPTOR_RETRY_DELAY = 0.05  # seconds before retrying a read that ran out of file descriptors
 _CLOSED, _INTERRUPTED = "it was closed", "a write was interrupted"
 
 
-class _State(NamedTuple):
+class _LogState(NamedTuple):
     """An immutable view of the log. Writers replace it atomically, so readers need no lock."""
 
     lowest: int = 1  # first index that was not deleted; greater than `last` if the log is empty
     last: int = NO_INDEX
     commit_index: int = NO_INDEX
     segments: Segments = ()  # the segments that still have live entries
-    places: Places = Places()  # frame index of the newest segment
+    frame_index: FrameIndex = FrameIndex()  # frame index of the newest segment
 
     def is_empty(self) -> bool:
         """Return True if the log has no entries."""
@@ -94,20 +94,21 @@ class SegmentLog:
         self._runtime = runtime
         self._fork_guard = ForkGuard(f"the SegmentLog of {self.folder}")
         self._lock = runtime.lock()  # held for the whole duration of a write
-        # The fields below change under the lock. Readers access `_state` and `_fault` without it.
+        # The fields below change under the lock. Readers access `_comparable_state` and
+        # `_unwritable_reason` without it.
         self._files = SegmentFiles(self.folder, stable, runtime.random_bytes(KEY_BYTES))
-        self._state = _State()
+        self._state = _LogState()
         self._staged_commit_index = NO_INDEX
         self._is_confirmed = True  # False until a confirmation frame follows the last write
-        self._fault = ""  # why writes are rejected; empty while the log is writable
+        self._unwritable_reason = ""  # why writes are rejected; empty while the log is writable
         if not read_only:
             make_directories(self.folder)
             check_directory(self.folder)
         try:
-            moves = not read_only and isinstance(stable, RangeLogStore) and _has_entries(stable)
-            self._open(moves=moves)
-            if moves:
-                _move(stable, self)
+            migrating = not read_only and isinstance(stable, RangeLogStore) and _has_entries(stable)
+            self._open(migrating=migrating)
+            if migrating:
+                _migrate_entries(stable, self)
         except BaseException:  # the caller gets no object to close, so close the files here
             self._files.close()
             raise
@@ -130,12 +131,12 @@ class SegmentLog:
 
     def first_index(self) -> int:
         """Return the index of the first stored entry, or 0 if the log is empty."""
-        state = self._current()
+        state = self._current_state()
         return NO_INDEX if state.is_empty() else state.lowest
 
     def last_index(self) -> int:
         """Return the index of the last stored entry, or 0 if the log is empty."""
-        state = self._current()
+        state = self._current_state()
         return NO_INDEX if state.is_empty() else state.last
 
     def get_log(self, index: int) -> Log:
@@ -149,33 +150,35 @@ class SegmentLog:
         Raises `LogNotFoundError` if there is no entry at `first`.
         """
         while True:
-            state = self._current()
+            state = self._current_state()
             if not state.lowest <= first <= state.last:
                 raise LogNotFoundError(f"log entry {first} not found")
             try:
-                found = self._collect(state, first, min(last, state.last), max_bytes)
+                found = self._read_range(state, first, min(last, state.last), max_bytes)
             except OSError as error:
-                if error.errno not in _NO_DESCRIPTORS:
+                if error.errno not in _OUT_OF_DESCRIPTORS_ERRNOS:
                     raise
-                self._runtime.event().wait(_DESCRIPTOR_WAIT)
+                self._runtime.event().wait(_DESCRIPTOR_RETRY_DELAY)
                 continue
             # Retry if the segments changed, because a writer may have deleted a file during the
             # read.
             if state.segments is self._state.segments:
                 return found
 
-    def _collect(self, state: _State, first: int, last: int, max_bytes: int) -> list[Log]:
-        found: list[Log] = []
+    def _read_range(self, state: _LogState, first: int, last: int, max_bytes: int) -> list[Log]:
+        entries: list[Log] = []
         size = 0
-        while first + len(found) <= last:
-            for log in self._read(state, first + len(found), last, max_bytes - size):
+        while first + len(entries) <= last:
+            for log in self._read_from_segment(state, first + len(entries), last, max_bytes - size):
                 size += log.size()
-                if found and size > max_bytes:
-                    return found
-                found.append(log)
-        return found
+                if entries and size > max_bytes:
+                    return entries
+                entries.append(log)
+        return entries
 
-    def _read(self, state: _State, first: int, last: int, max_bytes: int) -> list[Log]:
+    def _read_from_segment(
+        self, state: _LogState, first: int, last: int, max_bytes: int
+    ) -> list[Log]:
         """Read at least one entry, starting at `first`, from a single segment.
 
         Unreadable entries are returned as placeholders that fail `Log.is_intact`.
@@ -186,16 +189,16 @@ class SegmentLog:
         logs: list[Log] = []
         if position:
             segment = state.segments[position - 1]
-            places = state.places if position == len(state.segments) else None
-            logs += self._files.read(segment, places, first, last, max_bytes)
+            frame_index = state.frame_index if position == len(state.segments) else None
+            logs += self._files.read(segment, frame_index, first, last, max_bytes)
         if logs and logs[0].index == first:
             return [log for index, log in enumerate(logs, first) if log.index == index]
         following = logs[0].index if logs else last + 1
-        return [Log(i, NO_TERM) for i in range(first, min(following, first + _MOST_MISSING))]
+        return [Log(i, NO_TERM) for i in range(first, min(following, first + _MAX_PLACEHOLDERS))]
 
-    def _current(self) -> _State:
+    def _current_state(self) -> _LogState:
         self._fork_guard.check()
-        if self._fault is _CLOSED:
+        if self._unwritable_reason is _CLOSED:
             raise StoreClosedError(f"{self.folder} was closed")
         return self._state
 
@@ -215,18 +218,18 @@ class SegmentLog:
             return
         check_entries(logs)
         with self._lock:
-            state = self._current()
+            state = self._current_state()
             following = max(logs[-1].index + 1, state.lowest)
-            # `_put` replaces the whole suffix, so keep the later entries.
+            # `_write_suffix` replaces the whole suffix, so keep the later entries.
             if following <= state.last:
-                logs = [*logs, *self.get_range(following, state.last, _ALL)]
-            self._put(logs[0].index, logs, state.lowest)
+                logs = [*logs, *self.get_range(following, state.last, _UNLIMITED_BYTES)]
+            self._write_suffix(logs[0].index, logs, state.lowest)
 
     def replace_suffix(self, first: int, logs: Sequence[Log]) -> None:
         """Atomically delete all entries from `first` on, and store `logs`."""
         check_entries(logs)
         with self._lock:
-            self._put(first, logs, self._current().lowest)
+            self._write_suffix(first, logs, self._current_state().lowest)
 
     def delete_range(self, first: int, last: int) -> None:
         """Delete the entries from `first` to `last`, inclusive.
@@ -234,19 +237,19 @@ class SegmentLog:
         Raises `ValueError` if the range is in the middle of the log.
         """
         with self._lock:
-            state = self._current()
+            state = self._current_state()
             if state.is_empty() or first > last or last < state.lowest or first > state.last:
                 return
             if first <= state.lowest:
-                self._put(state.last + 1, (), min(last, state.last) + 1)
+                self._write_suffix(state.last + 1, (), min(last, state.last) + 1)
             elif last >= state.last:
-                self._put(first, (), state.lowest)
+                self._write_suffix(first, (), state.lowest)
             else:
                 raise ValueError(
                     f"deleting entries {first} to {last} would leave a gap in {self!r}"
                 )
 
-    def _put(self, first: int, logs: Sequence[Log], lowest: int) -> None:
+    def _write_suffix(self, first: int, logs: Sequence[Log], lowest: int) -> None:
         """Durably replace all entries from `first` on with `logs`. The caller holds the lock.
 
         `lowest` is the log's new first index.
@@ -261,33 +264,37 @@ class SegmentLog:
         frame = pack_frame(self._files.key, first, logs, lowest, commit_index)
         if self._is_read_only:
             raise StoreReadOnlyError(f"{self.folder} was opened for reading only")
-        if self._fault:
-            raise StoreError(f"{self.folder} rejects writes until reopen(): {self._fault}")
+        if self._unwritable_reason:
+            raise StoreError(
+                f"{self.folder} rejects writes until reopen(): {self._unwritable_reason}"
+            )
         # Cleared on success; an interrupted write has an unknown outcome.
-        self._fault = _INTERRUPTED
+        self._unwritable_reason = _INTERRUPTED
         try:
-            end, segments, places = self._files.end, state.segments, state.places
-            if end is None or first != state.last + 1 or end.position >= _SEGMENT_BYTES:
-                segments = self._files.begin(segments, first, frame)
-                places = Places([(first, 0, len(frame))])
+            writer, segments, frame_index = self._files.writer, state.segments, state.frame_index
+            if writer is None or first != state.last + 1 or writer.position >= _SEGMENT_BYTES:
+                segments = self._files.start_segment(segments, first, frame)
+                frame_index = FrameIndex([(first, 0, len(frame))])
             else:
-                places.add(first, end.position, end.position + len(frame))
-                end.append(frame)
+                frame_index.add(first, writer.position, writer.position + len(frame))
+                writer.append(frame)
         except OSError as error:
-            raise self._failed(error) from error
-        self._go_on(_State(lowest, first + len(logs) - 1, commit_index, segments, places))
+            raise self._record_failure(error) from error
+        self._install_state(
+            _LogState(lowest, first + len(logs) - 1, commit_index, segments, frame_index)
+        )
         self._is_confirmed = False
         if logs:
             self._staged_commit_index = NO_INDEX
-        self._fault = ""
+        self._unwritable_reason = ""
 
-    def _failed(self, error: OSError) -> Exception:
+    def _record_failure(self, error: OSError) -> Exception:
         """Block further writes after `error`, and return the store error to raise."""
-        self._fault = f"a write failed: {error}"
-        kind = DiskFullError if error.errno in NO_SPACE else StoreError
+        self._unwritable_reason = f"a write failed: {error}"
+        kind = DiskFullError if error.errno in DISK_FULL_ERRNOS else StoreError
         return kind(f"cannot write to {self.folder}: {error}")
 
-    def _go_on(self, state: _State) -> None:
+    def _install_state(self, state: _LogState) -> None:
         """Make the durable `state` current, and delete the segments that it no longer needs."""
         before, segments = self._state.segments, state.segments
         while len(segments) > 1 and segments[1].first <= state.lowest:
@@ -299,30 +306,30 @@ class SegmentLog:
 
     # ---- opening and closing ----
 
-    def _open(self, *, moves: bool = False) -> None:
+    def _open(self, *, migrating: bool = False) -> None:
         """Load the log's state from disk, and rewrite the last write to make sure it is durable.
 
         The previous process may have exited after a failed sync, so the page cache may show data
         that is not on disk. Only the last write can be affected, because all earlier writes
         completed.
         """
-        found = self._files.find(read_only=self._is_read_only, moves=moves)
+        found = self._files.list_segments(read_only=self._is_read_only, migrating=migrating)
         if not found:
             return
-        frames, start, written = self._files.load(found[-1])
+        frames, start, written = self._files.load_newest(found[-1])
         last = frames[-1]
-        state = _State(last.lowest, last.last(), last.commit_index, visible(found))
-        state = state._replace(places=Places.of(frames))
+        state = _LogState(last.lowest, last.last(), last.commit_index, live_segments(found))
+        state = state._replace(frame_index=FrameIndex.from_frames(frames))
         if self._is_read_only:
             self._state = state
             return
-        written += _confirmation(self._files.key, state)
+        written += _confirmation_frame(self._files.key, state)
         try:
             segments = self._files.resume(state.segments, start, written)
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._record_failure(error) from error
         self._state = state._replace(segments=found)
-        self._go_on(state._replace(segments=segments))
+        self._install_state(state._replace(segments=segments))
 
     def reopen(self) -> None:
         """Recover from a failed write by reloading the log from disk.
@@ -330,55 +337,55 @@ class SegmentLog:
         The failed write may or may not have taken effect. If this method raises, retry it later.
         """
         with self._lock:
-            self._current()
+            self._current_state()
             self._files.close()
             try:
                 self._open()
             except BaseException as error:
-                self._fault = f"reopening the log failed: {error}"
+                self._unwritable_reason = f"reopening the log failed: {error}"
                 raise
-            self._fault = ""
+            self._unwritable_reason = ""
 
     def close(self) -> None:
         """Close the log's files. Idempotent."""
         self._fork_guard.check()
         with self._lock:
             try:
-                self._confirm()
+                self._confirm_last_write()
             except StoreError as error:  # no entry is lost if the confirmation frame is missing
                 _log.warning("cannot confirm the last write path=%s cause=%s", self.folder, error)
             self._files.close()
-            self._fault = _CLOSED
+            self._unwritable_reason = _CLOSED
 
     # ---- maintenance ----
 
     def maintain(self) -> None:
         """Mark the last write as complete, and preallocate space so that the next write is fast."""
-        self._current()
+        self._current_state()
         with self._lock:
-            self._confirm()
+            self._confirm_last_write()
 
-    def _confirm(self) -> None:
+    def _confirm_last_write(self) -> None:
         """Append an empty frame, which proves that the write before it was durable.
 
         Recovery can then distinguish corruption of that write from a torn write.
         """
-        end = self._files.end
-        if end is None or self._fault or self._is_confirmed:
+        writer = self._files.writer
+        if writer is None or self._unwritable_reason or self._is_confirmed:
             return
         try:
-            end.check_name()
-            end.write(_confirmation(self._files.key, self._state))
-            end.keep_room()
+            writer.check_not_deleted()
+            writer.write(_confirmation_frame(self._files.key, self._state))
+            writer.preallocate_durably()
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._record_failure(error) from error
         self._is_confirmed = True
 
     def stats(self) -> Mapping[str, int]:
         """Return sizes in bytes: used and preallocated space in the files, and free disk space."""
-        segments, end = self._current().segments, self._files.end
+        segments, writer = self._current_state().segments, self._files.writer
         disk = os.statvfs(self.folder)
-        free = end.room() if end is not None else 0
+        free = writer.unused_bytes() if writer is not None else 0
         return {
             "live_bytes": sum(segment.size() for segment in segments) - free,
             "free_bytes": free,
@@ -393,10 +400,10 @@ class SegmentLog:
 
     def get_commit_index(self) -> int:
         """Return the durable commit index, capped at the last index, or 0 if there is none."""
-        return min(self._current().commit_index, self.last_index())
+        return min(self._current_state().commit_index, self.last_index())
 
 
-def _confirmation(key: bytes, state: _State) -> bytes:
+def _confirmation_frame(key: bytes, state: _LogState) -> bytes:
     """Return an empty frame that confirms the last write when it is appended to the log."""
     return pack_frame(key, state.last + 1, (), state.lowest, state.commit_index)
 
@@ -409,11 +416,11 @@ def _has_entries(old: Any) -> bool:
         return False
 
 
-def _move(old: Any, new: SegmentLog) -> None:
+def _migrate_entries(old: Any, new: SegmentLog) -> None:
     """Migrate all log entries from the stable store `old` to the empty log `new`."""
     first, last = old.first_index(), old.last_index()
     while new.last_index() < last:
-        logs = old.get_range(max(first, new.last_index() + 1), last, _MOVED_BYTES)
+        logs = old.get_range(max(first, new.last_index() + 1), last, _MIGRATION_BATCH_BYTES)
         if isinstance(old, CommitTrackingLogStore):
             new.stage_commit_index(old.get_commit_index())
         new.store_logs(logs)

@@ -12,18 +12,21 @@ from typing import NamedTuple
 
 from raft.logs import get_logger
 from raft.stores.frames import Frame
-from raft.util.files import check_holes, open_file, sync, sync_directory
+from raft.util.files import check_not_sparse, open_file, sync, sync_directory
 
 _log = get_logger(__name__)
 
-_BLOCK = 512  # bytes per disk sector, the smallest unit that can become unreadable
-_ROOM_BYTES = 1 << 20  # bytes of zeros preallocated at the end of the newest segment
-NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+_SECTOR_BYTES = 512  # bytes per disk sector, the smallest unit that can become unreadable
+_PREALLOCATE_BYTES = 1 << 20  # bytes of zeros preallocated at the end of the newest segment
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 # macOS has neither `fdatasync` nor the `RWF_DSYNC` flag for synchronous writes.
 _sync = getattr(os, "fdatasync", sync)
 _DSYNC = getattr(os, "RWF_DSYNC", 0)
-_NO_DSYNC = (errno.EOPNOTSUPP, errno.ENOSYS)  # how gVisor and Linux before 4.7 reject RWF_DSYNC
+_DSYNC_UNSUPPORTED_ERRNOS = (
+    errno.EOPNOTSUPP,
+    errno.ENOSYS,
+)  # how gVisor and Linux before 4.7 reject RWF_DSYNC
 
 
 class Segment(NamedTuple):
@@ -41,13 +44,13 @@ class Segment(NamedTuple):
         try:
             with open(open_file(self.path), "rb") as file:
                 if size < 0:
-                    check_holes(self.path, file.fileno())
+                    check_not_sparse(self.path, file.fileno())
                 file.seek(offset)
                 return file.read(size)
         except FileNotFoundError:
             return b""
 
-    def rescue(self, offset: int = 0, size: int = -1) -> bytes:
+    def read_skipping_errors(self, offset: int = 0, size: int = -1) -> bytes:
         """Read like `read`, but substitute zeros for sectors that fail with an I/O error."""
         try:
             return self.read(offset, size)
@@ -55,10 +58,16 @@ class Segment(NamedTuple):
             if error.errno != errno.EIO:
                 raise
         end = self.size() if size < 0 else offset + size
-        cuts = [offset, *range(offset - offset % _BLOCK + _BLOCK, end, _BLOCK), end]
+        cuts = [
+            offset,
+            *range(offset - offset % _SECTOR_BYTES + _SECTOR_BYTES, end, _SECTOR_BYTES),
+            end,
+        ]
         if len(cuts) == 2:
             return bytes(end - offset)
-        return b"".join(self.rescue(start, stop - start) for start, stop in pairwise(cuts))
+        return b"".join(
+            self.read_skipping_errors(start, stop - start) for start, stop in pairwise(cuts)
+        )
 
     def size(self) -> int:
         """Return the file's size in bytes, or 0 if it does not exist."""
@@ -75,26 +84,26 @@ class Segment(NamedTuple):
             _log.warning("cannot remove a segment path=%s cause=%s", self.path, error)
 
 
-class Places:
+class FrameIndex:
     """Maps log indexes to the byte offsets of the frames in one segment."""
 
-    def __init__(self, places: Iterable[tuple[int, int, int]] = ()) -> None:
-        self._firsts = array("Q")
-        self._starts = array("Q", [0])  # offset of each frame, then the end of the last frame
-        for first, start, end in places:
+    def __init__(self, frames: Iterable[tuple[int, int, int]] = ()) -> None:
+        self._first_indexes = array("Q")
+        self._offsets = array("Q", [0])  # offset of each frame, then the end of the last frame
+        for first, start, end in frames:
             self.add(first, start, end)
 
     @classmethod
-    def of(cls, frames: Iterable[Frame]) -> Places:
+    def from_frames(cls, frames: Iterable[Frame]) -> FrameIndex:
         """Build the index for `frames`."""
-        return cls((frame.first, frame.start, frame.content().stop) for frame in frames)
+        return cls((frame.first, frame.start, frame.payload_slice().stop) for frame in frames)
 
     def add(self, first: int, start: int, end: int) -> None:
         """Record a frame with first log index `first` that spans the bytes `start` to `end`."""
-        self._starts[-1] = start
-        self._starts.append(end)
-        # Update `_firsts` last, because readers consult it first and do not take a lock.
-        self._firsts.append(first)
+        self._offsets[-1] = start
+        self._offsets.append(end)
+        # Update `_first_indexes` last, because readers consult it first and do not take a lock.
+        self._first_indexes.append(first)
 
     def find(self, first: int, last: int, max_bytes: int) -> tuple[int, int]:
         """Return the offset and size of the bytes that hold the entries from `first` to `last`.
@@ -102,28 +111,28 @@ class Places:
         The range covers at least one frame, and stops at the first frame boundary that reaches
         `max_bytes`. A size of -1 means the rest of the file.
         """
-        if not self._firsts:
+        if not self._first_indexes:
             return 0, -1
-        begin = max(0, bisect_right(self._firsts, first) - 1)
-        end = bisect_right(self._firsts, last)
-        start = self._starts[begin]
-        end = min(end, max(begin + 1, bisect_left(self._starts, start + max_bytes)))
-        return start, self._starts[end] - start
+        begin = max(0, bisect_right(self._first_indexes, first) - 1)
+        end = bisect_right(self._first_indexes, last)
+        start = self._offsets[begin]
+        end = min(end, max(begin + 1, bisect_left(self._offsets, start + max_bytes)))
+        return start, self._offsets[end] - start
 
 
-class SegmentEnd:
+class SegmentWriter:
     """Appends frames to the newest segment file."""
 
     def __init__(self, path: str, flags: int, content: bytes, start: int = 0) -> None:
         """Open the file, write `content` at offset `start`, and sync it."""
         self.position = start  # byte offset at which the next frame is written
         self._path = path
-        self._refuses_dsync = False
+        self._dsync_unsupported = False
         self._descriptor = open_file(path, os.O_WRONLY | flags)
         try:
             self._size = os.fstat(self._descriptor).st_size  # includes the preallocated space
             self.write(content)
-            self.make_room()
+            self.preallocate()
             _sync(self._descriptor)
         except BaseException:
             self.close()
@@ -143,13 +152,13 @@ class SegmentEnd:
 
     def _write_durably(self, frame: bytes) -> bool:
         """Try to write and sync in one system call. Return True if the whole frame is durable."""
-        if _DSYNC and not self._refuses_dsync:
+        if _DSYNC and not self._dsync_unsupported:
             try:
                 return os.pwritev(self._descriptor, [frame], self.position, _DSYNC) == len(frame)
             except OSError as error:
-                if error.errno not in _NO_DSYNC:
+                if error.errno not in _DSYNC_UNSUPPORTED_ERRNOS:
                     raise
-                self._refuses_dsync = True
+                self._dsync_unsupported = True
         return False
 
     def write(self, frame: bytes) -> None:
@@ -165,32 +174,32 @@ class SegmentEnd:
         if self.position > self._size:
             self._size = self.position
 
-    def check_name(self) -> None:
+    def check_not_deleted(self) -> None:
         """Raise `OSError` if the file was deleted, since its data would vanish at process exit."""
         if not os.fstat(self._descriptor).st_nlink:
             raise OSError(errno.ENOENT, "removed while the log is open", self._path)
 
-    def make_room(self) -> bool:
+    def preallocate(self) -> bool:
         """Preallocate zeros at the end of the file if few are left. Return True if that was needed.
 
         Overwriting zeros is faster than extending the file.
         """
-        if self._size - self.position >= _ROOM_BYTES // 2:
+        if self._size - self.position >= _PREALLOCATE_BYTES // 2:
             return False
         try:
-            self._size += os.pwrite(self._descriptor, bytes(_ROOM_BYTES), self._size)
+            self._size += os.pwrite(self._descriptor, bytes(_PREALLOCATE_BYTES), self._size)
         except OSError as error:
             # Ignore a full disk, where the next frames may still fit.
-            if error.errno not in NO_SPACE:
+            if error.errno not in DISK_FULL_ERRNOS:
                 raise
         return True
 
-    def keep_room(self) -> None:
+    def preallocate_durably(self) -> None:
         """Preallocate space if little is left, and sync it, so that later appends are fast."""
-        if self.make_room():
+        if self.preallocate():
             _sync(self._descriptor)
 
-    def room(self) -> int:
+    def unused_bytes(self) -> int:
         """Return the number of preallocated bytes that are still unused."""
         return self._size - self.position
 

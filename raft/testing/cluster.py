@@ -48,11 +48,11 @@ from raft.types import (
 SCALE = float(os.environ.get("RAFT_TEST_SCALE", "1"))
 """The multiplier for all timeouts in tests that run on real threads."""
 
-_PATIENCE = 10.0  # default seconds to wait before failing the test, multiplied by SCALE
-_POLL_PERIOD = 0.002  # seconds between evaluations of a predicate
+_DEFAULT_TIMEOUT = 10.0  # default seconds to wait before failing the test, multiplied by SCALE
+_POLL_INTERVAL = 0.002  # seconds between evaluations of a predicate
 # Seconds to wait for one node to shut down. The shutdown itself is bounded by
 # `Config.shutdown_timeout`.
-_SHUTDOWN_SECONDS = 20.0
+_SHUTDOWN_TIMEOUT = 20.0
 
 MakeFSM = Callable[..., FSM]
 
@@ -75,21 +75,21 @@ def wait_for(
 
     Raises `AssertionError` after `timeout` seconds (10 by default), multiplied by `SCALE`.
     """
-    seconds = (_PATIENCE if timeout is None else timeout) * SCALE
-    until = THREADS.monotonic() + seconds
+    seconds = (_DEFAULT_TIMEOUT if timeout is None else timeout) * SCALE
+    deadline = THREADS.monotonic() + seconds
     pause = threading.Event()
     while not (value := predicate()):
-        if THREADS.monotonic() >= until:
+        if THREADS.monotonic() >= deadline:
             raise AssertionError(f"timed out after {seconds:g} s waiting for {what}")
-        pause.wait(_POLL_PERIOD)
+        pause.wait(_POLL_INTERVAL)
     return value
 
 
-def _state(fsm: FSM) -> object:
+def _comparable_state(fsm: FSM) -> object:
     return fsm.commands() if isinstance(fsm, RecordingFSM) else snapshot_bytes(fsm)
 
 
-def _needs_nothing(make_fsm: MakeFSM) -> bool:
+def _callable_without_arguments(make_fsm: MakeFSM) -> bool:
     try:
         inspect.signature(make_fsm).bind()
     except TypeError:
@@ -177,7 +177,9 @@ class Cluster:
         self.members: dict[ServerID, Member] = {}
         self._configure = configure
         self._make_fsm = make_fsm
-        self._cut: set[tuple[ServerID, ServerID]] = set()  # blocked (source, target) pairs
+        self._blocked_links: set[tuple[ServerID, ServerID]] = (
+            set()
+        )  # blocked (source, target) pairs
         try:
             for _ in range(count):
                 self.add()
@@ -205,7 +207,7 @@ class Cluster:
         for member in running:
             member.is_running = False
         for future in [member.node.shutdown() for member in running]:
-            future.result(_SHUTDOWN_SECONDS)
+            future.result(_SHUTDOWN_TIMEOUT)
 
     # ---- servers ----
 
@@ -234,10 +236,10 @@ class Cluster:
         self._configure(config)
         make_fsm = make_fsm or self._make_fsm
         address = f"{server_id}:1"
-        chosen = (logs or store, stable or store, snapshots or InmemSnapshotStore())
-        member = self._start(server_id, address, config, chosen, make_fsm)
+        stores = (logs or store, stable or store, snapshots or InmemSnapshotStore())
+        member = self._start(server_id, address, config, stores, make_fsm)
         self.members[server_id] = member
-        self._rewire()
+        self._update_connections()
         return member
 
     def _start(
@@ -259,7 +261,9 @@ class Cluster:
             self.invariants.applied(server_id, None, log)
 
         transport = WatchedTransport(address, 0.5 * SCALE, self.invariants)
-        fsm = make_fsm() if _needs_nothing(make_fsm) else make_fsm(on_apply, on_restore)
+        fsm = (
+            make_fsm() if _callable_without_arguments(make_fsm) else make_fsm(on_apply, on_restore)
+        )
         if isinstance(fsm, RecordingFSM):
             fsm.watch(on_apply, on_restore)
         nodes.append(Raft(config, fsm, *stores, transport))
@@ -267,15 +271,15 @@ class Cluster:
 
     def bootstrap(self, members: Iterable[Member] | None = None) -> None:
         """Bootstrap `members` as the voters of one cluster. Defaults to all running members."""
-        chosen = self.running() if members is None else list(members)
-        configuration = Configuration([member.server() for member in chosen])
-        for member in chosen:
-            member.node.bootstrap_cluster(configuration).result(_PATIENCE * SCALE)
+        voters = self.running() if members is None else list(members)
+        configuration = Configuration([member.server() for member in voters])
+        for member in voters:
+            member.node.bootstrap_cluster(configuration).result(_DEFAULT_TIMEOUT * SCALE)
 
     def stop(self, member: Member) -> None:
         """Shut down a member's node, and keep its stores for `restart`."""
         member.is_running = False
-        member.node.shutdown().result(_SHUTDOWN_SECONDS)
+        member.node.shutdown().result(_SHUTDOWN_TIMEOUT)
 
     def restart(self, member: Member) -> Member:
         """Restart a member with its existing stores and a new state machine.
@@ -288,7 +292,7 @@ class Cluster:
         fresh = self._start(member.id, member.address, member.config, stores, member.make_fsm)
         member.fsm, member.transport, member.node = fresh.fsm, fresh.transport, fresh.node
         member.is_running = True
-        self._rewire()
+        self._update_connections()
         return member
 
     # ---- connections ----
@@ -302,25 +306,27 @@ class Cluster:
         sides = [list(group) for group in groups]
         for side in sides:
             others = [member for other in sides if other is not side for member in other]
-            self._cut |= {(a.id, b.id) for a in side for b in others}
-        self._rewire()
+            self._blocked_links |= {(a.id, b.id) for a in side for b in others}
+        self._update_connections()
 
     def cut(self, source: Member, target: Member) -> None:
         """Block requests from `source` to `target`, leaving the reverse direction unchanged."""
-        self._cut.add((source.id, target.id))
-        self._rewire()
+        self._blocked_links.add((source.id, target.id))
+        self._update_connections()
 
     def heal(self, *members: Member) -> None:
         """Unblock traffic to and from the given servers, or all traffic if none are given."""
         ids = [member.id for member in members] or list(self.members)
-        self._cut = {(a, b) for a, b in self._cut if a not in ids and b not in ids}
-        self._rewire()
+        self._blocked_links = {
+            (a, b) for a, b in self._blocked_links if a not in ids and b not in ids
+        }
+        self._update_connections()
 
-    def _rewire(self) -> None:
+    def _update_connections(self) -> None:
         """Connect or disconnect each running node's transport to match the current partitions."""
         for source in self.running():
             for target in self.members.values():
-                if (source.id, target.id) in self._cut or not target.is_running:
+                if (source.id, target.id) in self._blocked_links or not target.is_running:
                     source.transport.disconnect(target.address)
                 elif target is not source:
                     with suppress(TransportShutdownError):  # the node may have shut itself down
@@ -335,8 +341,8 @@ class Cluster:
 
         A disconnected leader still counts as a leader until it steps down.
         """
-        found: Member = wait_for(self._only_leader, timeout, "exactly one leader")
-        return found
+        leader: Member = wait_for(self._only_leader, timeout, "exactly one leader")
+        return leader
 
     def _only_leader(self) -> Member | None:
         leaders = [member for member in self.running() if member.is_leader()]
@@ -344,10 +350,10 @@ class Cluster:
 
     def followers(self, timeout: float | None = None) -> list[Member]:
         """Wait until all running members agree on a single leader, and return the followers."""
-        wait_for(self._all_follow, timeout, "all members to agree on one leader")
+        wait_for(self._all_agree_on_leader, timeout, "all members to agree on one leader")
         return [member for member in self.running() if not member.is_leader()]
 
-    def _all_follow(self) -> bool:
+    def _all_agree_on_leader(self) -> bool:
         leader = self._only_leader()
         return leader is not None and all(
             member.node.leader_with_id()[1] == leader.id for member in self.running()
@@ -369,19 +375,19 @@ class Cluster:
         or a member is disconnected from it.
         """
         try:
-            wait_for(self._is_settled, timeout, "equal state machines")
+            wait_for(self._has_converged, timeout, "equal state machines")
         except AssertionError as error:
             raise AssertionError(f"{error}: {self.describe()}") from None
-        return _state(self.running()[0].fsm)
+        return _comparable_state(self.running()[0].fsm)
 
-    def _is_settled(self) -> bool:
+    def _has_converged(self) -> bool:
         leader = self._only_leader()
         if leader is None:
             return False
         last = leader.node.last_index()
         if not all(member.node.applied_index() == last for member in self.running()):
             return False
-        states = [_state(member.fsm) for member in self.running()]
+        states = [_comparable_state(member.fsm) for member in self.running()]
         return leader.node.last_index() == last and all(state == states[0] for state in states)
 
     def describe(self) -> str:

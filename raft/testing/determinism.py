@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
-from raft.interfaces import FSM, FSMSnapshot, VersionedFSM, layers, take_view
+from raft.interfaces import FSM, FSMSnapshot, VersionedFSM, fsm_layers, take_fsm_snapshot
 from raft.types import Log
 
 Commands = Callable[[random.Random], bytes]
@@ -25,13 +25,13 @@ View = Callable[[Any], object]
 
 # The hash seeds give sets different iteration orders. The time zones are 26 hours apart, so the two
 # processes never have the same local date.
-_WORLDS = (
+_ENVIRONMENTS = (
     {"PYTHONHASHSEED": "1", "TZ": "WEST+12"},
     {"PYTHONHASHSEED": "2", "TZ": "EAST-14"},
 )
-_BY_IDENTITY: Any = object.__eq__  # the default `__eq__`, which compares by identity
-_MISTAKES = ("AttributeError", "NameError", "UnboundLocalError", "ImportError")
-_SECONDS = 60.0  # seconds allowed per command, including interpreter startup
+_IDENTITY_EQ: Any = object.__eq__  # the default `__eq__`, which compares by identity
+_PROGRAMMING_ERRORS = ("AttributeError", "NameError", "UnboundLocalError", "ImportError")
+_COMMAND_TIMEOUT = 60.0  # seconds allowed per command, including interpreter startup
 
 
 class NotDeterministicError(AssertionError):
@@ -41,7 +41,7 @@ class NotDeterministicError(AssertionError):
     """
 
 
-class _Bytes:
+class _MemorySink:
     """An in-memory snapshot sink."""
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class Failure(NamedTuple):
 
 def with_newest_rules(fsm: FSM) -> FSM:
     """Switch `fsm` to its newest version, as a new cluster would, and return it."""
-    for each in layers(fsm):
+    for each in fsm_layers(fsm):
         if isinstance(each, VersionedFSM):
             each.use_version(each.version)
     return fsm
@@ -77,7 +77,7 @@ def with_newest_rules(fsm: FSM) -> FSM:
 
 def snapshot_bytes(fsm: FSM) -> bytes:
     """Take a snapshot of the state machine, and return its serialized bytes."""
-    view = take_view(fsm)
+    view = take_fsm_snapshot(fsm)
     try:
         return persisted(view)
     finally:
@@ -86,7 +86,7 @@ def snapshot_bytes(fsm: FSM) -> bytes:
 
 def persisted(view: FSMSnapshot) -> bytes:
     """Persist a snapshot to memory, and return the bytes that it wrote."""
-    sink = _Bytes()
+    sink = _MemorySink()
     view.persist(sink)
     return sink.getvalue()
 
@@ -100,7 +100,7 @@ def answer_of(fsm: Any, log: Log) -> object:
         answer = error
     if isinstance(answer, BaseException):
         return Failure(type(answer).__name__, str(answer))
-    if type(answer).__eq__ is _BY_IDENTITY and answer is not None:
+    if type(answer).__eq__ is _IDENTITY_EQ and answer is not None:
         return type(answer).__name__, getattr(answer, "__dict__", None)
     return answer
 
@@ -126,7 +126,10 @@ def check_interpreters(
         ) from error
     arguments = (make_fsm, commands, count, view)
     failures = 0
-    with _replay(_WORLDS[0], *arguments) as first, _replay(_WORLDS[1], *arguments) as second:
+    with (
+        _spawn_replica(_ENVIRONMENTS[0], *arguments) as first,
+        _spawn_replica(_ENVIRONMENTS[1], *arguments) as second,
+    ):
         for number in range(1, count + 1):
             here, there = _receive(first), _receive(second)
             for what, one, other in zip(("answer", "state"), here[1:], there[1:], strict=True):
@@ -137,12 +140,12 @@ def check_interpreters(
                     )
             if isinstance(here[1], Failure):
                 failures += 1
-                said = f"command {number}, {here[0]!r}, raised {here[1].kind}: {here[1].text}"
-                if here[1].kind in _MISTAKES:
-                    raise AssertionError(f"{said}. Correct the state machine")
+                message = f"command {number}, {here[0]!r}, raised {here[1].kind}: {here[1].text}"
+                if here[1].kind in _PROGRAMMING_ERRORS:
+                    raise AssertionError(f"{message}. Correct the state machine")
                 if failures == count:
                     raise AssertionError(
-                        f"{said}. All earlier commands also raised, so nothing was tested."
+                        f"{message}. All earlier commands also raised, so nothing was tested."
                         " Correct the state machine or `commands`"
                     )
 
@@ -154,22 +157,22 @@ def short(value: object) -> str:
 
 
 def _receive(pipe: Connection) -> tuple[Any, ...]:
-    if not pipe.poll(_SECONDS):
-        raise TimeoutError(f"a command took longer than {_SECONDS:g} s")
+    if not pipe.poll(_COMMAND_TIMEOUT):
+        raise TimeoutError(f"a command took longer than {_COMMAND_TIMEOUT:g} s")
     try:
-        found: tuple[Any, ...] = pipe.recv()
+        outcome: tuple[Any, ...] = pipe.recv()
     except EOFError:
         raise RuntimeError("a replica process exited unexpectedly: see its output") from None
-    return found
+    return outcome
 
 
 @contextmanager
-def _replay(world: dict[str, str], *arguments: Any) -> Iterator[Connection]:
+def _spawn_replica(environment: dict[str, str], *arguments: Any) -> Iterator[Connection]:
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe(duplex=False)
-    process = context.Process(target=_run, args=(theirs, *arguments), daemon=True)
-    before = {name: os.environ.get(name) for name in world}
-    os.environ.update(world)  # the child process inherits the environment when it starts
+    process = context.Process(target=_run_replica, args=(theirs, *arguments), daemon=True)
+    before = {name: os.environ.get(name) for name in environment}
+    os.environ.update(environment)  # the child process inherits the environment when it starts
     try:
         process.start()
     finally:
@@ -183,11 +186,11 @@ def _replay(world: dict[str, str], *arguments: Any) -> Iterator[Connection]:
         yield ours
     finally:
         process.kill()  # the child needs no cleanup, and may be stuck in user code
-        process.join(_SECONDS)
+        process.join(_COMMAND_TIMEOUT)
         ours.close()
 
 
-def _run(
+def _run_replica(
     pipe: Connection,
     make_fsm: Callable[[], FSM],
     commands: Commands,
@@ -195,8 +198,8 @@ def _run(
     view: View | None,
 ) -> None:
     """Apply the commands in the subprocess, and send each result and state to the parent."""
-    fsm, chance = with_newest_rules(make_fsm()), random.Random(0)
+    fsm, rng = with_newest_rules(make_fsm()), random.Random(0)
     for index in range(1, count + 1):
-        data = commands(chance)
+        data = commands(rng)
         answer = answer_of(fsm, Log(index, 1, data=data))
         pipe.send((data, answer, (view or snapshot_bytes)(fsm)))

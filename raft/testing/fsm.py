@@ -14,7 +14,7 @@ from raft.interfaces import FSMSnapshot, SnapshotSink
 from raft.messages import SnapshotReader
 from raft.types import Configuration, Log, LogType
 
-_READ_BYTES = 64 * 1024
+_READ_CHUNK_SIZE = 64 * 1024
 
 
 def _see_nothing(_: Log) -> None:
@@ -64,7 +64,7 @@ class RecordingFSM:
     def restore(self, reader: SnapshotReader) -> None:
         """Replace the recorded commands with those in a snapshot."""
         pieces = []
-        while piece := reader.read(_READ_BYTES):
+        while piece := reader.read(_READ_CHUNK_SIZE):
             pieces.append(piece)
         logs = [Log(index, term, data=data) for index, term, data in loads(b"".join(pieces))]
         for log in logs:

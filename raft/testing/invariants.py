@@ -28,7 +28,7 @@ class Vote(NamedTuple):
     candidate: ServerID
 
 
-class _Seen(NamedTuple):
+class _ObservedEntry(NamedTuple):
     """The checksum and preceding term that were observed for a log entry."""
 
     checksum: int
@@ -36,7 +36,7 @@ class _Seen(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Committed:
+class _CommittedEntry:
     """The entry applied at an index, and the first node that applied it."""
 
     term: int
@@ -61,14 +61,18 @@ class Invariants:
         # For each server, the last entry that it acknowledged to the leader of each term.
         self._acknowledged: dict[ServerID, dict[int, EntryID]] = {}
         self._votes: dict[tuple[ServerID, int], ServerID] = {}
-        self._elected: set[tuple[ServerID, int, ServerID]] = set()  # (voter, term, candidate)
-        self._entries: dict[tuple[int, int], _Seen] = {}  # keyed by (index, term)
-        self._entry_terms: dict[int, int] = {NO_TERM: NO_INDEX}  # term -> first index observed
-        self._committed: dict[int, _Committed] = {}
-        self._committed_upto: dict[int, int] = {}  # node's term -> highest index applied in it
+        self._granted_votes: set[tuple[ServerID, int, ServerID]] = set()  # (voter, term, candidate)
+        self._entries: dict[tuple[int, int], _ObservedEntry] = {}  # keyed by (index, term)
+        self._first_index_by_term: dict[int, int] = {
+            NO_TERM: NO_INDEX
+        }  # term -> first index observed
+        self._committed: dict[int, _CommittedEntry] = {}
+        self._max_applied_by_term: dict[int, int] = {}  # node's term -> highest index applied in it
         # Entries that a quorum stored during the term in which they were created.
         self._replicated: set[EntryID] = set()
-        self._commits: set[int] = set()  # terms in which the leader committed an entry of its own
+        self._terms_with_commit: set[int] = (
+            set()
+        )  # terms in which the leader committed an entry of its own
         self._progress: dict[tuple[ServerID, int], tuple[int, int]] = {}
 
     def check(self) -> None:
@@ -101,7 +105,7 @@ class Invariants:
     def voted(self, voter: ServerID, term: int, candidate: ServerID) -> None:
         """Report a granted vote. A server may vote once per term, even across restarts (§5.2)."""
         with self._lock:
-            self._elected.add((voter, term, candidate))
+            self._granted_votes.add((voter, term, candidate))
             chosen = self._votes.setdefault((voter, term), candidate)
             if chosen != candidate:
                 self.fail(f"vote: {voter} voted for {chosen} and {candidate} in term {term}")
@@ -132,9 +136,14 @@ class Invariants:
         """
         with self._lock:
             acknowledged = self._acknowledged.get(node, {})
-            most = max((acknowledged[t] for t in acknowledged if t < term), default=NO_ENTRY)
-            if last < most:
-                self.fail(f"vote: {node} votes with last entry {last}, but acknowledged {most}")
+            last_acknowledged = max(
+                (acknowledged[t] for t in acknowledged if t < term), default=NO_ENTRY
+            )
+            if last < last_acknowledged:
+                self.fail(
+                    f"vote: {node} votes with last entry {last}, but acknowledged"
+                    f" {last_acknowledged}"
+                )
 
     def recorded(self, node: ServerID, before: Vote, after: Vote) -> None:
         """Report a new vote record, which must not lower the term or change a vote in a term."""
@@ -154,7 +163,7 @@ class Invariants:
         its disk.
         """
         with self._lock:
-            votes = [v for v in voters if v == node or (v, term, node) in self._elected]
+            votes = [v for v in voters if v == node or (v, term, node) in self._granted_votes]
             return len(votes) * 2 > len(voters)
 
     def stored(self, node: ServerID, prev_term: int | None, logs: Sequence[Log]) -> None:
@@ -166,9 +175,9 @@ class Invariants:
         with self._lock:
             for log in logs:
                 self._check_entry(node, prev_term, log)
-                if log.term not in self._entry_terms:
+                if log.term not in self._first_index_by_term:
                     self._check_leader_completeness(log)
-                    self._entry_terms[log.term] = log.index
+                    self._first_index_by_term[log.term] = log.index
                 prev_term = log.term
 
     def applied(self, node: ServerID, term: int | None, log: Log) -> None:
@@ -178,15 +187,15 @@ class Invariants:
         `term` is None for a command that was restored from a snapshot.
         """
         with self._lock:
-            first = self._committed.setdefault(log.index, _Committed(log.term, log.data, node))
+            first = self._committed.setdefault(log.index, _CommittedEntry(log.term, log.data, node))
             if (first.term, first.data) != (log.term, log.data):
                 self.fail(
                     f"state machine safety: at {log.index} {first.node} applied {first.data!r} of"
                     f" term {first.term}, {node} {log.data!r} of term {log.term}"
                 )
             if term is not None:
-                upto = self._committed_upto.get(term, NO_INDEX)
-                self._committed_upto[term] = max(upto, log.index)
+                upto = self._max_applied_by_term.get(term, NO_INDEX)
+                self._max_applied_by_term[term] = max(upto, log.index)
 
     def replicated(self, entry: EntryID) -> None:
         """Report that a quorum stored `entry` during the term in which it was created."""
@@ -211,14 +220,14 @@ class Invariants:
 
     def is_committed(self, log: Log) -> bool:
         """Return True if the entry was reported as applied, or as replicated to a quorum."""
-        there = self._committed.get(log.index)
-        is_known = there is not None and there.term == log.term
+        committed = self._committed.get(log.index)
+        is_known = committed is not None and committed.term == log.term
         return is_known or EntryID(log.term, log.index) in self._replicated
 
     def committed_own(self, term: int) -> None:
         """Report that the leader of `term` committed an entry from its own term."""
         with self._lock:
-            self._commits.add(term)
+            self._terms_with_commit.add(term)
 
     def progressed(self, node: ServerID, incarnation: int, term: int, commit_index: int) -> None:
         """Report a node's term and commit index. Neither may decrease within one incarnation."""
@@ -242,10 +251,10 @@ class Invariants:
         key = (log.index, log.term)
         seen = self._entries.get(key)
         if seen is None or (seen.prev_term is None and seen.checksum == log.checksum):
-            self._entries[key] = _Seen(log.checksum, prev_term)
+            self._entries[key] = _ObservedEntry(log.checksum, prev_term)
             if seen is None and log.type is LogType.CONFIGURATION:
                 self.configurations.append(EntryID(log.term, log.index))
-                self._check_change(log)
+                self._check_membership_change(log)
             return
         if seen.checksum != log.checksum:
             self.fail(f"log matching: {node} has a different entry {log.index} of term {log.term}")
@@ -255,13 +264,13 @@ class Invariants:
                 f" {prev_term}, elsewhere one of term {seen.prev_term}"
             )
 
-    def _check_change(self, log: Log) -> None:
+    def _check_membership_change(self, log: Log) -> None:
         """Check that a leader commits an entry in its own term before it changes the membership.
 
         Otherwise an uncommitted change by a former leader could resurface, and the majorities of
         the two configurations might not overlap (thesis 4.1, and its 2015 correction).
         """
-        if self._sees_commits and log.term not in self._commits and log.index > 1:
+        if self._sees_commits and log.term not in self._terms_with_commit and log.index > 1:
             self.fail(
                 f"membership: entry {log.index} changes the configuration before any entry of"
                 f" term {log.term} was committed"
@@ -272,7 +281,7 @@ class Invariants:
 
         An entry counts as committed in an earlier term if a node in that term applied it.
         """
-        earlier = [upto for term, upto in self._committed_upto.items() if term < first.term]
+        earlier = [upto for term, upto in self._max_applied_by_term.items() if term < first.term]
         upto = max(earlier, default=NO_INDEX)
         if upto >= first.index:
             self.fail(
@@ -280,14 +289,14 @@ class Invariants:
                 f" {upto} was committed before"
             )
             return
-        term = self._term_before((first.index, first.term), upto)
+        term = self._term_at((first.index, first.term), upto)
         if term is not None and upto in self._committed and self._committed[upto].term != term:
             self.fail(
                 f"leader completeness: the leader of term {first.term} has term {term} at {upto},"
                 f" where term {self._committed[upto].term} was committed before"
             )
 
-    def _term_before(self, key: tuple[int, int], index: int) -> int | None:
+    def _term_at(self, key: tuple[int, int], index: int) -> int | None:
         """Return the term at `index` in the log that ends with the (index, term) pair `key`.
 
         Return None if an entry in between was never observed.

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-_NEIGHBOURS = 12  # number of preceding operations to show in a violation report
-_MOST_STEPS = 5_000_000  # search steps allowed per key; roughly one minute
+_CONTEXT_OPERATIONS = 12  # number of preceding operations to show in a violation report
+_MAX_STEPS = 5_000_000  # search steps allowed per key; roughly one minute
 
 
 class Kind(Enum):
@@ -81,18 +81,18 @@ def violations(history: Iterable[Operation]) -> list[str]:
     by_key: defaultdict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         by_key[operation.key].append(operation)
-    found = []
+    reports = []
     for key in sorted(by_key):
         blamed = _Search(by_key[key]).run()
         if blamed is not None:
-            found.append(_describe(key, by_key[key], blamed))
-    return found
+            reports.append(_describe_violation(key, by_key[key], blamed))
+    return reports
 
 
-def _describe(key: str, operations: Sequence[Operation], blamed: Operation) -> str:
+def _describe_violation(key: str, operations: Sequence[Operation], blamed: Operation) -> str:
     ordered = sorted(operations, key=lambda operation: operation.called)
-    place = ordered.index(blamed)
-    near = ordered[max(0, place - _NEIGHBOURS) : place + _NEIGHBOURS // 2]
+    position = ordered.index(blamed)
+    near = ordered[max(0, position - _CONTEXT_OPERATIONS) : position + _CONTEXT_OPERATIONS // 2]
     lines = "\n".join(f"  {'>' if o is blamed else ' '} {o}" for o in near)
     return f"key {key} is not linearizable: no order explains the marked result\n{lines}"
 
@@ -100,7 +100,7 @@ def _describe(key: str, operations: Sequence[Operation], blamed: Operation) -> s
 class _Event:
     """The call or return of an operation, as a node in a doubly linked list."""
 
-    __slots__ = ("after", "before", "is_call", "number", "other")
+    __slots__ = ("after", "before", "is_call", "number", "return_event")
 
     def __init__(self, number: int, *, is_call: bool) -> None:
         self.number = number
@@ -108,7 +108,7 @@ class _Event:
         self.before: _Event | None = None
         self.after: _Event | None = None
         # The matching return event; None if the outcome is unknown.
-        self.other: _Event | None = None
+        self.return_event: _Event | None = None
 
     def unlink(self) -> None:
         assert self.before is not None
@@ -128,29 +128,29 @@ class _Search:
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._operations = operations
-        self._to_explain = sum(o.returned is not None for o in operations)
-        self._head = self._linked()
+        self._completed_count = sum(o.returned is not None for o in operations)
+        self._head = self._build_event_list()
         # For each value, bitmasks of the operations that could observe that the register holds the
-        # value (`_seeing`), or that it does not (`_missing`).
-        self._seeing: defaultdict[Any, int] = defaultdict(int)
-        self._missing: defaultdict[Any, int] = defaultdict(int)
+        # value (`_observers_of_value`), or that it does not (`_failed_cas_by_value`).
+        self._observers_of_value: defaultdict[Any, int] = defaultdict(int)
+        self._failed_cas_by_value: defaultdict[Any, int] = defaultdict(int)
         for number, operation in enumerate(operations):
             if operation.kind is Kind.READ:
-                self._seeing[operation.value] |= 1 << number
+                self._observers_of_value[operation.value] |= 1 << number
             elif operation.kind is Kind.CAS:
                 is_miss = operation.returned is not None and not operation.swapped
-                told = self._missing if is_miss else self._seeing
-                told[operation.expected] |= 1 << number
+                masks = self._failed_cas_by_value if is_miss else self._observers_of_value
+                masks[operation.expected] |= 1 << number
 
-    def _linked(self) -> _Event:
+    def _build_event_list(self) -> _Event:
         """Link the events in time order, and return the list head. Calls sort first in a tie."""
         moments: list[tuple[int, bool, int, _Event]] = []
         for number, operation in enumerate(self._operations):
             call = _Event(number, is_call=True)
             moments.append((operation.called, False, number, call))
             if operation.returned is not None:
-                call.other = _Event(number, is_call=False)
-                moments.append((operation.returned, True, number, call.other))
+                call.return_event = _Event(number, is_call=False)
+                moments.append((operation.returned, True, number, call.return_event))
         head = last = _Event(-1, is_call=False)
         for *_, event in sorted(moments, key=lambda moment: moment[:3]):
             last.after, event.before = event, last
@@ -163,16 +163,16 @@ class _Search:
         state: Any = None
         tried: set[tuple[int, Any]] = set()
         path: list[tuple[_Event, Any, int]] = []
-        left = self._to_explain
+        left = self._completed_count
         deepest, blamed = left + 1, None
         event = self._head.after
-        for _ in range(_MOST_STEPS):
+        for _ in range(_MAX_STEPS):
             if left == 0:
                 return None
             assert event is not None
             operation = self._operations[event.number]
             if event.is_call:
-                point = self._place(operation, event.number, placed, state)
+                point = self._try_linearize(operation, event.number, placed, state)
                 if point is None or point in tried:
                     event = event.after
                     continue
@@ -180,7 +180,7 @@ class _Search:
                 path.append((event, state, left))
                 placed, state = point
                 left -= operation.returned is not None
-                self._lift(event)
+                self._unlink_operation(event)
                 event = self._head.after
                 continue
             # This operation returned before it could be linearized, so backtrack.
@@ -190,14 +190,15 @@ class _Search:
                 return blamed
             event, state, left = path.pop()
             placed &= ~(1 << event.number)
-            self._put_back(event)
+            self._relink_operation(event)
             event = event.after
         raise UndecidedError(
-            f"key {self._operations[0].key}: undecided after {_MOST_STEPS} steps,"
-            f" {len(self._operations)} operations, {len(self._operations) - self._to_explain} open"
+            f"key {self._operations[0].key}: undecided after {_MAX_STEPS} steps,"
+            f" {len(self._operations)} operations, {len(self._operations) - self._completed_count}"
+            " open"
         )
 
-    def _place(
+    def _try_linearize(
         self, operation: Operation, number: int, placed: int, state: Any
     ) -> tuple[int, Any] | None:
         """Linearize `operation` next, and return the resulting (bitmask, register state) pair.
@@ -210,19 +211,19 @@ class _Search:
         if not fits:
             return None
         if operation.returned is None:
-            tellers = self._seeing[after] | self._missing[state]
-            if after == state or not tellers & ~placed & ~(1 << number):
+            observers = self._observers_of_value[after] | self._failed_cas_by_value[state]
+            if after == state or not observers & ~placed & ~(1 << number):
                 return None
         return placed | 1 << number, after
 
     @staticmethod
-    def _lift(call: _Event) -> None:
+    def _unlink_operation(call: _Event) -> None:
         call.unlink()
-        if call.other is not None:
-            call.other.unlink()
+        if call.return_event is not None:
+            call.return_event.unlink()
 
     @staticmethod
-    def _put_back(call: _Event) -> None:
-        if call.other is not None:
-            call.other.relink()
+    def _relink_operation(call: _Event) -> None:
+        if call.return_event is not None:
+            call.return_event.relink()
         call.relink()

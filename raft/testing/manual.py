@@ -16,9 +16,11 @@ from greenlet import GreenletExit, getcurrent, greenlet
 
 from raft.runtime import Condition, Lock, Queue, QueueEmpty, QueueFull, Task
 
-_START = 1000.0  # initial value of the monotonic clock, in seconds
+_MONOTONIC_START = 1000.0  # initial value of the monotonic clock, in seconds
 _WALL_START_NS = 1_700_000_000 * 10**9
-_MOST_TIMERS = 100_000  # timers that may fire during one wait before the test counts as stuck
+_MAX_TIMERS_PER_WAIT = (
+    100_000  # timers that may fire during one wait before the test counts as stuck
+)
 
 
 class StuckError(AssertionError):
@@ -28,16 +30,16 @@ class StuckError(AssertionError):
 class _Waiter:
     """A blocked task and its optional deadline."""
 
-    __slots__ = ("at", "notified", "over", "task")
+    __slots__ = ("deadline", "is_done", "notified", "task")
 
     def __init__(self, task: greenlet, at: float | None) -> None:
         self.task = task
-        self.at = at
+        self.deadline = at
         self.notified = False
-        self.over = False
+        self.is_done = False
 
 
-def _is_over(error: BaseException | None) -> bool:
+def _is_teardown_error(error: BaseException | None) -> bool:
     """Return True if `error` is, or was raised during, the `GreenletExit` of test teardown.
 
     Such errors are ignored, because the objects that the task uses may already be gone.
@@ -59,7 +61,7 @@ class ManualTask:
             try:
                 target()
             except BaseException as error:
-                if _is_over(error):
+                if _is_teardown_error(error):
                     return
                 self._ended.set()
                 raise
@@ -84,12 +86,12 @@ class ManualRuntime:
 
     def __init__(self) -> None:
         self.test = getcurrent()
-        self.now = _START
+        self.now = _MONOTONIC_START
         self.chance = 0.0
         self.no_thread_for = ""  # `spawn` fails for thread names that contain this string
         self._ready: deque[greenlet] = deque()
         self._timers: list[_Waiter] = []
-        self._bytes_given = 0
+        self._random_bytes_counter = 0
         self.suspended = 0.0  # seconds of simulated system suspend, not counted by `monotonic`
 
     # ---- test controls ----
@@ -108,17 +110,17 @@ class ManualRuntime:
         """Advance the clock by `seconds`, firing timers and running the tasks that they wake."""
         end = self.now + seconds
         self.run()
-        while self._fire_next(end):
+        while self._fire_next_timer(end):
             self.run()
         self.now = max(self.now, end)
 
-    def _fire_next(self, end: float | None = None) -> bool:
+    def _fire_next_timer(self, end: float | None = None) -> bool:
         """Advance the clock to the next timer and fire it. Return False if none is due by `end`."""
-        due = [w for w in self._timers if end is None or (w.at or 0.0) <= end]
+        due = [w for w in self._timers if end is None or (w.deadline or 0.0) <= end]
         if not due:
             return False
-        waiter = min(due, key=lambda w: w.at or 0.0)
-        self.now = max(self.now, waiter.at or 0.0)
+        waiter = min(due, key=lambda w: w.deadline or 0.0)
+        self.now = max(self.now, waiter.deadline or 0.0)
         self.wake(waiter, notified=False)
         return True
 
@@ -137,7 +139,7 @@ class ManualRuntime:
             else:
                 self.test.switch()
         finally:
-            waiter.over = True
+            waiter.is_done = True
             if waiter in waiting:
                 waiting.remove(waiter)
             if waiter in self._timers:
@@ -145,20 +147,20 @@ class ManualRuntime:
         return waiter.notified
 
     def _run_until(self, waiter: _Waiter) -> None:
-        for _ in range(_MOST_TIMERS):
+        for _ in range(_MAX_TIMERS_PER_WAIT):
             self.run()
-            if waiter.over:
+            if waiter.is_done:
                 return
-            if not self._fire_next():
+            if not self._fire_next_timer():
                 break
         raise StuckError("deadlock: no task or timer can wake the waiting test")
 
     def wake(self, waiter: _Waiter, *, notified: bool) -> None:
         """Wake a blocked task, unless it has already been woken."""
-        if waiter.over:
+        if waiter.is_done:
             return
         waiter.notified = notified
-        waiter.over = True
+        waiter.is_done = True
         if waiter in self._timers:
             self._timers.remove(waiter)
         if waiter.task is not self.test:
@@ -198,14 +200,14 @@ class ManualRuntime:
         return self.now + self.suspended
 
     def wall_time_ns(self) -> int:
-        return _WALL_START_NS + int((self.now - _START) * 1e9)
+        return _WALL_START_NS + int((self.now - _MONOTONIC_START) * 1e9)
 
     def random(self) -> float:
         return self.chance
 
     def random_bytes(self, count: int) -> bytes:
-        self._bytes_given += 1
-        return self._bytes_given.to_bytes(count, "big")
+        self._random_bytes_counter += 1
+        return self._random_bytes_counter.to_bytes(count, "big")
 
 
 class ManualLock:

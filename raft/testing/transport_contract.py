@@ -85,7 +85,7 @@ class Answering:
         self.requests: list[Any] = []
         self.faults: list[BaseException] = []
         self._queue = transport.consumer()
-        self._answer = answer
+        self._handler = answer
         self._done = threading.Event()
         self._thread = threading.Thread(target=self._run, name="answering", daemon=True)
 
@@ -106,7 +106,7 @@ class Answering:
                 continue
             self.requests.append(rpc.command)
             try:
-                self._answer(rpc)
+                self._handler(rpc)
             except TransportError as exc:
                 self.faults.append(exc)
                 rpc.respond(None, exc)
@@ -426,18 +426,18 @@ class SnapshotContract:
         assert reader.left > 0
 
     def test_a_snapshot_that_ends_early_fails_on_both_sides(self, transports: Pair) -> None:
-        faults, error = self._send_broken(transports, DIGITS[:7])
+        faults, error = self._send_wrong_size(transports, DIGITS[:7])
 
         assert isinstance(faults[0], TransportError)
         assert isinstance(error, Exception)
 
     def test_a_snapshot_longer_than_announced_fails_on_both_sides(self, transports: Pair) -> None:
-        faults, error = self._send_broken(transports, DIGITS * 2)
+        faults, error = self._send_wrong_size(transports, DIGITS * 2)
 
         assert isinstance(faults[0], TransportError)
         assert isinstance(error, Exception)
 
-    def _send_broken(self, transports: Pair, data: bytes) -> tuple[list[Any], BaseException]:
+    def _send_wrong_size(self, transports: Pair, data: bytes) -> tuple[list[Any], BaseException]:
         a, b = transports
         failed = threading.Event()
 

@@ -18,15 +18,22 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from raft.errors import InvalidConfigError
-from raft.transport.pem import end_of_list, is_encrypted, mistake_in, start_of
+from raft.transport.pem import crl_expiry, diagnose_pem_file, is_encrypted, latest_valid_from
 from raft.types import ServerID
-from raft.util.files import warn_of_readers
+from raft.util.files import warn_if_secret_exposed
 
 _URI_PREFIX = "raft:server:"
-_MOST_TURNS = 10  # limit on the rounds of an in-memory handshake, which normally needs two
-_EARLY = "not yet valid"  # appears in OpenSSL's errors for both certificates and CRLs
-_MOMENT = "%Y-%m-%d %H:%M:%S UTC"
-_NO_TLS = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "UNKNOWN_PROTOCOL")
+_MAX_HANDSHAKE_ROUNDS = (
+    10  # limit on the rounds of an in-memory handshake, which normally needs two
+)
+_NOT_YET_VALID = "not yet valid"  # appears in OpenSSL's errors for both certificates and CRLs
+_TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
+_NOT_TLS_REASONS = (
+    "WRONG_VERSION_NUMBER",
+    "HTTP_REQUEST",
+    "HTTPS_PROXY_REQUEST",
+    "UNKNOWN_PROTOCOL",
+)
 
 _Path = str | os.PathLike[str]
 
@@ -54,7 +61,7 @@ def certificate_ids(certificate: Mapping[str, Any]) -> frozenset[ServerID]:
     return frozenset(i for uri, i in ids.items() if i and server_uri(i) == uri)
 
 
-def doubt_of_name(certificate: Mapping[str, Any], server_id: ServerID) -> str:
+def dns_name_warning(certificate: Mapping[str, Any], server_id: ServerID) -> str:
     """Return a warning if the certificate identifies the server only by DNS name, otherwise ""."""
     if ("DNS", server_id) not in certificate.get("subjectAltName", ()):
         return ""
@@ -96,12 +103,12 @@ class MutualTLS:
 
         SSL contexts are mutable, so a check that has passed once may fail later.
         """
-        for side, foreign in (
+        for side, wrong_protocol in (
             ("server", ssl.PROTOCOL_TLS_CLIENT),
             ("client", ssl.PROTOCOL_TLS_SERVER),
         ):
             context = getattr(self, side)
-            if not isinstance(context, ssl.SSLContext) or context.protocol == foreign:
+            if not isinstance(context, ssl.SSLContext) or context.protocol == wrong_protocol:
                 raise InvalidConfigError(f"{side} must be an ssl.SSLContext for the {side}'s side")
             if context.verify_mode is not ssl.CERT_REQUIRED:
                 raise InvalidConfigError(
@@ -144,17 +151,19 @@ class MutualTLS:
                 has expired, is not yet valid, or was not issued by `authority`.
         """
         read = partial(cls.from_files, certificate, key, authority, password, revoked=revoked)
-        made = replace(cls._load(certificate, key, authority, password, revoked), read_again=read)
-        warn_of_readers(key, "private key")
+        contexts = replace(
+            cls._load(certificate, key, authority, password, revoked), read_again=read
+        )
+        warn_if_secret_exposed(key, "private key")
         try:
-            made.own_certificate()
+            contexts.own_certificate()
         except InvalidConfigError as exc:
             text = f"certificate {certificate} with authority {authority}: {exc}"
             files = certificate, authority, *([] if revoked is None else [revoked])
-            if _EARLY in str(exc) and (start := start_of(*files)):
-                text += f". These files are valid from {start:{_MOMENT}}"
+            if _NOT_YET_VALID in str(exc) and (start := latest_valid_from(*files)):
+                text += f". These files are valid from {start:{_TIME_FORMAT}}"
             raise InvalidConfigError(text) from exc
-        return made
+        return contexts
 
     @classmethod
     def _load(
@@ -182,13 +191,13 @@ class MutualTLS:
             except OSError as exc:
                 raise InvalidConfigError(
                     f"certificate {certificate} with key {key} cannot be used:"
-                    f" {_why_not(certificate, key, password, exc)}"
+                    f" {_explain_key_pair_error(certificate, key, password, exc)}"
                 ) from exc
             try:
                 context.load_verify_locations(authority)
             except OSError as exc:
-                why = mistake_in(authority, "CERTIFICATE") or reason_of(exc)
-                raise InvalidConfigError(f"authority {authority} cannot be used: {why}") from exc
+                reason = diagnose_pem_file(authority, "CERTIFICATE") or describe_ssl_error(exc)
+                raise InvalidConfigError(f"authority {authority} cannot be used: {reason}") from exc
             if revoked is not None:
                 context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
                 trusted = context.cert_store_stats()["x509"]
@@ -196,7 +205,8 @@ class MutualTLS:
                     context.load_verify_locations(revoked)
                 except OSError as exc:
                     raise InvalidConfigError(
-                        f"list of revoked certificates {revoked} cannot be used: {reason_of(exc)}"
+                        f"list of revoked certificates {revoked} cannot be used:"
+                        f" {describe_ssl_error(exc)}"
                     ) from exc
                 # Any certificate in the CRL file would be trusted as a CA.
                 if context.cert_store_stats()["x509"] != trusted:
@@ -204,7 +214,7 @@ class MutualTLS:
                         f"list of revoked certificates {revoked} also contains certificates: the"
                         " file must contain only the revocation list"
                     )
-        return cls(server, client, None if revoked is None else end_of_list(revoked))
+        return cls(server, client, None if revoked is None else crl_expiry(revoked))
 
     def own_certificate(self) -> Mapping[str, Any]:
         """Return this server's certificate, as seen by a peer that trusts the same CA.
@@ -217,7 +227,7 @@ class MutualTLS:
         client = self.client.wrap_bio(to_client, to_server, server_side=False)
         waiting = [client, self.server.wrap_bio(to_server, to_client, server_side=True)]
         try:
-            for _ in range(_MOST_TURNS):
+            for _ in range(_MAX_HANDSHAKE_ROUNDS):
                 for side in waiting.copy():
                     try:
                         side.do_handshake()
@@ -226,27 +236,29 @@ class MutualTLS:
                         pass  # this side needs data from the other side first
             return client.getpeercert() or {}
         except ssl.SSLError as exc:
-            why = getattr(exc, "verify_message", None) or reason_of(exc)
-            if _EARLY in why:
-                why += (
-                    f". This host's clock reads {datetime.now(UTC):{_MOMENT}}: correct it, or"
+            reason = getattr(exc, "verify_message", None) or describe_ssl_error(exc)
+            if _NOT_YET_VALID in reason:
+                reason += (
+                    f". This host's clock reads {datetime.now(UTC):{_TIME_FORMAT}}: correct it, or"
                     " the clock of the machine that issued the certificate"
                 )
-            elif "CRL has expired" in why:
-                why += ". Renew the list of revoked certificates"
-            elif "CRL" in why:
-                why += (
+            elif "CRL has expired" in reason:
+                reason += ". Renew the list of revoked certificates"
+            elif "CRL" in reason:
+                reason += (
                     ". The list of revoked certificates was issued by a different CA: while you"
                     " rotate the CA, concatenate the lists of both CAs in one file"
                 )
             raise InvalidConfigError(
-                f"peers that use these files would reject this server's certificate: {why}"
+                f"peers that use these files would reject this server's certificate: {reason}"
             ) from exc
 
 
-def _why_not(certificate: _Path, key: _Path, password: str | None, error: OSError) -> str:
+def _explain_key_pair_error(
+    certificate: _Path, key: _Path, password: str | None, error: OSError
+) -> str:
     """Return an explanation of why a certificate and its key failed to load."""
-    if mistake := mistake_in(certificate, "CERTIFICATE") or mistake_in(key, "KEY"):
+    if mistake := diagnose_pem_file(certificate, "CERTIFICATE") or diagnose_pem_file(key, "KEY"):
         return mistake
     if isinstance(error, ssl.SSLError) and is_encrypted(key):
         if password is None:
@@ -254,7 +266,7 @@ def _why_not(certificate: _Path, key: _Path, password: str | None, error: OSErro
         return f"wrong password for {key}"
     if isinstance(error, ssl.SSLError) and "MISMATCH" in (error.reason or ""):
         return f"{key} does not match the first certificate in the file: put this server's first"
-    return reason_of(error)
+    return describe_ssl_error(error)
 
 
 def _limit_key_exchange(context: ssl.SSLContext) -> None:
@@ -268,18 +280,18 @@ def _limit_key_exchange(context: ssl.SSLContext) -> None:
             context.set_groups("X25519MLKEM768:prime256v1")
 
 
-def reason_of(error: OSError) -> str:
+def describe_ssl_error(error: OSError) -> str:
     """Return a human-readable description of an OpenSSL or OS error."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason:
-        if error.reason in _NO_TLS:
+        if error.reason in _NOT_TLS_REASONS:
             return "it does not speak TLS"
         return error.reason.replace("_", " ").lower()
     return str(error)
 
 
-def end_of(certificate: Mapping[str, Any]) -> float | None:
+def certificate_expiry(certificate: Mapping[str, Any]) -> float | None:
     """Return a certificate's expiry as a Unix time, or None if it has no `notAfter` field."""
     until = certificate.get("notAfter")
     return None if until is None else float(ssl.cert_time_to_seconds(until))

@@ -22,9 +22,9 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from raft.codec import (
-    LISTED,
-    MOST_OTHER_ITEMS,
-    PACKED,
+    DEFAULT_MAX_ITEMS,
+    WIRE_VERSION_COLUMNS,
+    WIRE_VERSION_ROWS,
     decode_message,
     dumps,
     encode_message,
@@ -50,57 +50,62 @@ from raft.messages import (
 from raft.runtime import Deadline, Runtime
 from raft.transport.delivery import (
     Identity,
+    check_authenticated_id,
     check_caller,
-    check_cluster,
-    check_proof,
+    check_same_cluster,
     check_server,
     describe,
     error_kind,
     remote_error,
 )
-from raft.transport.pacing import UNPACED, Pace
+from raft.transport.pacing import MAX_UNPACED_BYTES, Pacer
 from raft.transport.stream import Stream, unacknowledged
 from raft.types import NO_INDEX, NO_TERM, ServerID, check_name
 
 R = TypeVar("R", bound=Response)
 
-LOWEST_VERSION = LISTED
-HIGHEST_VERSION = PACKED
+LOWEST_VERSION = WIRE_VERSION_ROWS
+HIGHEST_VERSION = WIRE_VERSION_COLUMNS
 
 # Maximum payload size in bytes. It leaves room for max_command_bytes (32 MiB) plus encoding
 # overhead.
 MAX_FRAME = 64 * 1024 * 1024
 ERROR_FRAME = 128  # an error response; the payload is CBOR [kind, text]
 CHUNK_FRAME = 129  # a chunk of raw snapshot data
-LARGEST_CHUNK = 1024 * 1024  # maximum snapshot chunk in bytes; four times the size that we send
+MAX_CHUNK_BYTES = 1024 * 1024  # maximum snapshot chunk in bytes; four times the size that we send
 END_FRAME = 130  # marks the end of a snapshot; no payload
-WORKING_FRAME = 131  # keepalive from a receiver that is still installing a snapshot; no payload
+KEEPALIVE_FRAME = 131  # keepalive from a receiver that is still installing a snapshot; no payload
 
 _MAGIC = b"RAFTPY\r\n"  # the CRLF detects newline translation in transit
 _TLS_HANDSHAKE = b"\x16\x03"  # the first bytes of a TLS connection
 # The first bytes of a connection that uses a shared secret (`secret.py`).
-SECRET_MARK = b"RAFTKEY\n"
-_GREETING = struct.Struct(">8sHI")  # magic, length, CRC32
+SECRET_MAGIC = b"RAFTKEY\n"
+_GREETING_HEADER = struct.Struct(">8sHI")  # magic, length, CRC32
 _MAX_GREETING = 8 * 1024  # maximum greeting size in bytes; server and cluster ids are short
-_HEAD = struct.Struct(">IB")  # payload length, frame type
+_FRAME_HEADER = struct.Struct(">IB")  # payload length, frame type
 _CRC = struct.Struct(">I")
-_PREFIX = _HEAD.size + _CRC.size
-_BUFFER = 16 * 1024  # initial size of the receive buffer, in bytes
+_FRAME_PREFIX_BYTES = _FRAME_HEADER.size + _CRC.size
+_INITIAL_BUFFER_BYTES = 16 * 1024  # initial size of the receive buffer, in bytes
 # A receive buffer larger than this many bytes is released once it is empty. The limit leaves room
 # for frames of max_append_bytes.
-BUFFER_KEPT = 2 * 1024 * 1024
+MAX_IDLE_BUFFER_BYTES = 2 * 1024 * 1024
 # Payloads up to this many bytes are concatenated with their header, because the copy is cheaper
 # than a second system call.
-_JOINED = 64 * 1024
+_MAX_COALESCE_BYTES = 64 * 1024
 # Bytes in flight that the kernel always accepts without blocking. Its smallest send buffer is
 # 87,040 bytes.
-_PROMPT = 32 * 1024
-PART = 16 * 1024  # a large frame must advance by this many bytes within each timeout
+_NONBLOCKING_SEND_BYTES = 32 * 1024
+MIN_PROGRESS_BYTES = 16 * 1024  # a large frame must advance by this many bytes within each timeout
 _MAX_ERROR_TEXT = 2000  # error messages sent to a peer are truncated to this many characters
 # Maximum payload size in bytes, by frame type. Types 0, 2 and 5 are the AppendEntries,
 # InstallSnapshot and Forward requests.
-_LARGEST = {0: MAX_FRAME, 2: 2 * 1024 * 1024, 5: MAX_FRAME, CHUNK_FRAME: LARGEST_CHUNK}
-_LARGEST_OTHER = 64 * 1024
+_MAX_PAYLOAD_BY_TYPE = {
+    0: MAX_FRAME,
+    2: 2 * 1024 * 1024,
+    5: MAX_FRAME,
+    CHUNK_FRAME: MAX_CHUNK_BYTES,
+}
+_DEFAULT_MAX_PAYLOAD = 64 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,12 +133,12 @@ class Greeting:
                 self.refusal_text,
             ]
         )
-        return _GREETING.pack(_MAGIC, len(payload), zlib.crc32(payload)) + payload
+        return _GREETING_HEADER.pack(_MAGIC, len(payload), zlib.crc32(payload)) + payload
 
 
 def decode_greeting(payload: bytes) -> Greeting:
     """Decode the payload of a greeting. Raise `ProtocolError` if it is malformed."""
-    fields = loads(payload, MOST_OTHER_ITEMS)
+    fields = loads(payload, DEFAULT_MAX_ITEMS)
     kinds: tuple[Any, ...] = (int, int, str | None, str, str, str, str)
     if (
         not isinstance(fields, list)
@@ -171,20 +176,22 @@ class Connection:
     def __init__(self, stream: Stream, runtime: Runtime) -> None:
         self.stream = stream
         self.version = 0
-        self.said_cluster_id: str | None = None
+        self.sent_cluster_id: str | None = None
         self.peer = Greeting(0, 0, None, "", "")
         # The dialing peer's authenticated ids, if any.
-        self.proven: frozenset[ServerID] | None = None
+        self.authenticated_ids: frozenset[ServerID] | None = None
         self.round_trip = 0.0  # handshake round-trip time in seconds; set on the dialing side only
-        self.pace: Pace | None = None  # paces large frames; set on outbound connections only
+        self.pacer: Pacer | None = None  # paces large frames; set on outbound connections only
         self._runtime = runtime
-        self._buffer = bytearray(_BUFFER)
+        self._buffer = bytearray(_INITIAL_BUFFER_BYTES)
         # Received but unconsumed bytes are in _buffer[_start:_end]. Invariant: 0 <= _start <= _end
         # <= len(_buffer).
         self._start = 0
         self._end = 0
-        self._taken = 0  # payload size of the most recently received frame
-        self.on_growth: Callable[[], None] = lambda: None  # called after the buffer is reallocated
+        self._last_message_size = 0  # payload size of the most recently received frame
+        self.on_buffer_growth: Callable[[], None] = lambda: (
+            None
+        )  # called after the buffer is reallocated
 
     def close(self) -> None:
         """Close the stream. Thread-safe and idempotent."""
@@ -192,7 +199,7 @@ class Connection:
 
     # ---- handshake ----
 
-    def greet(
+    def client_handshake(
         self,
         identity: Identity,
         wanted: ServerID,
@@ -201,12 +208,12 @@ class Connection:
     ) -> None:
         """Perform the client side of the handshake. Raise if the peer is wrong or incompatible."""
         deadline = Deadline(self._runtime, timeout)
-        self.said_cluster_id = identity.cluster_id()
-        mine = Greeting(*versions, self.said_cluster_id, identity.server_id, wanted)
+        self.sent_cluster_id = identity.cluster_id()
+        mine = Greeting(*versions, self.sent_cluster_id, identity.server_id, wanted)
         try:
             proven = self.stream.secure(timeout)
             if wanted:  # authenticate the peer before revealing anything to it
-                check_proof(proven, wanted, self.stream.peer)
+                check_authenticated_id(proven, wanted, self.stream.peer)
             began = self._runtime.monotonic()
             self.stream.send(mine.encode(), deadline.remaining())
             self.peer = self._receive_greeting(deadline)
@@ -221,12 +228,14 @@ class Connection:
             raise remote_error(self.peer.refusal, self.peer.refusal_text)
         self.version = common_version(versions, self.peer)
         check_server(wanted, self.peer.server_id, self.stream.peer)
-        check_proof(proven, self.peer.server_id or wanted, self.stream.peer)
-        check_cluster(self.said_cluster_id, self.peer.cluster_id, f"server {self.peer.server_id}")
-        if self.version == LISTED:
-            self._tell_releases_apart(identity, deadline)
+        check_authenticated_id(proven, self.peer.server_id or wanted, self.stream.peer)
+        check_same_cluster(
+            self.sent_cluster_id, self.peer.cluster_id, f"server {self.peer.server_id}"
+        )
+        if self.version == WIRE_VERSION_ROWS:
+            self._probe_packed_entries(identity, deadline)
 
-    def _tell_releases_apart(self, identity: Identity, deadline: Deadline) -> None:
+    def _probe_packed_entries(self, identity: Identity, deadline: Deadline) -> None:
         """Detect a peer that advertises protocol version 1 but implements version 2.
 
         One release advertises version 1 but can only read entries in the columnar format. Its
@@ -234,13 +243,13 @@ class Connection:
         probe is a pre-vote request, which does not change the peer's state.
         """
         header = RPCHeader(identity.server_id)
-        question = RequestPreVoteRequest(header, NO_TERM, NO_INDEX, NO_TERM)
-        self.send_message(question, deadline.remaining())
-        answer = self.receive_response(RequestPreVoteResponse, deadline.remaining())
-        if answer.header.incarnation:
-            self.version = PACKED
+        probe = RequestPreVoteRequest(header, NO_TERM, NO_INDEX, NO_TERM)
+        self.send_message(probe, deadline.remaining())
+        response = self.receive_response(RequestPreVoteResponse, deadline.remaining())
+        if response.header.incarnation:
+            self.version = WIRE_VERSION_COLUMNS
 
-    def welcome(
+    def server_handshake(
         self,
         identity: Identity,
         timeout: float,
@@ -248,22 +257,22 @@ class Connection:
     ) -> None:
         """Perform the server side of the handshake. Send any rejection, then raise it."""
         deadline = Deadline(self._runtime, timeout)
-        proven = self.proven = self.stream.secure(timeout)
+        proven = self.authenticated_ids = self.stream.secure(timeout)
         self.peer = self._receive_greeting(deadline)
-        self.said_cluster_id = identity.cluster_id()
+        self.sent_cluster_id = identity.cluster_id()
         refusal: RaftError | None = None
         try:
-            check_proof(proven, self.peer.server_id, self.stream.peer)
+            check_authenticated_id(proven, self.peer.server_id, self.stream.peer)
             self.version = common_version(versions, self.peer)
             check_server(self.peer.wanted_id, identity.server_id, "the address dialed")
             check_caller(
-                self.said_cluster_id, self.peer.cluster_id, f"server {self.peer.server_id}"
+                self.sent_cluster_id, self.peer.cluster_id, f"server {self.peer.server_id}"
             )
         except RaftError as exc:
             refusal = exc
         kind, text = ("", "") if refusal is None else (error_kind(refusal), describe(refusal))
         mine = Greeting(
-            *versions, self.said_cluster_id, identity.server_id, self.peer.server_id, kind, text
+            *versions, self.sent_cluster_id, identity.server_id, self.peer.server_id, kind, text
         )
         self.stream.send(mine.encode(), deadline.remaining())
         if refusal is not None:
@@ -272,20 +281,22 @@ class Connection:
     def _receive_greeting(self, deadline: Deadline) -> Greeting:
         # Check the magic bytes first: a peer that speaks another protocol may never send a full
         # header.
-        magic = self._take(len(_MAGIC), deadline, drop=False)
+        magic = self._read_exactly(len(_MAGIC), deadline, drop=False)
         if magic.startswith(_TLS_HANDSHAKE):
             raise ProtocolError(f"{self.stream.peer} begins with TLS, which this side does not use")
-        if magic == SECRET_MARK:
+        if magic == SECRET_MAGIC:
             raise ProtocolError(f"{self.stream.peer} uses a secret, and this side does not")
         if magic != _MAGIC:
             raise ProtocolError(
                 f"{self.stream.peer} does not speak this protocol. Another program is using that"
                 " address, or the two sides have different security settings"
             )
-        _, length, crc = _GREETING.unpack(self._take(_GREETING.size, deadline))
+        _, length, crc = _GREETING_HEADER.unpack(
+            self._read_exactly(_GREETING_HEADER.size, deadline)
+        )
         if length > _MAX_GREETING:
             raise ProtocolError(f"the greeting of {self.stream.peer} is too long: {length} bytes")
-        payload = self._take(length, deadline)
+        payload = self._read_exactly(length, deadline)
         if zlib.crc32(payload) != crc:
             raise ProtocolError(f"checksum mismatch in the greeting from {self.stream.peer}")
         return decode_greeting(payload)
@@ -316,72 +327,80 @@ class Connection:
         """Send one frame. `timeout` limits each stall, not the total time."""
         if len(payload) > MAX_FRAME:
             raise TransportError(f"a message of {len(payload)} bytes is too large to send")
-        head = _HEAD.pack(len(payload), code)
+        head = _FRAME_HEADER.pack(len(payload), code)
         head += _CRC.pack(zlib.crc32(payload, zlib.crc32(head)))
-        pieces = (head + payload,) if len(payload) <= _JOINED else (head, payload)
+        pieces = (head + payload,) if len(payload) <= _MAX_COALESCE_BYTES else (head, payload)
         self.send_data(*pieces, timeout=timeout)
 
     def send_data(self, *pieces: bytes, timeout: float | None) -> None:
         """Send raw bytes, pacing large writes to the measured throughput of the link."""
-        pace = self.pace
+        pace = self.pacer
         before = 0 if pace is None else pace.sent
         try:
             for piece in pieces:
-                if pace is not None and len(piece) > UNPACED:
+                if pace is not None and len(piece) > MAX_UNPACED_BYTES:
                     pace.send(piece, timeout)
                 else:
                     self.stream.send(piece, timeout)
                     if pace is not None:
-                        pace.note_sent(len(piece))
+                        pace.record_sent(len(piece))
         except RPCTimeoutError as exc:
-            arrived = max(0, self.acknowledged() - before)
-            raise self._stalled(exc, "sent", arrived, sum(map(len, pieces)), timeout) from exc
+            arrived = max(0, self.acknowledged_bytes() - before)
+            raise self._stall_error(exc, "sent", arrived, sum(map(len, pieces)), timeout) from exc
 
-    def show_life(self, timeout: float | None) -> None:
+    def send_keepalive(self, timeout: float | None) -> None:
         """Send a keepalive to tell the sender of a snapshot that it is still being installed."""
-        self.send(WORKING_FRAME, b"", timeout)
+        self.send(KEEPALIVE_FRAME, b"", timeout)
 
     def has_room(self, size: int, *, is_idle: bool) -> bool:
         """Return True if a frame of `size` bytes can be sent without blocking.
 
         Pass `is_idle=True` if no data is in flight; this saves a system call.
         """
-        window = _PROMPT if self.pace is None else min(_PROMPT, self.pace.window)
+        window = (
+            _NONBLOCKING_SEND_BYTES
+            if self.pacer is None
+            else min(_NONBLOCKING_SEND_BYTES, self.pacer.window)
+        )
         return size <= window and (is_idle or size <= window - unacknowledged(self.stream))
 
-    def acknowledged(self) -> int:
+    def acknowledged_bytes(self) -> int:
         """Return the total bytes acknowledged by the peer, or 0 without pacing. Thread-safe."""
-        return 0 if self.pace is None else self.pace.acknowledged()
+        return 0 if self.pacer is None else self.pacer.acknowledged()
 
     def is_pacing(self) -> bool:
         """Return True if a paced frame may still be in flight. Thread-safe."""
-        return self.pace is not None and self.pace.is_flying
+        return self.pacer is not None and self.pacer.in_flight
 
-    def receive(self, timeout: float | None, *, is_answer: bool = False) -> tuple[int, bytes]:
+    def receive(self, timeout: float | None, *, is_response: bool = False) -> tuple[int, bytes]:
         """Receive the next frame and return its type and payload.
 
-        `is_answer` applies the smaller size limit for responses. For a large frame, `timeout`
-        restarts after every `PART` bytes. After `RPCTimeoutError` the call can be retried and
-        resumes where it stopped; any other error leaves the connection unusable.
+        `is_response` applies the smaller size limit for responses. For a large frame, `timeout`
+        restarts after every `MIN_PROGRESS_BYTES` bytes. After `RPCTimeoutError` the call can be
+        retried and resumes where it stopped; any other error leaves the connection unusable.
         """
-        self._taken = 0
-        self._fill(_PREFIX, Deadline(self._runtime, timeout))
-        length, code = _HEAD.unpack_from(self._buffer, self._start)
-        if length > (_LARGEST_OTHER if is_answer else _LARGEST.get(code, _LARGEST_OTHER)):
+        self._last_message_size = 0
+        self._fill(_FRAME_PREFIX_BYTES, Deadline(self._runtime, timeout))
+        length, code = _FRAME_HEADER.unpack_from(self._buffer, self._start)
+        if length > (
+            _DEFAULT_MAX_PAYLOAD
+            if is_response
+            else _MAX_PAYLOAD_BY_TYPE.get(code, _DEFAULT_MAX_PAYLOAD)
+        ):
             raise ProtocolError(
                 f"{self.stream.peer} announced a frame over the limit: type {code}, {length} bytes"
             )
-        self._fill_frame(_PREFIX + length, timeout)
-        begin = self._start + _PREFIX
+        self._fill_frame(_FRAME_PREFIX_BYTES + length, timeout)
+        begin = self._start + _FRAME_PREFIX_BYTES
         with memoryview(self._buffer) as view:
-            crc = zlib.crc32(view[self._start : self._start + _HEAD.size])
+            crc = zlib.crc32(view[self._start : self._start + _FRAME_HEADER.size])
             crc = zlib.crc32(view[begin : begin + length], crc)
             expected = _CRC.unpack_from(view, begin - _CRC.size)[0]
             payload = bytes(view[begin : begin + length])
         if crc != expected:
             raise ProtocolError(f"checksum mismatch in a frame from {self.stream.peer}")
-        self._taken = length
-        self._drop(_PREFIX + length)
+        self._last_message_size = length
+        self._consume(_FRAME_PREFIX_BYTES + length)
         return code, payload
 
     def receive_request(self, timeout: float | None) -> Request:
@@ -397,15 +416,15 @@ class Connection:
 
     def receive_response(self, kind: type[R], timeout: float | None) -> R:
         """Receive the next response, of type `kind`. Raise the peer's error, if any."""
-        response = decode_message(*self.receive_answer(timeout))
+        response = decode_message(*self.receive_response_frame(timeout))
         if not isinstance(response, kind):
             request = kind.__name__.removesuffix("Response")
             raise ProtocolError(f"expected a response to {request}, got {type(response).__name__}")
         return response
 
-    def receive_answer(self, timeout: float | None) -> tuple[int, bytes]:
+    def receive_response_frame(self, timeout: float | None) -> tuple[int, bytes]:
         """Receive the next response frame. If it is an error frame, raise the peer's error."""
-        code, payload = self.receive(timeout, is_answer=True)
+        code, payload = self.receive(timeout, is_response=True)
         if code == ERROR_FRAME:
             raise_error(payload)
         return code, payload
@@ -421,25 +440,25 @@ class Connection:
         """
         return self._end > self._start or self._receive_some(timeout) > 0
 
-    def memory(self) -> int:
+    def memory_usage(self) -> int:
         """Return the bytes of memory in use beyond the initial buffer. Thread-safe.
 
         The last frame received is counted until the next `receive`, because it is still being
         decoded and handled.
         """
-        return len(self._buffer) - _BUFFER + self._taken
+        return len(self._buffer) - _INITIAL_BUFFER_BYTES + self._last_message_size
 
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """Return the number of bytes received but not yet consumed. Thread-safe."""
         return self._end - self._start
 
     # ---- receive buffer ----
 
-    def _take(self, count: int, deadline: Deadline, *, drop: bool = True) -> bytes:
+    def _read_exactly(self, count: int, deadline: Deadline, *, drop: bool = True) -> bytes:
         self._fill(count, deadline)
         data = bytes(self._buffer[self._start : self._start + count])
         if drop:
-            self._drop(count)
+            self._consume(count)
         return data
 
     def _fill(self, count: int, deadline: Deadline) -> None:
@@ -451,24 +470,24 @@ class Connection:
     def _fill_frame(self, size: int, timeout: float | None) -> None:
         """Buffer a complete frame of `size` bytes.
 
-        The timeout restarts after every `PART` bytes. This allows large frames on slow links, but
-        still cuts off a peer that only trickles data.
+        The timeout restarts after every `MIN_PROGRESS_BYTES` bytes. This allows large frames on
+        slow links, but still cuts off a peer that only trickles data.
         """
         try:
             while (held := self._end - self._start) < size:
-                self._fill(min(size, held + PART), Deadline(self._runtime, timeout))
+                self._fill(min(size, held + MIN_PROGRESS_BYTES), Deadline(self._runtime, timeout))
         except RPCTimeoutError as exc:
             held = self._end - self._start
-            raise self._stalled(exc, "received", held, size, timeout) from exc
+            raise self._stall_error(exc, "received", held, size, timeout) from exc
 
-    def _stalled(
-        self, error: RPCTimeoutError, what: str, count: int, size: int, timeout: float | None
+    def _stall_error(
+        self, error: RPCTimeoutError, verb: str, count: int, size: int, timeout: float | None
     ) -> RPCTimeoutError:
         """Return the timeout error for a stalled frame, with byte counts for a large frame."""
-        if size <= PART:
+        if size <= MIN_PROGRESS_BYTES:
             return error
         return RPCTimeoutError(
-            f"{error}: {what} {count} of {size} bytes, then stalled for {timeout:g} s (the"
+            f"{error}: {verb} {count} of {size} bytes, then stalled for {timeout:g} s (the"
             " transport's `timeout`)"
         )
 
@@ -485,22 +504,22 @@ class Connection:
         # The buffer doubles only after it has filled up, so a declared frame length costs no memory
         # until the data arrives.
         size = len(self._buffer) * (2 if held > len(self._buffer) // 2 else 1)
-        buffer = bytearray(min(size, _PREFIX + MAX_FRAME))
+        buffer = bytearray(min(size, _FRAME_PREFIX_BYTES + MAX_FRAME))
         buffer[:held] = memoryview(self._buffer)[self._start : self._end]
         self._buffer, self._start, self._end = buffer, 0, held
-        self.on_growth()
+        self.on_buffer_growth()
 
-    def _drop(self, count: int) -> None:
+    def _consume(self, count: int) -> None:
         self._start += count
         if self._start == self._end:
             self._start = self._end = 0
-            if len(self._buffer) > BUFFER_KEPT:
-                self._buffer = bytearray(_BUFFER)
+            if len(self._buffer) > MAX_IDLE_BUFFER_BYTES:
+                self._buffer = bytearray(_INITIAL_BUFFER_BYTES)
 
 
 def raise_error(payload: bytes) -> None:
     """Decode the payload of an error frame and raise the corresponding exception."""
-    fields = loads(payload, MOST_OTHER_ITEMS)
+    fields = loads(payload, DEFAULT_MAX_ITEMS)
     if not isinstance(fields, list) or len(fields) < 2:
         raise ProtocolError("an error frame is malformed")
     raise remote_error(str(fields[0]), str(fields[1]))

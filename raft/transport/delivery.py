@@ -21,7 +21,7 @@ from raft.logs import get_logger
 from raft.messages import RPC, AppendEntriesRequest
 from raft.metrics import Metrics
 from raft.runtime import Queue, QueueFull, Runtime
-from raft.types import ServerAddress, ServerID, plain
+from raft.types import ServerAddress, ServerID, sanitize_for_log
 
 logger = get_logger(__name__)
 
@@ -29,7 +29,7 @@ CONSUMER_QUEUE_SIZE = 16
 """Requests that the consumer queue holds before senders block, as in hashicorp/raft."""
 
 
-_NAMED = 5  # maximum number of a certificate's server ids to list in an error message
+_MAX_IDS_IN_ERROR = 5  # maximum number of a certificate's server ids to list in an error message
 
 
 class Delivery:
@@ -55,7 +55,7 @@ class Delivery:
             and isinstance(command, AppendEntriesRequest)
             and command.is_heartbeat()
         ):
-            self._give_heartbeat(handler, rpc)
+            self._handle_heartbeat(handler, rpc)
         elif self.put is not None:
             self.put(rpc)
         else:
@@ -64,7 +64,7 @@ class Delivery:
             except QueueFull as exc:
                 raise RPCTimeoutError("send timed out: the receiver's queue is full") from exc
 
-    def _give_heartbeat(self, handler: Callable[[RPC], None], rpc: RPC) -> None:
+    def _handle_heartbeat(self, handler: Callable[[RPC], None], rpc: RPC) -> None:
         try:
             handler(rpc)
         except Exception as exc:  # a failing handler must not kill the calling thread
@@ -77,16 +77,16 @@ class Identity:
 
     def __init__(self) -> None:
         self.server_id: ServerID = ""
-        self._ask: Callable[[], str | None] = lambda: None
+        self._get_cluster_id: Callable[[], str | None] = lambda: None
 
     def learn(self, server_id: ServerID, cluster_id: Callable[[], str | None]) -> None:
         """Store the local server id and a callback that returns the current cluster id."""
         self.server_id = server_id
-        self._ask = cluster_id
+        self._get_cluster_id = cluster_id
 
     def cluster_id(self) -> str | None:
         """Return the current cluster id, or None if the server has not joined a cluster yet."""
-        return self._ask()
+        return self._get_cluster_id()
 
 
 def check_server(wanted: ServerID, actual: ServerID, address: ServerAddress) -> None:
@@ -98,20 +98,22 @@ def check_server(wanted: ServerID, actual: ServerID, address: ServerAddress) -> 
         )
 
 
-def check_proof(proven: frozenset[ServerID] | None, claimed: ServerID, peer: str) -> None:
+def check_authenticated_id(
+    proven: frozenset[ServerID] | None, claimed: ServerID, peer: str
+) -> None:
     """Raise `WrongServerError` if the id that a peer claims is not in its certificate.
 
     The check is skipped if `proven` is None, which means that the stream does not authenticate ids.
     """
     if proven is not None and claimed not in proven:
-        named = plain(", ".join(sorted(proven)[:_NAMED])) or "none"
+        named = sanitize_for_log(", ".join(sorted(proven)[:_MAX_IDS_IN_ERROR])) or "none"
         raise WrongServerError(
             f"the certificate of {peer} does not name server {claimed or '(no id given)'}:"
             f" it names {named}. Give that server the certificate of its own id"
         )
 
 
-def check_cluster(ours: str | None, theirs: str | None, peer: str) -> None:
+def check_same_cluster(ours: str | None, theirs: str | None, peer: str) -> None:
     """Raise `ClusterMismatchError` if both sides have a cluster id and the ids differ."""
     if ours and theirs and ours != theirs:
         raise ClusterMismatchError(
@@ -130,14 +132,14 @@ def check_caller(ours: str | None, theirs: str | None, peer: str) -> None:
 
     A server without a cluster id accepts every caller, so that a leader can add it to a cluster.
     """
-    check_cluster(ours, theirs, peer)
+    check_same_cluster(ours, theirs, peer)
     if ours and not theirs:
         raise BlankCallerError(f"{peer} has no cluster id, and this server belongs to {ours}")
 
 
 # ---- error responses ----
 
-_KINDS: dict[str, type[RaftError]] = {
+_ERROR_TYPES_BY_KIND: dict[str, type[RaftError]] = {
     "cluster-mismatch": ClusterMismatchError,
     "unsupported-protocol": UnsupportedProtocolError,
     "wrong-server": WrongServerError,
@@ -146,7 +148,7 @@ _KINDS: dict[str, type[RaftError]] = {
 
 def error_kind(error: BaseException) -> str:
     """Return the tag that identifies an error's type on the wire, or "" if the type has none."""
-    for kind, error_type in _KINDS.items():
+    for kind, error_type in _ERROR_TYPES_BY_KIND.items():
         if isinstance(error, error_type):
             return kind
     return ""
@@ -159,7 +161,7 @@ def remote_error(kind: str, text: str) -> RaftError:
     such as the peer's `RaftShutdownError`, is not mistaken for a local one. The text is truncated
     and its unprintable characters are escaped, which makes it safe to log.
     """
-    return _KINDS.get(kind, RemoteError)(plain(text))
+    return _ERROR_TYPES_BY_KIND.get(kind, RemoteError)(sanitize_for_log(text))
 
 
 def describe(error: BaseException) -> str:

@@ -35,8 +35,14 @@ from raft.messages import (
     SnapshotReader,
 )
 from raft.runtime import THREADS, Deadline, Runtime
-from raft.transport.connection import BUFFER_KEPT, MAX_FRAME, PART, Connection, R
-from raft.transport.delivery import Identity, check_proof, describe
+from raft.transport.connection import (
+    MAX_FRAME,
+    MAX_IDLE_BUFFER_BYTES,
+    MIN_PROGRESS_BYTES,
+    Connection,
+    R,
+)
+from raft.transport.delivery import Identity, check_authenticated_id, describe
 from raft.transport.hashicorp_codec import (
     decode_request,
     decode_response,
@@ -50,18 +56,18 @@ from raft.transport.network import (
     DEFAULT_TIMEOUT,
     NetworkTransport,
 )
-from raft.transport.snapshot_stream import CHUNK, Wire
+from raft.transport.snapshot_stream import CHUNK_SIZE, Wire
 from raft.transport.stream import Stream
 from raft.transport.tcp import TCPStreamLayer
-from raft.types import ServerAddress, ServerID, plain
+from raft.types import ServerAddress, ServerID, sanitize_for_log
 
-_MOST_LISTS = 16  # maximum lists per message; a valid message has at most one, its entries
-_MOST_ITEMS = 16 * 1024  # maximum items per list or map; hashicorp/raft sends up to 1,024 entries
+_MAX_LISTS = 16  # maximum lists per message; a valid message has at most one, its entries
+_MAX_ITEMS = 16 * 1024  # maximum items per list or map; hashicorp/raft sends up to 1,024 entries
 # The wait for an InstallSnapshot response is one timeout for every this many bytes of snapshot.
-_BYTES_A_TIMEOUT = 256 * 1024
+_SNAPSHOT_BYTES_PER_TIMEOUT = 256 * 1024
 
 
-class _Lists:
+class _ListLimiter:
     """Limits the number of lists in a message, since a tiny encoded list takes far more memory.
 
     This is a separate object so that the unpacker's hook does not refer to the connection. Without
@@ -74,7 +80,7 @@ class _Lists:
     def add(self, items: list[Any]) -> list[Any]:
         """Count a decoded list and return it. Raise `ProtocolError` if there are too many."""
         self.count += 1
-        if self.count > _MOST_LISTS:
+        if self.count > _MAX_LISTS:
             raise ProtocolError("a message has too many lists")
         return items
 
@@ -84,35 +90,37 @@ class HashicorpConnection(Connection):
 
     def __init__(self, stream: Stream, runtime: Runtime) -> None:
         super().__init__(stream, runtime)
-        self._lists = _Lists()
-        self._wanted: ServerID = ""
+        self._list_limiter = _ListLimiter()
+        self._expected_id: ServerID = ""
         self._incoming: _IncomingSnapshot | None = None
-        self._begin()
+        self._reset_unpacker()
 
-    def _begin(self) -> None:
+    def _reset_unpacker(self) -> None:
         """Create a new unpacker. This is the only way to shrink an unpacker's buffer."""
         self._unpacker = Unpacker(
             raw=True,
             read_size=len(self._buffer),  # initial size of the unpacker's internal buffer
             max_buffer_size=MAX_FRAME,
-            max_array_len=_MOST_ITEMS,
-            max_map_len=_MOST_ITEMS,
-            list_hook=self._lists.add,
+            max_array_len=_MAX_ITEMS,
+            max_map_len=_MAX_ITEMS,
+            list_hook=self._list_limiter.add,
         )
-        self._fed = 0  # total bytes fed to the unpacker
-        self._taken = 0  # size of the most recent request, in bytes
-        self._has_grown = False  # True if a large request has left the unpacker's buffer oversized
+        self._bytes_fed = 0  # total bytes fed to the unpacker
+        self._last_message_size = 0  # size of the most recent request, in bytes
+        self._is_oversized = (
+            False  # True if a large request has left the unpacker's buffer oversized
+        )
 
     # ---- connection setup (the protocol has no handshake) ----
 
-    def greet(self, _: Identity, wanted: ServerID, timeout: float, *__: Any) -> None:
+    def client_handshake(self, _: Identity, wanted: ServerID, timeout: float, *__: Any) -> None:
         """Set up an outbound stream. The peer's server id is checked in each response instead."""
-        self._wanted = wanted
-        check_proof(self.stream.secure(timeout), wanted, self.stream.peer)
+        self._expected_id = wanted
+        check_authenticated_id(self.stream.secure(timeout), wanted, self.stream.peer)
 
-    def welcome(self, _: Identity, timeout: float, *__: Any) -> None:
+    def server_handshake(self, _: Identity, timeout: float, *__: Any) -> None:
         """Set up an inbound stream. No greeting is exchanged."""
-        self.proven = self.stream.secure(timeout)
+        self.authenticated_ids = self.stream.secure(timeout)
 
     def check_caller(self, cluster_id: str | None) -> None:
         """Accept every caller, because this protocol does not carry a cluster id."""
@@ -124,26 +132,26 @@ class HashicorpConnection(Connection):
         if isinstance(message, Request):
             self.send_data(encode_request(message), timeout=timeout)
         else:
-            self._drain()
+            self._drain_snapshot()
             self.send_data(encode_response(message), timeout=timeout)
 
     def send_error(self, error: BaseException, timeout: float | None) -> None:
         """Send an error response, after draining any unread snapshot data."""
-        self._drain()
+        self._drain_snapshot()
         self.send_data(encode_error(describe(error)), timeout=timeout)
 
-    def show_life(self, timeout: float | None) -> None:
+    def send_keepalive(self, timeout: float | None) -> None:
         """Do nothing. This protocol scales the timeout by snapshot size and has no keepalives."""
 
     def receive_request(self, timeout: float | None) -> Request:
         """Receive and decode the next request from the dialing peer."""
-        self._has_grown |= self._taken > BUFFER_KEPT
-        if self._has_grown and not self.held():
-            self._begin()
+        self._is_oversized |= self._last_message_size > MAX_IDLE_BUFFER_BYTES
+        if self._is_oversized and not self.buffered_bytes():
+            self._reset_unpacker()
         before = self._unpacker.tell()
-        (code,) = self.take(1, timeout)
+        (code,) = self.read_raw(1, timeout)
         value = self._receive_value(timeout)
-        self._taken = self._unpacker.tell() - before
+        self._last_message_size = self._unpacker.tell() - before
         return decode_request(code, value)
 
     def receive_response(self, kind: type[R], timeout: float | None) -> R:
@@ -152,26 +160,27 @@ class HashicorpConnection(Connection):
         if not isinstance(error, bytes | None):
             raise ProtocolError(f"{self.stream.peer} sent an error that is not a string")
         if error:
-            raise RemoteError(plain(error.decode(errors="replace")))
+            raise RemoteError(sanitize_for_log(error.decode(errors="replace")))
         response = decode_response(kind, value)
         sender = response.header.id
-        if self._wanted and sender not in ("", self._wanted):
+        if self._expected_id and sender not in ("", self._expected_id):
             raise WrongServerError(
-                f"server {sender} answers at {self.stream.peer}, where {self._wanted} was expected."
+                f"server {sender} answers at {self.stream.peer}, where {self._expected_id} was"
+                " expected."
                 " Correct the address"
             )
         return response
 
     def _receive_value(self, timeout: float | None) -> Any:
-        self._lists.count = 0
-        deadline, begin = Deadline(self._runtime, timeout), self._fed
+        self._list_limiter.count = 0
+        deadline, begin = Deadline(self._runtime, timeout), self._bytes_fed
         while True:
             try:
                 return self._unpacker.unpack()
             except OutOfData:
                 # Restart the timeout while a large value makes progress.
-                if self._fed - begin >= PART:
-                    deadline, begin = Deadline(self._runtime, timeout), self._fed
+                if self._bytes_fed - begin >= MIN_PROGRESS_BYTES:
+                    deadline, begin = Deadline(self._runtime, timeout), self._bytes_fed
                 self._feed(deadline.remaining())
             except (UnpackException, ValueError) as error:
                 raise ProtocolError(f"{self.stream.peer} sent invalid msgpack: {error}") from error
@@ -182,18 +191,18 @@ class HashicorpConnection(Connection):
         """Register an incoming snapshot, whose data must be drained before the response is sent."""
         self._incoming = incoming
 
-    def _drain(self) -> None:
+    def _drain_snapshot(self) -> None:
         incoming, self._incoming = self._incoming, None
         while incoming is not None and incoming.skip():
             pass
 
-    def take(self, size: int, timeout: float | None) -> bytes:
+    def read_raw(self, size: int, timeout: float | None) -> bytes:
         """Receive and return `min(size, PART)` raw bytes."""
-        deadline, missing = Deadline(self._runtime, timeout), min(size, PART)
+        deadline, missing = Deadline(self._runtime, timeout), min(size, MIN_PROGRESS_BYTES)
         pieces = []
         while missing:
             # Read only what is buffered. The pure-Python msgpack fallback raises on a short read.
-            pieces.append(bytes(self._unpacker.read_bytes(min(missing, self.held()))))
+            pieces.append(bytes(self._unpacker.read_bytes(min(missing, self.buffered_bytes()))))
             missing -= len(pieces[-1])
             if missing:
                 self._feed(deadline.remaining())
@@ -208,24 +217,24 @@ class HashicorpConnection(Connection):
                 self._unpacker.feed(view[:count])
             except BufferFull as error:
                 raise ProtocolError(f"a message from {self.stream.peer} is too large") from error
-        self._fed += count
-        self.on_growth()
+        self._bytes_fed += count
+        self.on_buffer_growth()
 
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """Return the number of bytes received but not yet consumed. Thread-safe."""
-        return int(self._fed - self._unpacker.tell())
+        return int(self._bytes_fed - self._unpacker.tell())
 
-    def memory(self) -> int:
+    def memory_usage(self) -> int:
         """Return the bytes used by buffered input and the most recent request. Thread-safe."""
-        return self.held() + self._taken
+        return self.buffered_bytes() + self._last_message_size
 
     def has_input(self) -> bool:
         """Return True if data or EOF is ready to be read. Does not block."""
-        return self.held() > 0 or self.stream.wait_readable(0)
+        return self.buffered_bytes() > 0 or self.stream.wait_readable(0)
 
     def await_input(self, timeout: float | None) -> bool:
         """Wait for the first bytes of the next message. Return False on EOF."""
-        if self.held():
+        if self.buffered_bytes():
             return True
         try:
             self._feed(timeout)
@@ -258,13 +267,13 @@ class _IncomingSnapshot:
         pieces = []
         left = self._size - self.progress if size < 0 else min(size, self._size - self.progress)
         while left:
-            pieces.append(self._take(left))
+            pieces.append(self._read_chunk(left))
             left -= len(pieces[-1])
         return b"".join(pieces)
 
-    def _take(self, size: int) -> bytes:
+    def _read_chunk(self, size: int) -> bytes:
         try:
-            piece = self._connection.take(min(size, CHUNK), self._timeout)
+            piece = self._connection.read_raw(min(size, CHUNK_SIZE), self._timeout)
         except TransportError as error:
             self.error = error
             raise
@@ -274,7 +283,7 @@ class _IncomingSnapshot:
     def skip(self) -> bool:
         """Read and discard part of the remaining data. Return True if more remains."""
         if not self.is_complete:
-            self._take(self._size - self.progress)
+            self._read_chunk(self._size - self.progress)
         return not self.is_complete
 
     def close(self) -> None:
@@ -295,7 +304,7 @@ def _send_snapshot(
     """Send a snapshot and wait for the response, scaling the timeout as hashicorp/raft does."""
     connection.send_message(request, timeout)
     left = request.size
-    while chunk := reader.read(CHUNK):
+    while chunk := reader.read(CHUNK_SIZE):
         left -= len(chunk)
         if left < 0:
             break
@@ -304,8 +313,8 @@ def _send_snapshot(
         raise SnapshotError(
             f"snapshot data does not match its declared size of {request.size} bytes"
         )
-    longest = timeout * max(1, request.size // _BYTES_A_TIMEOUT)
-    return connection.receive_response(InstallSnapshotResponse, longest)
+    response_timeout = timeout * max(1, request.size // _SNAPSHOT_BYTES_PER_TIMEOUT)
+    return connection.receive_response(InstallSnapshotResponse, response_timeout)
 
 
 def _receive_snapshot(connection: Connection, size: int, timeout: float) -> _IncomingSnapshot:
@@ -313,7 +322,7 @@ def _receive_snapshot(connection: Connection, size: int, timeout: float) -> _Inc
     return _IncomingSnapshot(connection, size, timeout)
 
 
-HASHICORP = Wire(HashicorpConnection, _send_snapshot, _receive_snapshot)
+HASHICORP_WIRE = Wire(HashicorpConnection, _send_snapshot, _receive_snapshot)
 
 
 class HashicorpTransport(NetworkTransport):
@@ -349,7 +358,7 @@ class HashicorpTransport(NetworkTransport):
             server_address_provider=server_address_provider,
             max_inbound=max_inbound,
             runtime=runtime,
-            wire=HASHICORP,
+            wire=HASHICORP_WIRE,
         )
 
     def request_pre_vote(

@@ -35,16 +35,16 @@ from raft.types import EMPTY_CONFIGURATION, Log, LogType, check_name
 R = TypeVar("R", bound=Response)
 Fields = Mapping[bytes, Any]
 
-_BILLION = 1_000_000_000
-_YEAR_1 = 62_135_596_800  # seconds from Go's zero time (year 1) to the Unix epoch
+_NANOS_PER_SECOND = 1_000_000_000
+_GO_EPOCH_OFFSET = 62_135_596_800  # seconds from Go's zero time (year 1) to the Unix epoch
 # Go's binary time format: version, seconds since year 1, nanoseconds, zone offset in minutes.
-_TIME = struct.Struct(">BqIh")
-_UTC = -1  # the zone offset that denotes UTC in Go's binary time format
-_MOST = 2**63 - 1  # largest index, term or timestamp accepted
+_GO_TIME = struct.Struct(">BqIh")
+_GO_UTC_OFFSET = -1  # the zone offset that denotes UTC in Go's binary time format
+_MAX_INT64 = 2**63 - 1  # largest index, term or timestamp accepted
 _LOG_TYPES = {kind.value: kind for kind in LogType}
 
 
-class _Size(int):
+class _SignedInt(int):
     """Marks an integer whose Go field is signed, so that it is encoded as a signed msgpack int."""
 
 
@@ -57,7 +57,7 @@ def _pack(fields: Mapping[str, Any]) -> bytes:
         packer.reset()
         packer.pack(name)
         value = fields[name]
-        if isinstance(value, _Size):
+        if isinstance(value, _SignedInt):
             parts += [packer.bytes(), _pack_signed(value)]
         else:
             packer.pack(value)
@@ -79,7 +79,7 @@ def _pack_signed(value: int) -> bytes:
 # ---- encoding ----
 
 
-def _header(header: RPCHeader) -> dict[str, Any]:
+def _header_fields(header: RPCHeader) -> dict[str, Any]:
     return {
         "ProtocolVersion": header.protocol_version,
         "ID": header.id or None,
@@ -87,7 +87,7 @@ def _header(header: RPCHeader) -> dict[str, Any]:
     }
 
 
-def _entry(log: Log) -> dict[str, Any]:
+def _entry_fields(log: Log) -> dict[str, Any]:
     """Convert a log entry to a map with Go's field names, in sorted order."""
     return {
         "AppendedAt": _encode_time(log.appended_at),
@@ -102,16 +102,18 @@ def _entry(log: Log) -> dict[str, Any]:
 def _encode_time(nanoseconds: int) -> bytes:
     """Encode Unix nanoseconds in Go's binary time format. 0 (unset) becomes Go's zero time."""
     if not nanoseconds:
-        return _TIME.pack(1, 0, 0, _UTC)
-    seconds, rest = divmod(nanoseconds, _BILLION)
-    return _TIME.pack(1, seconds + _YEAR_1, rest, _UTC)
+        return _GO_TIME.pack(1, 0, 0, _GO_UTC_OFFSET)
+    seconds, rest = divmod(nanoseconds, _NANOS_PER_SECOND)
+    return _GO_TIME.pack(1, seconds + _GO_EPOCH_OFFSET, rest, _GO_UTC_OFFSET)
 
 
 def encode_request(request: Request) -> bytes:
     """Encode a request: one byte for the RPC type, followed by a map of its fields."""
-    fields = _header(request.header)
+    fields = _header_fields(request.header)
     if isinstance(request, AppendEntriesRequest):
-        entries = None if request.is_heartbeat() else [_entry(log) for log in request.entries]
+        entries = (
+            None if request.is_heartbeat() else [_entry_fields(log) for log in request.entries]
+        )
         # A Go follower commits its log up to LeaderCommitIndex, even if those entries came from
         # another leader. Cap the index at the last entry that this request verifies.
         matching = request.prev_log_index + len(request.entries)
@@ -137,7 +139,7 @@ def encode_request(request: Request) -> bytes:
         return b"\x01" + _pack(fields)
     if isinstance(request, InstallSnapshotRequest):
         fields |= {
-            "SnapshotVersion": _Size(request.snapshot_version),
+            "SnapshotVersion": _SignedInt(request.snapshot_version),
             "Term": request.term,
             "Leader": request.header.address or None,
             "LastLogIndex": request.last_log_index,
@@ -145,7 +147,7 @@ def encode_request(request: Request) -> bytes:
             "Peers": encode_peers(request.configuration),
             "Configuration": encode_configuration(request.configuration),
             "ConfigurationIndex": request.configuration_index,
-            "Size": _Size(request.size),
+            "Size": _SignedInt(request.size),
         }
         return b"\x02" + _pack(fields)
     if isinstance(request, TimeoutNowRequest):
@@ -155,7 +157,7 @@ def encode_request(request: Request) -> bytes:
 
 def encode_response(response: Response) -> bytes:
     """Encode a successful response: an empty error string, followed by a map of its fields."""
-    fields = _header(response.header)
+    fields = _header_fields(response.header)
     if isinstance(response, AppendEntriesResponse):
         fields |= {
             "Term": response.term,
@@ -182,29 +184,29 @@ def encode_error(text: str) -> bytes:
 # ---- decoding ----
 
 
-def _number(fields: Fields, name: bytes) -> int:
+def _read_uint(fields: Fields, name: bytes) -> int:
     value = fields.get(name) or 0
-    if not isinstance(value, int) or not 0 <= value <= _MOST:
+    if not isinstance(value, int) or not 0 <= value <= _MAX_INT64:
         raise ProtocolError(
             f"{name.decode()} is not an integer in the valid range: {str(value)[:40]}"
         )
     return int(value)
 
 
-def _data(fields: Fields, name: bytes) -> bytes:
+def _read_bytes(fields: Fields, name: bytes) -> bytes:
     value = fields.get(name) or b""
     if not isinstance(value, bytes):
         raise ProtocolError(f"{name.decode()} must be bytes, not {type(value).__name__}")
     return value
 
 
-def _text(fields: Fields, *names: bytes) -> str:
+def _read_name(fields: Fields, *names: bytes) -> str:
     """Return the first non-empty field among `names`, or "" if there is none.
 
     The later names are fallbacks for older versions of hashicorp/raft.
     """
     for name in names:
-        if data := _data(fields, name):
+        if data := _read_bytes(fields, name):
             try:
                 text = data.decode()
                 check_name(name.decode(), text)
@@ -216,7 +218,9 @@ def _text(fields: Fields, *names: bytes) -> str:
 
 def _read_header(fields: Fields, legacy: bytes = b"Addr") -> RPCHeader:
     return RPCHeader(
-        _text(fields, b"ID"), _text(fields, b"Addr", legacy), _number(fields, b"ProtocolVersion")
+        _read_name(fields, b"ID"),
+        _read_name(fields, b"Addr", legacy),
+        _read_uint(fields, b"ProtocolVersion"),
     )
 
 
@@ -226,7 +230,7 @@ def decode_time(value: Any) -> int:
     Return 0 for Go's zero time, and for times that do not fit in 64 bits.
     """
     nanoseconds = _nanoseconds(value)
-    return nanoseconds if abs(nanoseconds) <= _MOST else 0
+    return nanoseconds if abs(nanoseconds) <= _MAX_INT64 else 0
 
 
 def _nanoseconds(value: Any) -> int:
@@ -236,8 +240,8 @@ def _nanoseconds(value: Any) -> int:
         return int(value.to_unix_nano())
     if isinstance(value, bytes):
         if len(value) in (15, 16):
-            _, seconds, rest, _ = _TIME.unpack(value[: _TIME.size])
-            return (seconds - _YEAR_1) * _BILLION + rest if seconds else 0
+            _, seconds, rest, _ = _GO_TIME.unpack(value[: _GO_TIME.size])
+            return (seconds - _GO_EPOCH_OFFSET) * _NANOS_PER_SECOND + rest if seconds else 0
         if len(value) in (4, 8, 12):
             return int(Timestamp.from_bytes(value).to_unix_nano())
     raise ProtocolError("AppendedAt is not a time")
@@ -255,93 +259,93 @@ def _read_entry(fields: Any) -> Log:
     """Build a log entry from a decoded map and compute its checksum, which Go does not send."""
     if not isinstance(fields, dict):
         raise ProtocolError("an entry is not a map")
-    kind = _LOG_TYPES.get(_number(fields, b"Type"))
+    kind = _LOG_TYPES.get(_read_uint(fields, b"Type"))
     if kind is None:
         raise ProtocolError(f"an entry has the type {fields[b'Type']}, which is not known")
     return Log(
-        _number(fields, b"Index"),
-        _number(fields, b"Term"),
+        _read_uint(fields, b"Index"),
+        _read_uint(fields, b"Term"),
         kind,
-        _data(fields, b"Data"),
-        _data(fields, b"Extensions"),
+        _read_bytes(fields, b"Data"),
+        _read_bytes(fields, b"Extensions"),
         decode_time(fields.get(b"AppendedAt")),
     ).sealed()
 
 
-def _append_entries(fields: Fields) -> AppendEntriesRequest:
+def _read_append_entries(fields: Fields) -> AppendEntriesRequest:
     entries = fields.get(b"Entries") or []
     if not isinstance(entries, list):
         raise ProtocolError("Entries is not a list")
     return AppendEntriesRequest(
         _read_header(fields, b"Leader"),
-        _number(fields, b"Term"),
-        _number(fields, b"PrevLogEntry"),
-        _number(fields, b"PrevLogTerm"),
+        _read_uint(fields, b"Term"),
+        _read_uint(fields, b"PrevLogEntry"),
+        _read_uint(fields, b"PrevLogTerm"),
         tuple(_read_entry(entry) for entry in entries),
-        _number(fields, b"LeaderCommitIndex"),
+        _read_uint(fields, b"LeaderCommitIndex"),
     )
 
 
-def _request_vote(fields: Fields) -> RequestVoteRequest:
+def _read_request_vote(fields: Fields) -> RequestVoteRequest:
     return RequestVoteRequest(
         _read_header(fields, b"Candidate"),
-        _number(fields, b"Term"),
-        _number(fields, b"LastLogIndex"),
-        _number(fields, b"LastLogTerm"),
+        _read_uint(fields, b"Term"),
+        _read_uint(fields, b"LastLogIndex"),
+        _read_uint(fields, b"LastLogTerm"),
         bool(fields.get(b"LeadershipTransfer")),
     )
 
 
-def _request_pre_vote(fields: Fields) -> RequestPreVoteRequest:
+def _read_request_pre_vote(fields: Fields) -> RequestPreVoteRequest:
     return RequestPreVoteRequest(
         _read_header(fields),
-        _number(fields, b"Term"),
-        _number(fields, b"LastLogIndex"),
-        _number(fields, b"LastLogTerm"),
+        _read_uint(fields, b"Term"),
+        _read_uint(fields, b"LastLogIndex"),
+        _read_uint(fields, b"LastLogTerm"),
     )
 
 
-def _install_snapshot(fields: Fields) -> InstallSnapshotRequest:
-    version = _number(fields, b"SnapshotVersion")
+def _read_install_snapshot(fields: Fields) -> InstallSnapshotRequest:
+    version = _read_uint(fields, b"SnapshotVersion")
     decode, name = (decode_configuration, b"Configuration") if version else (decode_peers, b"Peers")
-    members = _data(fields, name)
+    members = _read_bytes(fields, name)
     configuration = decode(members) if members else EMPTY_CONFIGURATION
     return InstallSnapshotRequest(
         _read_header(fields, b"Leader"),
-        _number(fields, b"Term"),
-        _number(fields, b"LastLogIndex"),
-        _number(fields, b"LastLogTerm"),
+        _read_uint(fields, b"Term"),
+        _read_uint(fields, b"LastLogIndex"),
+        _read_uint(fields, b"LastLogTerm"),
         configuration,
-        _number(fields, b"ConfigurationIndex"),
-        _number(fields, b"Size"),
+        _read_uint(fields, b"ConfigurationIndex"),
+        _read_uint(fields, b"Size"),
         version,
     )
 
 
-_REQUESTS: dict[int, Callable[[Fields], Request]] = {
-    0: _append_entries,
-    1: _request_vote,
-    2: _install_snapshot,
+_REQUEST_DECODERS: dict[int, Callable[[Fields], Request]] = {
+    0: _read_append_entries,
+    1: _read_request_vote,
+    2: _read_install_snapshot,
     3: lambda fields: TimeoutNowRequest(_read_header(fields)),
-    4: _request_pre_vote,
+    4: _read_request_pre_vote,
 }
 
-_RESPONSES: dict[type[Any], Callable[[Fields], Response]] = {
+_RESPONSE_DECODERS: dict[type[Any], Callable[[Fields], Response]] = {
     AppendEntriesResponse: lambda fields: AppendEntriesResponse(
         _read_header(fields),
-        _number(fields, b"Term"),
-        _number(fields, b"LastLog"),
+        _read_uint(fields, b"Term"),
+        _read_uint(fields, b"LastLog"),
         bool(fields.get(b"Success")),
         bool(fields.get(b"NoRetryBackoff")),
     ),
     RequestVoteResponse: lambda fields: RequestVoteResponse(
-        _read_header(fields), _number(fields, b"Term"), bool(fields.get(b"Granted"))
+        _read_header(fields), _read_uint(fields, b"Term"), bool(fields.get(b"Granted"))
     ),
     RequestPreVoteResponse: lambda fields: RequestPreVoteResponse(
-        _read_header(fields), _number(fields, b"Term"), bool(fields.get(b"Granted"))
+        _read_header(fields), _read_uint(fields, b"Term"), bool(fields.get(b"Granted"))
     ),
     InstallSnapshotResponse: lambda fields: InstallSnapshotResponse(
-        _read_header(fields), _number(fields, b"Term"), bool(fields.get(b"Success"))
+        _read_header(fields), _read_uint(fields, b"Term"), bool(fields.get(b"Success"))
     ),
     TimeoutNowResponse: lambda fields: TimeoutNowResponse(_read_header(fields)),
 }
@@ -355,13 +359,13 @@ def _check_map(value: Any) -> Fields:
 
 def decode_request(code: int, value: Any) -> Request:
     """Build a request from its RPC type and decoded map. Raise `ProtocolError` if invalid."""
-    if code not in _REQUESTS:
+    if code not in _REQUEST_DECODERS:
         raise ProtocolError(f"request type {code} is not known")
-    return _REQUESTS[code](_check_map(value))
+    return _REQUEST_DECODERS[code](_check_map(value))
 
 
 def decode_response(kind: type[R], value: Any) -> R:
     """Build a response of type `kind` from its decoded map. Raise `ProtocolError` if invalid."""
-    response = _RESPONSES[kind](_check_map(value))
+    response = _RESPONSE_DECODERS[kind](_check_map(value))
     assert isinstance(response, kind)
     return response

@@ -39,7 +39,7 @@ from raft.transport.delivery import (
     CONSUMER_QUEUE_SIZE,
     Delivery,
     Identity,
-    check_cluster,
+    check_same_cluster,
     check_server,
     describe,
     error_kind,
@@ -48,8 +48,8 @@ from raft.transport.delivery import (
 from raft.types import ServerAddress, ServerID
 
 # Request types that get a longer default timeout.
-_SLOW = (InstallSnapshotRequest, TimeoutNowRequest)
-_SLOW_FACTOR = 10  # multiplier of the default timeout for slow request types
+_SLOW_REQUEST_TYPES = (InstallSnapshotRequest, TimeoutNowRequest)
+_SLOW_TIMEOUT_FACTOR = 10  # multiplier of the default timeout for slow request types
 
 
 def random_address(runtime: Runtime = THREADS) -> ServerAddress:
@@ -70,29 +70,29 @@ class _Exchange:
         self._runtime = runtime
         self._changed = changed
         self._target = target
-        self._heard = runtime.monotonic()
+        self._last_progress_at = runtime.monotonic()
         self._response: Response | None = None
         self._error: BaseException | None = None
-        self.is_over = False
+        self.is_done = False
 
-    def touch(self) -> None:
+    def record_progress(self) -> None:
         """Restart the timeout, because the receiver has made progress."""
-        self._heard = self._runtime.monotonic()
+        self._last_progress_at = self._runtime.monotonic()
 
-    def answer(self, response: Response | None, error: BaseException | None) -> None:
+    def respond(self, response: Response | None, error: BaseException | None) -> None:
         """Complete the RPC with the receiver's response or error. Thread-safe."""
         if error is not None:
             raised = remote_error(error_kind(error), describe(error))
             raised.__cause__ = error
             error = raised
-        self.end(response, error)
+        self.finish(response, error)
 
-    def end(self, response: Response | None, error: BaseException | None) -> None:
+    def finish(self, response: Response | None, error: BaseException | None) -> None:
         """Record the outcome and wake the waiters, unless the RPC is already done. Thread-safe."""
         with self._changed:
-            if self.is_over:
+            if self.is_done:
                 return
-            self.is_over = True
+            self.is_done = True
             self._response = response
             self._error = error
             self._changed.notify_all()
@@ -100,17 +100,17 @@ class _Exchange:
 
     def remaining(self, timeout: float) -> float:
         """Return the seconds left until `timeout` expires, counted from the last progress."""
-        return self._heard + timeout - self._runtime.monotonic()
+        return self._last_progress_at + timeout - self._runtime.monotonic()
 
     def wait(self, timeout: float) -> Response:
         """Wait for the response. Raise `RPCTimeoutError` after `timeout` seconds of no progress."""
         with self._changed:
-            while not self.is_over:
+            while not self.is_done:
                 left = self.remaining(timeout)
                 if left <= 0:
                     break
                 self._changed.wait(left)
-        self.end(None, RPCTimeoutError(f"command timed out after {timeout:g} s"))
+        self.finish(None, RPCTimeoutError(f"command timed out after {timeout:g} s"))
         return self.outcome()
 
     def outcome(self) -> Response:
@@ -129,38 +129,38 @@ class _SharedReader:
 
     def __init__(self, reader: SnapshotReader, size: int, exchange: _Exchange) -> None:
         self._reader = reader
-        self._left = size
+        self._remaining = size
         self._exchange = exchange
 
     def read(self, size: int = -1, /) -> bytes:
-        wanted = self._left if size < 0 else min(size, self._left)
-        data = self._pull(wanted)
-        self._left -= len(data)
+        wanted = self._remaining if size < 0 else min(size, self._remaining)
+        data = self._read_from_sender(wanted)
+        self._remaining -= len(data)
         if len(data) < wanted:
-            raise self._broken(f"snapshot ended {self._left} bytes early")
-        if self._left == 0 and size != 0 and self._pull(1):
-            raise self._broken("snapshot is longer than announced")
+            raise self._fail_transfer(f"snapshot ended {self._remaining} bytes early")
+        if self._remaining == 0 and size != 0 and self._read_from_sender(1):
+            raise self._fail_transfer("snapshot is longer than announced")
         return data
 
-    def _broken(self, text: str) -> TransportError:
+    def _fail_transfer(self, text: str) -> TransportError:
         """Fail the sender's RPC with `SnapshotError`, and return the error for the receiver."""
-        self._exchange.end(None, SnapshotError(text))
+        self._exchange.finish(None, SnapshotError(text))
         return ProtocolError(text)
 
-    def _pull(self, size: int) -> bytes:
+    def _read_from_sender(self, size: int) -> bytes:
         pieces = []
         while size > 0:
-            if self._exchange.is_over:
+            if self._exchange.is_done:
                 raise TransportError("the sender of the snapshot has given up")
-            self._exchange.touch()
+            self._exchange.record_progress()
             try:
                 piece = self._reader.read(size)
             except Exception as exc:
                 # Report the failure to the sender, which owns the reader. This has no effect if the
                 # sender has already timed out and closed the file.
-                self._exchange.end(None, exc)
+                self._exchange.finish(None, exc)
                 raise TransportError(f"snapshot cannot be read: {describe(exc)}") from exc
-            self._exchange.touch()
+            self._exchange.record_progress()
             if not piece:
                 break
             pieces.append(piece)
@@ -258,9 +258,9 @@ class InmemTransport(Calls):
             calls, inbound = list(self._calls), list(self._inbound)
         self.disconnect_all()
         for exchange in calls:
-            exchange.end(None, TransportShutdownError("transport is closed"))
+            exchange.finish(None, TransportShutdownError("transport is closed"))
         for exchange in inbound:
-            exchange.end(None, ConnectionLostError("peer closed the connection"))
+            exchange.finish(None, ConnectionLostError("peer closed the connection"))
 
     # ---- RPCs ----
 
@@ -269,7 +269,7 @@ class InmemTransport(Calls):
     ) -> _InmemPipeline:
         """Open an AppendEntries pipeline. Disconnecting or closing the transport closes it too."""
         with self._lock:
-            self._find(address)
+            self._find_peer(address)
             pipeline = _InmemPipeline(self, server_id, address)
             self._pipelines[pipeline] = None
         return pipeline
@@ -298,7 +298,9 @@ class InmemTransport(Calls):
         reader: SnapshotReader | None = None,
     ) -> R:
         if timeout is None:
-            timeout = self._timeout * (_SLOW_FACTOR if isinstance(request, _SLOW) else 1)
+            timeout = self._timeout * (
+                _SLOW_TIMEOUT_FACTOR if isinstance(request, _SLOW_REQUEST_TYPES) else 1
+            )
         exchange = self.begin(
             server_id, address, request, self._runtime.condition(), timeout, reader
         )
@@ -307,7 +309,7 @@ class InmemTransport(Calls):
             closed = self._closed
         try:
             if closed:
-                exchange.end(None, TransportShutdownError("transport is closed"))
+                exchange.finish(None, TransportShutdownError("transport is closed"))
             response = exchange.wait(timeout)
         finally:
             with self._lock:
@@ -339,19 +341,19 @@ class InmemTransport(Calls):
     ) -> _Exchange:
         """Deliver a request to the transport at `address`, and return a handle for the response."""
         with self._lock:
-            target = self._find(address)
+            target = self._find_peer(address)
         exchange = _Exchange(self._runtime, changed, target)
         shared = None
         if isinstance(request, InstallSnapshotRequest) and reader is not None:
             shared = _SharedReader(reader, request.size, exchange)
-        rpc = RPC(request, exchange.answer, shared, self._identity.cluster_id())
+        rpc = RPC(request, exchange.respond, shared, self._identity.cluster_id())
         target.admit(rpc, exchange, server_id, timeout)
         return exchange
 
     def admit(self, rpc: RPC, exchange: _Exchange, wanted: ServerID, timeout: float) -> None:
         """Accept a request from another transport. Runs on the sender's thread."""
         check_server(wanted, self._identity.server_id, self._address)
-        check_cluster(rpc.cluster_id, self._identity.cluster_id(), f"peer {self._address}")
+        check_same_cluster(rpc.cluster_id, self._identity.cluster_id(), f"peer {self._address}")
         with self._lock:
             if self._closed:
                 raise PeerUnreachableError(f"failed to connect to peer: {self._address}")
@@ -376,7 +378,7 @@ class InmemTransport(Calls):
         if self._closed:
             raise TransportShutdownError("transport is closed")
 
-    def _find(self, address: ServerAddress) -> InmemTransport:
+    def _find_peer(self, address: ServerAddress) -> InmemTransport:
         """Return the transport connected at `address`. The caller must hold the lock."""
         self._check_open()
         target = self._peers.get(address)
@@ -412,7 +414,7 @@ class _InmemPipeline:
                 self._changed.notify_all()
                 return
         error = PipelineShutdownError("append pipeline closed")
-        exchange.end(None, error)
+        exchange.finish(None, error)
         raise error
 
     def receive(self, timeout: float | None = None) -> AppendEntriesResponse:
@@ -425,7 +427,7 @@ class _InmemPipeline:
         runtime = self._transport.runtime
         until = runtime.monotonic() + limit
         with self._changed:
-            while not self._closed and not (self._pending and self._pending[0].is_over):
+            while not self._closed and not (self._pending and self._pending[0].is_done):
                 left = until - runtime.monotonic()
                 if left <= 0:
                     raise RPCTimeoutError(f"no answer within {limit:g} s")
@@ -446,7 +448,7 @@ class _InmemPipeline:
             self._pending.clear()
             self._changed.notify_all()
         for exchange in dropped:
-            exchange.end(None, error)
+            exchange.finish(None, error)
         self._transport.forget_pipeline(self)
 
     def _check_open(self) -> None:

@@ -29,67 +29,75 @@ from raft.messages import (
     Request,
     Response,
 )
-from raft.metrics import Laps, rpc_labels
+from raft.metrics import LapTimer, rpc_labels
 from raft.runtime import Deadline, Runtime, Task, ThreadGroup, backoff
-from raft.transport.delivery import BlankCallerError, Delivery, Identity, check_proof
-from raft.transport.log_throttle import Complaints
-from raft.transport.snapshot_stream import NATIVE, WORKING_INTERVAL, IncomingSnapshot, Wire
+from raft.transport.delivery import BlankCallerError, Delivery, Identity, check_authenticated_id
+from raft.transport.log_throttle import LogThrottle
+from raft.transport.snapshot_stream import KEEPALIVE_INTERVAL, NATIVE_WIRE, IncomingSnapshot, Wire
 from raft.transport.stream import Stream, StreamLayer
 
 logger = get_logger(__name__)
 
 # Timeout of one accept call, in seconds. On some platforms, closing the stream layer interrupts the
 # call sooner.
-_ACCEPT_SLICE = 1.0
-_ACCEPT_PAUSE = 0.005  # initial backoff after a failed accept, in seconds
-_ACCEPT_PAUSE_MAX = 1.0
-_IDLE_SLICE = 60.0  # timeout of one read, in seconds; an idle connection stays open
+_ACCEPT_TIMEOUT = 1.0
+_ACCEPT_BACKOFF = 0.005  # initial backoff after a failed accept, in seconds
+_MAX_ACCEPT_BACKOFF = 1.0
+_IDLE_READ_TIMEOUT = 60.0  # timeout of one read, in seconds; an idle connection stays open
 # At the connection limit, a connection whose request arrives too slowly may be evicted.
-_TRICKLE_RATE = 512  # bytes per second
-_TRICKLE_GRACE = 1.0  # seconds from the first byte until the rate is enforced
-_ENOUGH = 8  # number of concurrent connections that one peer may legitimately need
-_LONG_IDLE = 10.0  # idle seconds after which a connection may be evicted at the connection limit
-_DRAIN_LIMIT = 2.0  # seconds to wait for a sender to notice that its snapshot was rejected
+_MIN_REQUEST_RATE = 512  # bytes per second
+_SLOW_REQUEST_GRACE = 1.0  # seconds from the first byte until the rate is enforced
+_CONNECTIONS_PER_PEER = 8  # number of concurrent connections that one peer may legitimately need
+_EVICT_IDLE_AFTER = (
+    10.0  # idle seconds after which a connection may be evicted at the connection limit
+)
+_DRAIN_TIMEOUT = 2.0  # seconds to wait for a sender to notice that its snapshot was rejected
 
 
-class _Answer:
+class _PendingResponse:
     """A one-shot slot through which a connection's thread receives the response to a request."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._gate = runtime.gate()
-        self._is_over = False
+        self._is_done = False
         self.response: Response | None = None
         self.error: Exception | None = None
 
-    def give(self, response: Response | None, error: Exception | None) -> None:
+    def complete(self, response: Response | None, error: Exception | None) -> None:
         """Store the response or error and wake the waiting thread. Never blocks or raises."""
-        if not self._is_over:
+        if not self._is_done:
             self.response, self.error = response, error
-            self.give_up()
+            self.abandon()
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Wake the waiting thread without providing a response."""
-        self._is_over = True
+        self._is_done = True
         self._gate.open()
 
     def wait(self, timeout: float) -> bool:
         """Wait until the request is answered or abandoned. Return False on timeout."""
-        return self._is_over or self._gate.wait(timeout)
+        return self._is_done or self._gate.wait(timeout)
 
 
-class _Inbound:
+class _InboundConnection:
     """One inbound connection, served by its own thread. Any thread may call `close`."""
 
     def __init__(self, stream: Stream, server: Listener) -> None:
         self._connection = server.wire.connect(stream, server.runtime)
-        self._connection.on_growth = server.look_at_memory
+        self._connection.on_buffer_growth = server.enforce_memory_limit
         self._server = server
-        self._answer: _Answer | None = None  # set while a request is being handled
+        self._pending: _PendingResponse | None = None  # set while a request is being handled
         self._closed = False
-        self._retired = False
-        self._heard_at: float | None = None  # time of the last activity; None during the handshake
-        self._frame_at: float | None = None  # when the request being received started to arrive
-        self._laps = None if server.delivery.metrics is None else Laps(server.delivery.metrics)
+        self._close_requested = False
+        self._last_active_at: float | None = (
+            None  # time of the last activity; None during the handshake
+        )
+        self._request_started_at: float | None = (
+            None  # when the request being received started to arrive
+        )
+        self._stage_timer = (
+            None if server.delivery.metrics is None else LapTimer(server.delivery.metrics)
+        )
 
     def run(self) -> None:
         """Serve requests until the peer disconnects, violates the protocol or is rejected."""
@@ -99,20 +107,20 @@ class _Inbound:
         except ConnectionLostError as exc:
             logger.debug("inbound connection lost peer=%s error=%s", peer, exc)
         except RaftError as exc:
-            self._server.complain(peer, exc)
+            self._server.log_disconnect(peer, exc)
         finally:
             self.close()
-            self._server.forget(self)
+            self._server.unregister(self)
 
     def close(self) -> None:
         """Close the connection and abandon any pending request."""
-        # Set the flag before reading `_answer`. `_handle` does the two steps in the opposite order,
-        # so at least one thread sees the other's write.
+        # Set the flag before reading `_pending`. `_handle` does the two steps in the opposite
+        # order, so at least one thread sees the other's write.
         self._closed = True
         self._connection.close()
-        answer = self._answer
+        answer = self._pending
         if answer is not None:
-            answer.give_up()
+            answer.abandon()
 
     def idle_seconds(self) -> float:
         """Return how long the connection has been idle, or infinity during the handshake.
@@ -120,75 +128,79 @@ class _Inbound:
         A connection is active while it receives or handles a request, unless the request is
         arriving too slowly.
         """
-        heard_at, frame_at = self._heard_at, self._frame_at
+        heard_at, frame_at = self._last_active_at, self._request_started_at
         if heard_at is None:
             return math.inf
-        if self._answer is not None or (frame_at is not None and not self.is_trickling()):
+        if self._pending is not None or (frame_at is not None and not self.is_request_too_slow()):
             return 0.0
         return self._server.runtime.monotonic() - heard_at
 
-    def is_trickling(self) -> bool:
+    def is_request_too_slow(self) -> bool:
         """Return True if the current request is arriving more slowly than the minimum rate."""
-        frame_at = self._frame_at
+        frame_at = self._request_started_at
         if frame_at is None:
             return False
-        seconds = self._server.runtime.monotonic() - frame_at - _TRICKLE_GRACE
-        return seconds > 0.0 and self._connection.held() < _TRICKLE_RATE * seconds
+        seconds = self._server.runtime.monotonic() - frame_at - _SLOW_REQUEST_GRACE
+        return seconds > 0.0 and self._connection.buffered_bytes() < _MIN_REQUEST_RATE * seconds
 
-    def is_expendable(self) -> bool:
+    def is_evictable(self) -> bool:
         """Return True if this connection may be evicted in favor of any new connection."""
-        return self.is_trickling() or self.idle_seconds() > _LONG_IDLE
+        return self.is_request_too_slow() or self.idle_seconds() > _EVICT_IDLE_AFTER
 
-    def memory(self) -> int:
+    def memory_usage(self) -> int:
         """Return the bytes of memory that this connection uses for received data."""
-        return self._connection.memory()
+        return self._connection.memory_usage()
 
-    def rate(self) -> float:
+    def receive_rate(self) -> float:
         """Return the current request's arrival rate in bytes per second, or infinity if none."""
-        frame_at = self._frame_at
+        frame_at = self._request_started_at
         if frame_at is None:
             return math.inf
-        return self._connection.held() / max(1e-3, self._server.runtime.monotonic() - frame_at)
+        return self._connection.buffered_bytes() / max(
+            1e-3, self._server.runtime.monotonic() - frame_at
+        )
 
-    def holder(self) -> object:
+    def peer_key(self) -> object:
         """Return a key that groups connections by peer: the authenticated ids, or else the host."""
-        return self._connection.proven or self._connection.stream.peer.rpartition(":")[0]
+        return self._connection.authenticated_ids or self._connection.stream.peer.rpartition(":")[0]
 
-    def retire(self) -> None:
+    def close_when_idle(self) -> None:
         """Close the connection, after responding to the request in progress if there is one."""
-        # Set the flag before reading `_answer`. `_handle` clears `_answer` before it reads the
+        # Set the flag before reading `_pending`. `_handle` clears `_pending` before it reads the
         # flag, so at least one thread closes the connection.
-        self._retired = True
-        if self._answer is None:
+        self._close_requested = True
+        if self._pending is None:
             self.close()
 
     def _serve(self) -> None:
         connection, server = self._connection, self._server
-        connection.welcome(server.identity, server.handshake_timeout)
-        self._heard_at = server.runtime.monotonic()
+        connection.server_handshake(server.identity, server.handshake_timeout)
+        self._last_active_at = server.runtime.monotonic()
         while self._await_request():
-            self._frame_at = server.runtime.monotonic()
-            if self._laps is not None:
-                self._laps.lap("raft.net.getRPCType")
+            self._request_started_at = server.runtime.monotonic()
+            if self._stage_timer is not None:
+                self._stage_timer.lap("raft.net.getRPCType")
             if not self._handle(connection.receive_request(server.timeout)):
                 return
 
     def _await_request(self) -> bool:
         """Wait for the next request. Return False if the peer closed the connection instead."""
-        if self._laps is not None:
-            self._laps.start()
+        if self._stage_timer is not None:
+            self._stage_timer.start()
         while True:
             try:
-                return self._connection.await_input(_IDLE_SLICE)
+                return self._connection.await_input(_IDLE_READ_TIMEOUT)
             except RPCTimeoutError:
                 pass  # an idle connection is not an error
 
     def _handle(self, request: Request) -> bool:
         """Handle one request. Return True if the connection can be used for another."""
-        connection, server, laps = self._connection, self._server, self._laps
+        connection, server, laps = self._connection, self._server, self._stage_timer
         # Votes and leadership are attributed to the id in the header, so a server must not be able
         # to claim an id that is not in its certificate.
-        check_proof(connection.proven, request.header.id, connection.stream.peer)
+        check_authenticated_id(
+            connection.authenticated_ids, request.header.id, connection.stream.peer
+        )
         if laps is not None:
             laps.labels = rpc_labels(request)
             laps.lap("raft.net.rpcDecode")
@@ -199,44 +211,46 @@ class _Inbound:
         except ClusterMismatchError as exc:
             connection.send_error(exc, server.timeout)
             raise
-        answer = self._answer = _Answer(server.runtime)
-        self._frame_at = None
+        answer = self._pending = _PendingResponse(server.runtime)
+        self._request_started_at = None
         if self._closed:
             return False
         stream = None
         if isinstance(request, InstallSnapshotRequest):
             stream = server.wire.receive_snapshot(connection, request.size, server.timeout)
         is_entries = isinstance(request, AppendEntriesRequest | ForwardRequest)
-        rpc = RPC(request, answer.give, stream, connection.peer.cluster_id, is_awaited=is_entries)
+        rpc = RPC(
+            request, answer.complete, stream, connection.peer.cluster_id, is_awaited=is_entries
+        )
         try:
             server.delivery.deliver(rpc, server.timeout)
         except RPCTimeoutError as exc:
-            answer.give(None, exc)
+            answer.complete(None, exc)
         if laps is not None:
             laps.lap("raft.net.rpcEnqueue")
-        self._wait(answer, stream)
+        self._wait_for_response(answer, stream)
         if laps is not None:
             laps.lap("raft.net.rpcRespond")
         self._reply(answer)
-        fit = stream is None or self._finish(stream)
-        self._heard_at = server.runtime.monotonic()
-        self._answer = None
-        return fit and not self._retired
+        reusable = stream is None or self._finish_snapshot(stream)
+        self._last_active_at = server.runtime.monotonic()
+        self._pending = None
+        return reusable and not self._close_requested
 
-    def _wait(self, answer: _Answer, stream: IncomingSnapshot | None) -> None:
+    def _wait_for_response(self, answer: _PendingResponse, stream: IncomingSnapshot | None) -> None:
         """Wait for the node's response, or until the peer hangs up.
 
         While a snapshot is making progress or being finalized, send keepalives to the peer.
         """
         progress = -1
-        while not answer.wait(WORKING_INTERVAL):
+        while not answer.wait(KEEPALIVE_INTERVAL):
             if self._connection.stream.is_hung_up():
                 raise ConnectionLostError("the peer disconnected while waiting for the response")
             if stream is not None and (stream.is_complete or stream.progress > progress):
                 progress = stream.progress
-                self._connection.show_life(self._server.timeout)
+                self._connection.send_keepalive(self._server.timeout)
 
-    def _reply(self, answer: _Answer) -> None:
+    def _reply(self, answer: _PendingResponse) -> None:
         timeout = self._server.timeout
         # Break a reference cycle: the RPC refers to `answer`, and an error's traceback refers to
         # the RPC. Otherwise a large request would stay in memory until the garbage collector runs.
@@ -249,7 +263,7 @@ class _Inbound:
         else:
             raise ConnectionLostError("the request was abandoned without a response")
 
-    def _finish(self, stream: IncomingSnapshot) -> bool:
+    def _finish_snapshot(self, stream: IncomingSnapshot) -> bool:
         """Clean up after a snapshot transfer. Return True if the connection can be reused."""
         stream.detach()
         if stream.is_complete:
@@ -259,9 +273,9 @@ class _Inbound:
         # Drain the connection. Closing it with unread data would send a TCP reset, and the peer
         # might lose the response.
         self._connection.stream.end_sending()
-        deadline = Deadline(self._server.runtime, _DRAIN_LIMIT)
-        waste = memoryview(bytearray(256 * 1024))
-        while self._connection.stream.receive_into(waste, deadline.remaining()):
+        deadline = Deadline(self._server.runtime, _DRAIN_TIMEOUT)
+        scratch = memoryview(bytearray(256 * 1024))
+        while self._connection.stream.receive_into(scratch, deadline.remaining()):
             if deadline.is_over():
                 break
         return False
@@ -271,7 +285,7 @@ class Listener:
     """Accepts and serves inbound connections between `start` and `close`. Thread-safe.
 
     At most `max_inbound` connections are served at a time, including those still in the handshake.
-    At the limit, a new connection either evicts an existing one (see `_least_useful`) or is
+    At the limit, a new connection either evicts an existing one (see `_pick_eviction_victim`) or is
     rejected. Received data is limited to `max_inbound_bytes` across all connections.
     """
 
@@ -287,7 +301,7 @@ class Listener:
         timeout: float,
         handshake_timeout: float,
         max_inbound: int,
-        wire: Wire = NATIVE,
+        wire: Wire = NATIVE_WIRE,
     ) -> None:
         self.wire = wire
         self.delivery = delivery
@@ -301,10 +315,10 @@ class Listener:
         self._lock = runtime.lock()  # guards the attributes below
         self._threads: ThreadGroup | None = None
         self._acceptor: Task | None = None
-        self._inbound: dict[_Inbound, None] = {}
-        self._count = 0
+        self._inbound: dict[_InboundConnection, None] = {}
+        self._accepted_count = 0
         self._is_full = False
-        self._complaints = Complaints(runtime, max_inbound)
+        self._log_throttle = LogThrottle(runtime, max_inbound)
 
     def start(self) -> None:
         """Start the accept thread. Does nothing if the listener is already started or closed."""
@@ -314,15 +328,15 @@ class Listener:
             name = self.identity.server_id or self._layer.local_addr()
             threads = ThreadGroup(self.runtime, f"raft-{name}")
             threads.on_crash = _report_crash
-            self._acceptor = threads.spawn("accept", self._accept)
+            self._acceptor = threads.spawn("accept", self._accept_loop)
             self._threads = threads
 
-    def retire_all(self) -> None:
+    def close_all_when_idle(self) -> None:
         """Close every connection, letting requests in progress finish first."""
         with self._lock:
             inbound = list(self._inbound)
         for each in inbound:
-            each.retire()
+            each.close_when_idle()
 
     def close(self, timeout: float) -> None:
         """Close the stream layer and all connections, and wait up to `timeout` for the threads."""
@@ -343,12 +357,12 @@ class Listener:
             if left:
                 logger.error("transport threads still running threads=%s", ",".join(left))
 
-    def forget(self, inbound: _Inbound) -> None:
+    def unregister(self, inbound: _InboundConnection) -> None:
         """Stop tracking a closed connection."""
         with self._lock:
             self._inbound.pop(inbound, None)
 
-    def look_at_memory(self) -> None:
+    def enforce_memory_limit(self) -> None:
         """Close connections until their total memory use is within `max_inbound_bytes`.
 
         Connections of the peer that uses the most memory are closed first, starting with the
@@ -358,14 +372,16 @@ class Listener:
         with self._lock:
             held: Counter[object] = Counter()
             for inbound in self._inbound:
-                held[inbound.holder()] += inbound.memory()
+                held[inbound.peer_key()] += inbound.memory_usage()
             total = held.total()
             victims = []
-            for inbound in sorted(self._inbound, key=lambda i: (-held[i.holder()], i.rate())):
+            for inbound in sorted(
+                self._inbound, key=lambda i: (-held[i.peer_key()], i.receive_rate())
+            ):
                 if total <= self.max_inbound_bytes:
                     break
-                if inbound.memory():
-                    total -= inbound.memory()
+                if inbound.memory_usage():
+                    total -= inbound.memory_usage()
                     victims.append(inbound)
                     del self._inbound[inbound]
         for victim in victims:
@@ -377,23 +393,23 @@ class Listener:
                 self.max_inbound_bytes,
             )
 
-    def complain(self, peer: str, error: RaftError) -> None:
+    def log_disconnect(self, peer: str, error: RaftError) -> None:
         """Log why a connection was closed. Repeated or excessive messages use the debug level."""
         host = peer.rpartition(":")[0]
-        is_news = self._complaints.is_news(host, str(error).replace(peer, host))
+        should_log = self._log_throttle.should_log(host, str(error).replace(peer, host))
         level = logging.INFO if isinstance(error, BlankCallerError) else logging.WARNING
         logger.log(
-            level if is_news else logging.DEBUG,
+            level if should_log else logging.DEBUG,
             "inbound connection closed peer=%s error=%s",
             peer,
             error,
         )
 
-    def _accept(self) -> None:
+    def _accept_loop(self) -> None:
         failures = 0
         while not self._closing.is_set():
             try:
-                stream = self._layer.accept(_ACCEPT_SLICE)
+                stream = self._layer.accept(_ACCEPT_TIMEOUT)
                 if stream is not None:
                     self._admit(stream)
                 failures = 0
@@ -405,25 +421,25 @@ class Listener:
                     return
                 failures += 1
                 logger.error("accepting a connection failed error=%s", exc)
-                self._closing.wait(backoff(_ACCEPT_PAUSE, failures, _ACCEPT_PAUSE_MAX))
+                self._closing.wait(backoff(_ACCEPT_BACKOFF, failures, _MAX_ACCEPT_BACKOFF))
 
     def _admit(self, stream: Stream) -> None:
-        inbound = _Inbound(stream, self)
-        victim: _Inbound | None = None
+        inbound = _InboundConnection(stream, self)
+        victim: _InboundConnection | None = None
         with self._lock:
             is_full = len(self._inbound) >= self._max_inbound
-            is_news = is_full and not self._is_full
+            became_full = is_full and not self._is_full
             self._is_full = is_full
             if is_full:
-                victim = self._least_useful()
+                victim = self._pick_eviction_victim()
                 is_full = victim is None
             if victim is not None:
                 del self._inbound[victim]
             if not is_full:
                 self._inbound[inbound] = None
-                self._count += 1
-            number, threads = self._count, self._threads
-        if is_news:
+                self._accepted_count += 1
+            number, threads = self._accepted_count, self._threads
+        if became_full:
             logger.warning(
                 "too many inbound connections, evicting idle ones or rejecting new ones"
                 " peer=%s limit=%d",
@@ -434,11 +450,11 @@ class Listener:
             victim.close()
         if is_full or threads is None or self._closing.is_set():
             inbound.close()
-            self.forget(inbound)
+            self.unregister(inbound)
             return
         self._spawn(threads, f"conn-{number}", inbound)
 
-    def _least_useful(self) -> _Inbound | None:
+    def _pick_eviction_victim(self) -> _InboundConnection | None:
         """Return the connection to evict in favor of a new one, or None. The lock must be held.
 
         The first choice is the longest-idle connection, if it is still in the handshake, has been
@@ -447,24 +463,27 @@ class Listener:
         therefore evicts its own connections, not those of cluster members.
         """
         # On a tie, `max` returns the oldest connection.
-        found = max(self._inbound, key=_Inbound.idle_seconds, default=None)
-        if found is not None and found.is_expendable():
-            return found
-        held = Counter(each.holder() for each in self._inbound)
+        idlest = max(self._inbound, key=_InboundConnection.idle_seconds, default=None)
+        if idlest is not None and idlest.is_evictable():
+            return idlest
+        held = Counter(each.peer_key() for each in self._inbound)
         if not held:
             return None
         holder, count = held.most_common(1)[0]
-        if count <= max(_ENOUGH, self._max_inbound // 4):
+        if count <= max(_CONNECTIONS_PER_PEER, self._max_inbound // 4):
             return None
-        return max((i for i in self._inbound if i.holder() == holder), key=_Inbound.idle_seconds)
+        return max(
+            (i for i in self._inbound if i.peer_key() == holder),
+            key=_InboundConnection.idle_seconds,
+        )
 
-    def _spawn(self, threads: ThreadGroup, name: str, inbound: _Inbound) -> None:
+    def _spawn(self, threads: ThreadGroup, name: str, inbound: _InboundConnection) -> None:
         run: Callable[[], None] = inbound.run
         try:
             threads.spawn(name, run)
         except NoThreadError:
             inbound.close()
-            self.forget(inbound)
+            self.unregister(inbound)
             raise
 
 

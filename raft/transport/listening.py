@@ -13,8 +13,8 @@ from raft.types import ServerAddress
 logger = get_logger(__name__)
 
 _BACKLOG = 4096  # length of the accept queue; the kernel may cap it
-_BIND_PAUSE = 0.05  # seconds between attempts to bind
-_LONGEST_BIND = 86400.0
+_BIND_RETRY_INTERVAL = 0.05  # seconds between attempts to bind
+_MAX_BIND_TIMEOUT = 86400.0
 
 
 def split_address(address: ServerAddress) -> tuple[str, int]:
@@ -34,40 +34,48 @@ def join_address(host: str, port: int) -> ServerAddress:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def listen_in_time(bind: ServerAddress, timeout: float, runtime: Runtime) -> socket.socket:
+def listen_with_retry(bind: ServerAddress, timeout: float, runtime: Runtime) -> socket.socket:
     """Return a socket listening on `bind`, retrying for up to `timeout` seconds.
 
     The retries allow time for a previous process to release the port, or for the network to come
     up.
     """
-    if not 0.0 <= timeout <= _LONGEST_BIND:
-        raise InvalidConfigError(f"bind_timeout must be 0 to {_LONGEST_BIND:g} s, not {timeout}")
-    deadline, pause, is_told = Deadline(runtime, timeout), runtime.event(), False
+    if not 0.0 <= timeout <= _MAX_BIND_TIMEOUT:
+        raise InvalidConfigError(
+            f"bind_timeout must be 0 to {_MAX_BIND_TIMEOUT:g} s, not {timeout}"
+        )
+    deadline, pause, warned = Deadline(runtime, timeout), runtime.event(), False
     while True:
         try:
             sock = _listen(bind)
         except OSError as exc:
             is_taken = exc.errno == errno.EADDRINUSE
-            if not (is_taken or exc.errno == errno.EADDRNOTAVAIL or _is_unknown(exc)):
+            if not (is_taken or exc.errno == errno.EADDRNOTAVAIL or _is_dns_error(exc)):
                 raise
             if deadline.is_over():
-                raise (_taken(bind, timeout) if is_taken else _not_here(bind, exc)) from exc
-            if not is_told:
-                why = "another process listens there" if is_taken else exc.strerror
-                logger.warning("cannot listen at %s yet, trying for %g s: %s", bind, timeout, why)
-                is_told = True
+                raise (
+                    _address_in_use_error(bind, timeout)
+                    if is_taken
+                    else _address_unavailable_error(bind, exc)
+                ) from exc
+            if not warned:
+                reason = "another process listens there" if is_taken else exc.strerror
+                logger.warning(
+                    "cannot listen at %s yet, trying for %g s: %s", bind, timeout, reason
+                )
+                warned = True
         else:
-            _warn_of_own_name(bind, sock)
+            _warn_if_loopback_alias(bind, sock)
             return sock
-        pause.wait(_BIND_PAUSE)
+        pause.wait(_BIND_RETRY_INTERVAL)
 
 
-def _is_unknown(error: OSError) -> bool:
+def _is_dns_error(error: OSError) -> bool:
     """Return True if the error is a failed host name lookup, which is common during boot."""
     return isinstance(error, socket.gaierror)
 
 
-def _taken(bind: ServerAddress, timeout: float) -> OSError:
+def _address_in_use_error(bind: ServerAddress, timeout: float) -> OSError:
     return BindError(
         errno.EADDRINUSE,
         f"{bind} is in use: this process, or another one, still listens there after"
@@ -77,13 +85,13 @@ def _taken(bind: ServerAddress, timeout: float) -> OSError:
     )
 
 
-def _not_here(bind: ServerAddress, error: OSError) -> OSError:
-    if _is_unknown(error):
+def _address_unavailable_error(bind: ServerAddress, error: OSError) -> OSError:
+    if _is_dns_error(error):
         return error
     return BindError(error.errno, f"{bind} is not an address of this machine: {error.strerror}")
 
 
-def _warn_of_own_name(bind: ServerAddress, sock: socket.socket) -> None:
+def _warn_if_loopback_alias(bind: ServerAddress, sock: socket.socket) -> None:
     """Warn if the bind host name resolves to a loopback alias such as 127.0.1.1.
 
     Debian's installer maps the machine's own name to such an address in /etc/hosts.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 
-from raft.config import long_durations
+from raft.config import long_duration_warnings
 from raft.errors import (
     ConnectionLostError,
     InvalidConfigError,
@@ -37,16 +37,16 @@ from raft.runtime import (
     Queue,
     Runtime,
     after_fork_in_child,
-    refuse_green_threads,
+    reject_green_threads,
 )
 from raft.transport.calls import Calls, R
 from raft.transport.connection import Connection
 from raft.transport.delivery import Delivery, Identity
 from raft.transport.listener import Listener
-from raft.transport.pacing import QUEUE_SECONDS, Pace
+from raft.transport.pacing import DEFAULT_QUEUE_DELAY, Pacer
 from raft.transport.pipeline import StreamPipeline
 from raft.transport.pool import ConnectionPool, Target
-from raft.transport.snapshot_stream import NATIVE, Wire
+from raft.transport.snapshot_stream import NATIVE_WIRE, Wire
 from raft.transport.stream import StreamLayer
 from raft.types import ServerAddress, ServerID, check_type
 
@@ -58,8 +58,8 @@ DEFAULT_MAX_POOL = 3  # idle connections per peer: one each for entries, heartbe
 # descriptor limit.
 DEFAULT_MAX_INBOUND = 256
 DEFAULT_HANDSHAKE_TIMEOUT = 5.0  # seconds; a well-behaved peer needs only one round trip
-_LONGEST_TIMEOUT = 86400.0  # seconds; system calls take timeouts as 32-bit milliseconds
-_CLOSE_LIMIT = 5.0  # seconds that `close` waits for the transport's threads to exit
+_MAX_TIMEOUT = 86400.0  # seconds; system calls take timeouts as 32-bit milliseconds
+_CLOSE_TIMEOUT = 5.0  # seconds that `close` waits for the transport's threads to exit
 
 
 class NetworkTransport(Calls):
@@ -85,16 +85,18 @@ class NetworkTransport(Calls):
         max_inbound: int = DEFAULT_MAX_INBOUND,
         handshake_timeout: float = DEFAULT_HANDSHAKE_TIMEOUT,
         runtime: Runtime = THREADS,
-        wire: Wire = NATIVE,
+        wire: Wire = NATIVE_WIRE,
     ) -> None:
         try:
-            refuse_green_threads()
+            reject_green_threads()
             _check_bounds(timeout, handshake_timeout, max_pool, max_inbound)
         except Exception:
             layer.close()
             raise
-        for doubt in long_durations({"timeout": timeout, "handshake_timeout": handshake_timeout}):
-            logger.warning("transport: %s", doubt)
+        for warning in long_duration_warnings(
+            {"timeout": timeout, "handshake_timeout": handshake_timeout}
+        ):
+            logger.warning("transport: %s", warning)
         self._guard = ForkGuard("transport")
         self._wire = wire
         self._runtime = runtime
@@ -106,7 +108,7 @@ class NetworkTransport(Calls):
         self._pool = ConnectionPool(max_pool, runtime)
         # Heartbeats have their own pool, which replication never uses. Otherwise a heartbeat might
         # have to dial a new connection over a link that is saturated with entries.
-        self._hearts = ConnectionPool(min(1, max_pool), runtime)
+        self._heartbeat_pool = ConnectionPool(min(1, max_pool), runtime)
         self._listener = Listener(
             layer,
             self._delivery,
@@ -117,7 +119,7 @@ class NetworkTransport(Calls):
             max_inbound=max_inbound,
             wire=wire,
         )
-        self._queue_seconds = QUEUE_SECONDS
+        self._queue_seconds = DEFAULT_QUEUE_DELAY
         self._pipelines: weakref.WeakSet[StreamPipeline] = weakref.WeakSet()
         self._closed = False
         after_fork_in_child(self._abandon)
@@ -185,12 +187,14 @@ class NetworkTransport(Calls):
     ) -> StreamPipeline:
         """Open an AppendEntries pipeline on a dedicated connection."""
         self._guard.check()
-        target = self._target(server_id, address)
+        target = self._resolve_target(server_id, address)
         generation = self._pool.generation
-        connection = self._pool.take(target, self._identity.cluster_id())
+        connection = self._pool.acquire(target, self._identity.cluster_id())
         if connection is None:
             connection = self._dial(target, self._timeout)
-        pipeline = StreamPipeline(connection, self._timeout, self._explain, self._guard.check)
+        pipeline = StreamPipeline(
+            connection, self._timeout, self._translate_error, self._guard.check
+        )
         self._pipelines.add(pipeline)
         if generation != self._pool.generation:  # a concurrent `close_streams` missed this pipeline
             pipeline.close()
@@ -211,11 +215,11 @@ class NetworkTransport(Calls):
         """
         self._guard.check()
         timeout = self._timeout if timeout is None else timeout
-        connection = self._dial(self._target(server_id, address), timeout)
+        connection = self._dial(self._resolve_target(server_id, address), timeout)
         try:
             return self._wire.send_snapshot(connection, request, reader, timeout, self._runtime)
         except ConnectionLostError as exc:
-            raise self._explain(exc) from exc
+            raise self._translate_error(exc) from exc
         finally:
             connection.close()
 
@@ -229,18 +233,18 @@ class NetworkTransport(Calls):
         """
         self._guard.check()
         self._pool.clear()
-        self._hearts.clear()
+        self._heartbeat_pool.clear()
         for pipeline in list(self._pipelines):
             pipeline.close()
-        self._listener.retire_all()
+        self._listener.close_all_when_idle()
 
     def close(self) -> None:
         """Close all connections and stop all threads. RPCs in progress fail at once. Idempotent."""
         self._guard.check()
         self._closed = True
         self._pool.close()
-        self._hearts.close()
-        self._listener.close(_CLOSE_LIMIT)
+        self._heartbeat_pool.close()
+        self._listener.close(_CLOSE_TIMEOUT)
 
     def _abandon(self) -> None:
         self._layer.abandon()
@@ -257,18 +261,20 @@ class NetworkTransport(Calls):
     ) -> R:
         self._guard.check()
         timeout = self._timeout if timeout is None else timeout
-        target = self._target(server_id, address)
+        target = self._resolve_target(server_id, address)
         is_heartbeat = isinstance(request, AppendEntriesRequest) and request.is_heartbeat()
-        pool = self._hearts if is_heartbeat else self._pool
-        place = pool, pool.generation
+        pool = self._heartbeat_pool if is_heartbeat else self._pool
+        return_to = pool, pool.generation
         cluster_id = self._identity.cluster_id()
-        connection = pool.take(target, cluster_id) or self._pool.take(target, cluster_id)
+        connection = pool.acquire(target, cluster_id) or self._pool.acquire(target, cluster_id)
         if connection is not None:
             try:
-                return self._exchange(target, connection, place, request, kind, timeout)
+                return self._exchange(target, connection, return_to, request, kind, timeout)
             except ConnectionLostError as exc:
                 if isinstance(request, ForwardRequest):
-                    raise self._explain(exc) from exc  # a retry could apply the commands twice
+                    raise self._translate_error(
+                        exc
+                    ) from exc  # a retry could apply the commands twice
                 # The pooled connection was stale, for example because the peer restarted while it
                 # was idle. Raft's RPCs are idempotent, so retry on a new connection.
         try:
@@ -278,34 +284,34 @@ class NetworkTransport(Calls):
                 raise PeerUnreachableError(f"nothing was sent: {exc}") from exc
             raise
         try:
-            return self._exchange(target, connection, place, request, kind, timeout)
+            return self._exchange(target, connection, return_to, request, kind, timeout)
         except ConnectionLostError as exc:
-            raise self._explain(exc) from exc
+            raise self._translate_error(exc) from exc
 
     def _exchange(
         self,
         target: Target,
         connection: Connection,
-        place: tuple[ConnectionPool, int],
+        return_to: tuple[ConnectionPool, int],
         request: Request,
         kind: type[R],
         timeout: float,
     ) -> R:
         """Send a request and return its response. Pool the connection only if it is reusable."""
-        fit = False
+        reusable = False
         try:
             connection.send_message(request, timeout)
             response = connection.receive_response(kind, timeout)
-            fit = True
+            reusable = True
         # The peer responded with an error, or nothing was sent. Either way the connection is still
         # usable.
         except (RemoteError, PeerUnreachableError):
-            fit = True
+            reusable = True
             raise
         finally:
-            if fit:
-                pool, generation = place
-                pool.give_back(target, connection, generation)
+            if reusable:
+                pool, generation = return_to
+                pool.release(target, connection, generation)
             else:
                 connection.close()
         return response
@@ -314,13 +320,13 @@ class NetworkTransport(Calls):
         server_id, address = target
         if self._closed:
             raise TransportShutdownError("transport is closed")
-        self._pool.sweep()
-        self._hearts.sweep()
+        self._pool.close_stale()
+        self._heartbeat_pool.close_stale()
         try:
             connection = self._wire.connect(self._layer.dial(address, timeout), self._runtime)
             try:
-                connection.greet(self._identity, server_id, timeout)
-                connection.pace = Pace(
+                connection.client_handshake(self._identity, server_id, timeout)
+                connection.pacer = Pacer(
                     connection.stream, self._runtime, connection.round_trip, self._queue_seconds
                 )
             except BaseException:
@@ -332,14 +338,14 @@ class NetworkTransport(Calls):
             raise
         return connection
 
-    def _target(self, server_id: ServerID, address: ServerAddress) -> Target:
+    def _resolve_target(self, server_id: ServerID, address: ServerAddress) -> Target:
         if self._provider is None:
             return server_id, address
         try:
-            found = self._provider.server_addr(server_id)
-            if not isinstance(found, str):
-                raise TypeError(f"an address must be a string, not {found!r}")
-            return server_id, found
+            resolved = self._provider.server_addr(server_id)
+            if not isinstance(resolved, str):
+                raise TypeError(f"an address must be a string, not {resolved!r}")
+            return server_id, resolved
         # The provider is user code; fall back to the address given.
         except Exception as exc:  # noqa: BLE001
             logger.warning(
@@ -350,7 +356,7 @@ class NetworkTransport(Calls):
             )
             return server_id, address
 
-    def _explain(self, error: ConnectionLostError) -> TransportError:
+    def _translate_error(self, error: ConnectionLostError) -> TransportError:
         if self._closed:
             return TransportShutdownError("transport is closed")
         return error
@@ -360,11 +366,11 @@ def _check_bounds(
     timeout: float, handshake_timeout: float, max_pool: int, max_inbound: int
 ) -> None:
     for name, seconds in (("timeout", timeout), ("handshake_timeout", handshake_timeout)):
-        if not 0.0 < seconds <= _LONGEST_TIMEOUT:
+        if not 0.0 < seconds <= _MAX_TIMEOUT:
             raise InvalidConfigError(
-                f"{name} must be more than 0 s and at most {_LONGEST_TIMEOUT:.0f} s, not {seconds}"
+                f"{name} must be more than 0 s and at most {_MAX_TIMEOUT:.0f} s, not {seconds}"
             )
-    for name, count, least in (("max_pool", max_pool, 0), ("max_inbound", max_inbound, 1)):
+    for name, count, minimum in (("max_pool", max_pool, 0), ("max_inbound", max_inbound, 1)):
         check_type(name, count, int)
-        if count < least:
-            raise InvalidConfigError(f"{name} must be at least {least}, not {count}")
+        if count < minimum:
+            raise InvalidConfigError(f"{name} must be at least {minimum}, not {count}")

@@ -34,17 +34,19 @@ class StreamPipeline:
         self,
         connection: Connection,
         timeout: float,
-        explain: Callable[[ConnectionLostError], TransportError],
+        translate_error: Callable[[ConnectionLostError], TransportError],
         check_process: Callable[[], None],
     ) -> None:
         self._connection = connection
         self._timeout = timeout
-        self._explain = explain
-        self._check_process = check_process
+        self._translate_error = translate_error
+        self._check_not_forked = check_process
         self._sent = 0  # requests sent; written only by the sending thread
         # Responses received; written only by the receiving thread. Never exceeds _sent.
         self._answered = 0
-        self._is_prompt = False  # the next send must not block; used only by the sending thread
+        self._must_not_block = (
+            False  # the next send must not block; used only by the sending thread
+        )
         self._closed = False
 
     def has_room(self, size: int) -> bool:
@@ -55,18 +57,18 @@ class StreamPipeline:
         # If every request has been answered, nothing is in flight, and the system call that counts
         # unacknowledged bytes can be skipped.
         is_idle = self._answered == self._sent
-        self._is_prompt = self._connection.has_room(size, is_idle=is_idle)
-        return self._is_prompt
+        self._must_not_block = self._connection.has_room(size, is_idle=is_idle)
+        return self._must_not_block
 
     def append_entries(self, request: AppendEntriesRequest) -> None:
         """Send a request without waiting for its response. Any failure closes the pipeline."""
-        self._check_process()
+        self._check_not_forked()
         self._sent += 1  # count first: the response may arrive before `send_message` returns
-        timeout, self._is_prompt = 0.0 if self._is_prompt else self._timeout, False
+        timeout, self._must_not_block = 0.0 if self._must_not_block else self._timeout, False
         try:
             self._connection.send_message(request, timeout)
         except ConnectionLostError as exc:
-            raise self._failed(exc) from exc
+            raise self._handle_connection_lost(exc) from exc
         except TransportError:
             # A partial frame may have been sent, so the connection cannot be used again.
             self._connection.close()
@@ -79,12 +81,12 @@ class StreamPipeline:
         keeps acknowledging data. The pipeline remains usable after `RPCTimeoutError` or
         `RemoteError`; any other error closes it.
         """
-        self._check_process()
+        self._check_not_forked()
         timeout = self._timeout if timeout is None else timeout
         try:
-            return self._receive_in_time(timeout)
+            return self._receive_while_progressing(timeout)
         except ConnectionLostError as exc:
-            raise self._failed(exc) from exc
+            raise self._handle_connection_lost(exc) from exc
         except (RPCTimeoutError, RemoteError):
             raise
         except RaftError:
@@ -94,17 +96,17 @@ class StreamPipeline:
     def acknowledged(self) -> int:
         """Return the total bytes that the peer's TCP stack has acknowledged. Thread-safe."""
         try:
-            return self._connection.acknowledged()
+            return self._connection.acknowledged_bytes()
         except ConnectionLostError:
             return 0
 
     def close(self) -> None:
         """Close the connection, discarding any responses that have not been received."""
-        self._check_process()
+        self._check_not_forked()
         self._closed = True
         self._connection.close()
 
-    def _receive_in_time(self, timeout: float) -> AppendEntriesResponse:
+    def _receive_while_progressing(self, timeout: float) -> AppendEntriesResponse:
         while True:
             # Checking progress costs a system call, so do it only for paced frames, which are large
             # enough to be slow.
@@ -126,8 +128,8 @@ class StreamPipeline:
             raise ProtocolError("received more responses than requests were sent")
         return response
 
-    def _failed(self, error: ConnectionLostError) -> TransportError:
+    def _handle_connection_lost(self, error: ConnectionLostError) -> TransportError:
         if self._closed:
             return PipelineShutdownError("append pipeline closed")
         self._connection.close()
-        return self._explain(error)
+        return self._translate_error(error)

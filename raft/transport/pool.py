@@ -30,7 +30,7 @@ class ConnectionPool:
         self.generation = 0
         """Incremented by `clear`. Callers read it before they take or dial a connection."""
 
-    def take(self, target: Target, cluster_id: str | None) -> Connection | None:
+    def acquire(self, target: Target, cluster_id: str | None) -> Connection | None:
         """Remove and return a usable idle connection, or None. Stale connections are closed.
 
         A connection is also stale if its handshake used a cluster id other than `cluster_id`, which
@@ -44,11 +44,11 @@ class ConnectionPool:
                 connection = idle.pop()
                 if not idle:
                     del self._idle[target]
-            if connection.said_cluster_id == cluster_id and _is_quiet(connection):
+            if connection.sent_cluster_id == cluster_id and _is_reusable(connection):
                 return connection
             connection.close()
 
-    def give_back(self, target: Target, connection: Connection, generation: int) -> None:
+    def release(self, target: Target, connection: Connection, generation: int) -> None:
         """Return a connection to the pool, or close it if the pool is full.
 
         `generation` is the value that the caller read before it took or dialed the connection. If
@@ -64,7 +64,7 @@ class ConnectionPool:
         if not keep:
             connection.close()
 
-    def sweep(self) -> None:
+    def close_stale(self) -> None:
         """Close stale idle connections to all targets, including targets that are no longer used.
 
         The pool appears empty during the sweep, so a concurrent caller dials a new connection.
@@ -74,8 +74,8 @@ class ConnectionPool:
             everything, self._idle = self._idle, {}
         for target, idle in everything.items():
             for connection in idle:
-                if _is_quiet(connection):
-                    self.give_back(target, connection, generation)
+                if _is_reusable(connection):
+                    self.release(target, connection, generation)
                 else:
                     connection.close()
 
@@ -95,7 +95,7 @@ class ConnectionPool:
         self.clear()
 
 
-def _is_quiet(connection: Connection) -> bool:
+def _is_reusable(connection: Connection) -> bool:
     try:
         return not connection.has_input()
     except ConnectionLostError:

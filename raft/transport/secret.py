@@ -25,23 +25,27 @@ from collections.abc import Callable, Sequence
 
 from raft.errors import ConnectionLostError, InvalidConfigError, ProtocolError, RPCTimeoutError
 from raft.runtime import Deadline, Runtime
-from raft.transport.connection import SECRET_MARK
+from raft.transport.connection import SECRET_MAGIC
 from raft.transport.stream import SocketStream
-from raft.transport.wrapped_stream import CodedStream
+from raft.transport.wrapped_stream import WrappedStream
 from raft.types import ServerID
 
-SHORTEST_SECRET = 32  # minimum length in bytes; the handshake allows offline brute-force guessing
+MIN_SECRET_BYTES = 32  # minimum length in bytes; the handshake allows offline brute-force guessing
 
-_HEADS = (b"", codecs.BOM_UTF8)
-_ENDS = (b"", b"\n", b"\r\n")  # possible file endings; older releases dial with the untrimmed file
-_MARK = SECRET_MARK
+_FILE_PREFIXES = (b"", codecs.BOM_UTF8)
+_FILE_SUFFIXES = (
+    b"",
+    b"\n",
+    b"\r\n",
+)  # possible file endings; older releases dial with the untrimmed file
+_MAGIC = SECRET_MAGIC
 _NONCE_BYTES = 32
-_NAME_BYTES = 8  # size of the tag that identifies which secret is in use
-_HELLO_BYTES = len(_MARK) + _NONCE_BYTES + _NAME_BYTES
-_HEAD = struct.Struct(">I")  # record header: the length of the data
-_NUMBER = struct.Struct(">Q")
+_TAG_BYTES = 8  # size of the tag that identifies which secret is in use
+_HELLO_BYTES = len(_MAGIC) + _NONCE_BYTES + _TAG_BYTES
+_RECORD_HEADER = struct.Struct(">I")  # record header: the length of the data
+_SEQUENCE_NUMBER = struct.Struct(">Q")
 _MAC_BYTES = 32
-_LONGEST_RECORD = 64 * 1024  # maximum bytes of data in one record
+_MAX_RECORD_BYTES = 64 * 1024  # maximum bytes of data in one record
 
 
 def check_secrets(secret: bytes | Sequence[bytes]) -> tuple[bytes, ...]:
@@ -55,9 +59,9 @@ def check_secrets(secret: bytes | Sequence[bytes]) -> tuple[bytes, ...]:
     """
     secrets = (secret,) if isinstance(secret, bytes) else tuple(secret)
     for each in secrets:
-        if type(each) is not bytes or len(each) < SHORTEST_SECRET:
+        if type(each) is not bytes or len(each) < MIN_SECRET_BYTES:
             raise InvalidConfigError(
-                f"a secret must be at least {SHORTEST_SECRET} random bytes: generate one with"
+                f"a secret must be at least {MIN_SECRET_BYTES} random bytes: generate one with"
                 " secrets.token_bytes(32), and give each server the same file"
             )
     if not secrets:
@@ -65,7 +69,9 @@ def check_secrets(secret: bytes | Sequence[bytes]) -> tuple[bytes, ...]:
             "secret is empty: pass bytes, or a list of secrets during a rotation"
         )
     texts = [each.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n") for each in secrets]
-    variants = [head + text + end for text in texts for head in _HEADS for end in _ENDS]
+    variants = [
+        head + text + end for text in texts for head in _FILE_PREFIXES for end in _FILE_SUFFIXES
+    ]
     return tuple(dict.fromkeys([*secrets, *variants, *map(_trimmed, secrets)]))
 
 
@@ -75,16 +81,16 @@ def _trimmed(secret: bytes) -> bytes:
     return b"\n".join(filter(None, lines))
 
 
-def _digest(key: bytes, data: bytes) -> bytes:
+def _hmac_sha256(key: bytes, data: bytes) -> bytes:
     return hmac.digest(key, data, "sha256")
 
 
-def _name(secret: bytes, nonce: bytes) -> bytes:
+def _secret_tag(secret: bytes, nonce: bytes) -> bytes:
     """Return a nonce-dependent tag that identifies a secret to a peer that also knows it."""
-    return _digest(secret, b"which secret" + nonce)[:_NAME_BYTES]
+    return _hmac_sha256(secret, b"which secret" + nonce)[:_TAG_BYTES]
 
 
-class SecretStream(CodedStream):
+class SecretStream(WrappedStream):
     """A stream whose data is authenticated with a shared secret, but not encrypted."""
 
     def __init__(
@@ -107,38 +113,41 @@ class SecretStream(CodedStream):
 
     def secure(self, timeout: float | None) -> frozenset[ServerID] | None:
         """Derive the session keys. Return None, because a shared secret proves no server id."""
-        self._enter()
+        self._begin_io()
         try:
-            self._agree(Deadline(self._runtime, timeout))
+            self._negotiate_keys(Deadline(self._runtime, timeout))
             return None
         except RPCTimeoutError:
             raise  # a subclass of OSError, which must not be reported as a lost connection
         except OSError as exc:
-            raise self._lost(exc) from exc
+            raise self._connection_lost_error(exc) from exc
         finally:
-            self._leave()
+            self._end_io()
 
-    def _agree(self, deadline: Deadline) -> None:
+    def _negotiate_keys(self, deadline: Deadline) -> None:
         mine = self._runtime.random_bytes(_NONCE_BYTES)
         secrets = self._secrets
         if not self._inbound:
             secrets = exact, trimmed = secrets[0], _trimmed(secrets[0])
-            mine = mine[:-_NAME_BYTES] + _name(trimmed, mine[:-_NAME_BYTES])
-            self._send_raw(_MARK + mine + _name(exact, mine), deadline)
+            mine = mine[:-_TAG_BYTES] + _secret_tag(trimmed, mine[:-_TAG_BYTES])
+            self._send_raw(_MAGIC + mine + _secret_tag(exact, mine), deadline)
         theirs, name = self._receive_hello(deadline)
-        known = [each for each in secrets if _name(each, theirs) == name]
+        known = [each for each in secrets if _secret_tag(each, theirs) == name]
         if self._inbound:
-            start, name = theirs[:-_NAME_BYTES], theirs[-_NAME_BYTES:]
-            known = known or [each for each in secrets if _name(each, start) == name]
+            start, name = theirs[:-_TAG_BYTES], theirs[-_TAG_BYTES:]
+            known = known or [each for each in secrets if _secret_tag(each, start) == name]
             # If no secret matches, reply with zeros, which give the peer nothing to test guesses
             # against.
-            answer = _name(known[0], mine) if known else bytes(_NAME_BYTES)
-            self._send_raw(_MARK + mine + answer, deadline)
+            answer = _secret_tag(known[0], mine) if known else bytes(_TAG_BYTES)
+            self._send_raw(_MAGIC + mine + answer, deadline)
         if not known:
             raise ProtocolError(f"{self.peer} uses another secret: all servers need the same one")
         nonces = theirs + mine if self._inbound else mine + theirs
-        session = _digest(known[0], nonces)
-        dialing, dialed = _digest(session, b"from who dials"), _digest(session, b"to who dials")
+        session = _hmac_sha256(known[0], nonces)
+        dialing, dialed = (
+            _hmac_sha256(session, b"from who dials"),
+            _hmac_sha256(session, b"to who dials"),
+        )
         self._send_key, self._receive_key = (
             (dialed, dialing) if self._inbound else (dialing, dialed)
         )
@@ -148,51 +157,51 @@ class SecretStream(CodedStream):
         while len(hello) < _HELLO_BYTES:
             raw = bytes(self._receive_raw(_HELLO_BYTES - len(hello), deadline))
             if not raw:
-                raise self._lost("closed during the handshake")
+                raise self._connection_lost_error("closed during the handshake")
             hello += raw
-            if not hello.startswith(_MARK[: len(hello)]):
+            if not hello.startswith(_MAGIC[: len(hello)]):
                 raise ProtocolError(f"{self.peer} uses no secret, and this side does")
-        nonce_end = len(_MARK) + _NONCE_BYTES
-        return hello[len(_MARK) : nonce_end], hello[nonce_end:]
+        nonce_end = len(_MAGIC) + _NONCE_BYTES
+        return hello[len(_MAGIC) : nonce_end], hello[nonce_end:]
 
     # ---- records ----
 
-    def _write(self, data: memoryview) -> tuple[int, bytes]:
-        data = data[:_LONGEST_RECORD]
-        record = _HEAD.pack(len(data)) + data
-        mac = _digest(self._send_key, _NUMBER.pack(self._sent) + record)
+    def _encode(self, data: memoryview) -> tuple[int, bytes]:
+        data = data[:_MAX_RECORD_BYTES]
+        record = _RECORD_HEADER.pack(len(data)) + data
+        mac = _hmac_sha256(self._send_key, _SEQUENCE_NUMBER.pack(self._sent) + record)
         self._sent += 1
         return len(data), record + mac
 
-    def _read(self, raw: memoryview, buffer: memoryview) -> int | None:
+    def _decode(self, raw: memoryview, buffer: memoryview) -> int | None:
         self._incoming += raw
         if not self._data and not self._next_record():
-            self._may_hold = False
+            self._may_have_buffered = False
             return None
         count = min(len(buffer), len(self._data))
         buffer[:count] = self._data[:count]
         self._data = self._data[count:]
-        self._may_hold = bool(self._data or self._incoming)
+        self._may_have_buffered = bool(self._data or self._incoming)
         return count
 
     def _next_record(self) -> bool:
         """Verify and consume the next record. Return False if it has not fully arrived yet."""
-        if len(self._incoming) < _HEAD.size:
+        if len(self._incoming) < _RECORD_HEADER.size:
             return False
-        (length,) = _HEAD.unpack_from(self._incoming)
-        if not 0 < length <= _LONGEST_RECORD:
-            raise self._changed()
-        end = _HEAD.size + length
+        (length,) = _RECORD_HEADER.unpack_from(self._incoming)
+        if not 0 < length <= _MAX_RECORD_BYTES:
+            raise self._tampering_error()
+        end = _RECORD_HEADER.size + length
         if len(self._incoming) < end + _MAC_BYTES:
             return False
         record, mac = bytes(self._incoming[:end]), bytes(self._incoming[end : end + _MAC_BYTES])
-        expected = _digest(self._receive_key, _NUMBER.pack(self._received) + record)
+        expected = _hmac_sha256(self._receive_key, _SEQUENCE_NUMBER.pack(self._received) + record)
         if not hmac.compare_digest(mac, expected):
-            raise self._changed()
+            raise self._tampering_error()
         self._received += 1
         del self._incoming[: end + _MAC_BYTES]
-        self._data = memoryview(record)[_HEAD.size :]
+        self._data = memoryview(record)[_RECORD_HEADER.size :]
         return True
 
-    def _changed(self) -> ConnectionLostError:
+    def _tampering_error(self) -> ConnectionLostError:
         return ConnectionLostError(f"data from {self.peer} was modified in transit")

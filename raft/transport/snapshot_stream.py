@@ -26,17 +26,19 @@ from raft.runtime import Deadline, Runtime
 from raft.transport.connection import (
     CHUNK_FRAME,
     END_FRAME,
-    WORKING_FRAME,
+    KEEPALIVE_FRAME,
     Connection,
 )
 from raft.transport.stream import Stream
 
-CHUNK = 256 * 1024  # snapshot chunk size in bytes: enough for full throughput, yet cheap to buffer
-WORKING_INTERVAL = 1.0  # seconds between keepalives while a snapshot is being installed
+CHUNK_SIZE = (
+    256 * 1024
+)  # snapshot chunk size in bytes: enough for full throughput, yet cheap to buffer
+KEEPALIVE_INTERVAL = 1.0  # seconds between keepalives while a snapshot is being installed
 # Minimum seconds to wait for a keepalive. A shorter timeout could mistake a brief stall for a dead
 # peer.
-_SILENCE = 3 * WORKING_INTERVAL
-_ANSWER_LIMIT = 600.0  # seconds to wait for the final response, even if keepalives keep arriving
+_KEEPALIVE_TIMEOUT = 3 * KEEPALIVE_INTERVAL
+_INSTALL_TIMEOUT = 600.0  # seconds to wait for the final response, even if keepalives keep arriving
 
 
 def send_snapshot(
@@ -50,10 +52,10 @@ def send_snapshot(
     connection.send_message(request, timeout)
     left = request.size
     while True:
-        chunk = reader.read(CHUNK)
+        chunk = reader.read(CHUNK_SIZE)
         if len(chunk) > left:
             raise SnapshotError(f"snapshot is longer than its size of {request.size} bytes")
-        answer = _early_answer(connection, timeout)
+        answer = _poll_early_response(connection, timeout)
         if answer is not None:
             return answer
         if not chunk:
@@ -63,22 +65,24 @@ def send_snapshot(
     if left:
         raise SnapshotError(f"snapshot ended {left} bytes before its size of {request.size}")
     connection.send(END_FRAME, b"", timeout)
-    return _final_answer(connection, timeout, runtime)
+    return _await_final_response(connection, timeout, runtime)
 
 
-def _early_answer(connection: Connection, timeout: float) -> tuple[int, bytes] | None:
+def _poll_early_response(connection: Connection, timeout: float) -> tuple[int, bytes] | None:
     while connection.has_input():
-        frame = connection.receive_answer(timeout)
-        if frame[0] != WORKING_FRAME:
+        frame = connection.receive_response_frame(timeout)
+        if frame[0] != KEEPALIVE_FRAME:
             return frame
     return None
 
 
-def _final_answer(connection: Connection, timeout: float, runtime: Runtime) -> tuple[int, bytes]:
-    limit = Deadline(runtime, max(timeout, _ANSWER_LIMIT))
+def _await_final_response(
+    connection: Connection, timeout: float, runtime: Runtime
+) -> tuple[int, bytes]:
+    limit = Deadline(runtime, max(timeout, _INSTALL_TIMEOUT))
     while not limit.is_over():
-        frame = connection.receive_answer(max(timeout, _SILENCE))
-        if frame[0] != WORKING_FRAME:
+        frame = connection.receive_response_frame(max(timeout, _KEEPALIVE_TIMEOUT))
+        if frame[0] != KEEPALIVE_FRAME:
             return frame
     raise RPCTimeoutError(f"{connection.stream.peer} did not finish installing the snapshot")
 
@@ -99,7 +103,7 @@ class SnapshotStream:
         self._connection = connection
         self._size = size
         self._timeout = timeout
-        self._rest = b""  # unread part of the current chunk
+        self._unread = b""  # unread part of the current chunk
         self._detached = False
 
     def read(self, size: int = -1, /) -> bytes:
@@ -125,10 +129,10 @@ class SnapshotStream:
         pieces: list[bytes] = []
         wanted = size
         while size < 0 or wanted > 0:
-            if not self._rest and not self._next_chunk():
+            if not self._unread and not self._next_chunk():
                 break
-            piece = self._rest if size < 0 else self._rest[:wanted]
-            self._rest = self._rest[len(piece) :]
+            piece = self._unread if size < 0 else self._unread[:wanted]
+            self._unread = self._unread[len(piece) :]
             wanted -= len(piece)
             pieces.append(piece)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
@@ -138,14 +142,14 @@ class SnapshotStream:
         if self.is_complete:
             return False
         if self.progress < self._size:
-            self._rest = self._receive(CHUNK_FRAME)
-            self.progress += len(self._rest)
-            if not self._rest or self.progress > self._size:
+            self._unread = self._receive(CHUNK_FRAME)
+            self.progress += len(self._unread)
+            if not self._unread or self.progress > self._size:
                 raise ProtocolError("a snapshot chunk is empty or exceeds the declared size")
         if self.progress == self._size:
             self._receive(END_FRAME)
             self.is_complete = True
-        return bool(self._rest)
+        return bool(self._unread)
 
     def _receive(self, wanted: int) -> bytes:
         code, payload = self._connection.receive(self._timeout)
@@ -197,5 +201,5 @@ def _send(
     return response
 
 
-NATIVE = Wire(Connection, _send, SnapshotStream)
+NATIVE_WIRE = Wire(Connection, _send, SnapshotStream)
 """This library's own wire protocol, as opposed to that of hashicorp/raft."""

@@ -22,11 +22,13 @@ from raft.errors import ConnectionLostError, RPCTimeoutError
 from raft.runtime import Deadline, Runtime
 from raft.types import ServerAddress, ServerID
 
-_LONGEST_POLL = (2**31 - 1) / 1000  # seconds; `poll` raises if the milliseconds overflow a C int
+_MAX_POLL_SECONDS = (
+    2**31 - 1
+) / 1000  # seconds; `poll` raises if the milliseconds overflow a C int
 # `fcntl.ioctl` does not release the GIL if its buffer is larger than 1,024 bytes. We want that
 # here: the ioctl runs for every message, and reacquiring the GIL can take milliseconds.
-_KEEPS_LOCK = 1025
-_HUNG_UP = select.POLLHUP | select.POLLERR | getattr(select, "POLLRDHUP", 0)
+_IOCTL_BUFFER_BYTES = 1025
+_HANGUP_EVENTS = select.POLLHUP | select.POLLERR | getattr(select, "POLLRDHUP", 0)
 
 
 class Stream(Protocol):
@@ -82,8 +84,8 @@ class Stream(Protocol):
 
 def unacknowledged(stream: Stream) -> int:
     """Return a stream's unacknowledged bytes, or 0 if the stream does not report them."""
-    ask = getattr(stream, "unacknowledged", None)
-    return 0 if ask is None else ask()
+    method = getattr(stream, "unacknowledged", None)
+    return 0 if method is None else method()
 
 
 class StreamLayer(Protocol):
@@ -113,7 +115,7 @@ class StreamLayer(Protocol):
 
 def _milliseconds(timeout: float | None) -> int | None:
     """Convert a timeout in seconds to milliseconds for `poll`, capped at about 24 days."""
-    return None if timeout is None else math.ceil(min(timeout, _LONGEST_POLL) * 1000)
+    return None if timeout is None else math.ceil(min(timeout, _MAX_POLL_SECONDS) * 1000)
 
 
 def wait_for(descriptor: int, events: int, timeout: float | None) -> int:
@@ -151,10 +153,10 @@ class SocketStream:
         self._runtime = runtime
         self._on_released = on_released
         self._lock = runtime.lock()  # guards _users and _closing
-        self._users = 0
+        self._active_calls = 0
         self._closing = False
         # True if `_try_receive` may have buffered data that `poll` cannot see.
-        self._may_hold = False
+        self._may_have_buffered = False
 
     def secure(self, timeout: float | None) -> frozenset[ServerID] | None:
         """Return None: a plain socket needs no handshake and does not authenticate the peer."""
@@ -162,7 +164,7 @@ class SocketStream:
 
     def send(self, data: bytes | memoryview, timeout: float | None) -> None:
         """Send all of `data`. `timeout` limits each stall, not the total time."""
-        self._enter()
+        self._begin_io()
         try:
             sent = self._try_send(data)
             if sent < len(data):
@@ -170,31 +172,31 @@ class SocketStream:
         except RPCTimeoutError:
             raise  # a subclass of OSError, which must not be reported as a lost connection
         except OSError as exc:
-            raise self._lost(exc) from exc
+            raise self._connection_lost_error(exc) from exc
         finally:
-            self._leave()
+            self._end_io()
 
     def receive_into(self, buffer: memoryview, timeout: float | None) -> int:
         """Receive at least one byte into `buffer` and return the count, or return 0 on EOF."""
-        self._enter()
+        self._begin_io()
         try:
             deadline = Deadline(self._runtime, timeout)
             while True:
                 # Poll before reading. Usually no data has arrived yet, and a failed read would cost
                 # a system call and an exception.
-                if not self._may_hold:
+                if not self._may_have_buffered:
                     self._wait(select.POLLIN, deadline)
                 count = self._try_receive(buffer)
                 if count is not None:
                     return count
                 if deadline.is_over():  # the socket kept delivering bytes that decoded to no data
-                    raise self._late()
+                    raise self._timeout_error()
         except RPCTimeoutError:
             raise  # a subclass of OSError, which must not be reported as a lost connection
         except OSError as exc:
-            raise self._lost(exc) from exc
+            raise self._connection_lost_error(exc) from exc
         finally:
-            self._leave()
+            self._end_io()
 
     def wait_readable(self, timeout: float | None) -> bool:
         """Wait until data or EOF is available. Return False on timeout."""
@@ -213,29 +215,29 @@ class SocketStream:
 
     def wait_for_hang_up(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for the peer to disconnect. Return True if it has."""
-        return self._poll_once(getattr(select, "POLLRDHUP", 0), timeout) & _HUNG_UP != 0
+        return self._poll_once(getattr(select, "POLLRDHUP", 0), timeout) & _HANGUP_EVENTS != 0
 
     def unacknowledged(self) -> int:
         """Return the number of bytes in the kernel's send queue, or 0 if that is unknown."""
-        self._enter()
+        self._begin_io()
         try:
-            answer = bytearray(_KEEPS_LOCK)
+            answer = bytearray(_IOCTL_BUFFER_BYTES)
             fcntl.ioctl(self.sock.fileno(), termios.TIOCOUTQ, answer)
             return int.from_bytes(answer[:4], sys.byteorder)
         except OSError:
             return 0  # the platform does not support TIOCOUTQ on sockets
         finally:
-            self._leave()
+            self._end_io()
 
     def end_sending(self) -> None:
         """Shut down the sending side, so that the peer reads EOF."""
-        self._enter()
+        self._begin_io()
         try:
             self.sock.shutdown(socket.SHUT_WR)
         except OSError as exc:
-            raise self._lost(exc) from exc
+            raise self._connection_lost_error(exc) from exc
         finally:
-            self._leave()
+            self._end_io()
 
     def close(self) -> None:
         """Close the stream and wake any thread blocked in sending or receiving. Idempotent."""
@@ -243,7 +245,7 @@ class SocketStream:
             if self._closing:
                 return
             self._closing = True
-            in_use = self._users > 0
+            in_use = self._active_calls > 0
         if in_use:
             try:
                 self.sock.shutdown(socket.SHUT_RDWR)
@@ -281,40 +283,40 @@ class SocketStream:
 
     def _wait(self, events: int, deadline: Deadline) -> None:
         if not self._poll(events, deadline.remaining()):
-            raise self._late()
+            raise self._timeout_error()
 
-    def _late(self) -> RPCTimeoutError:
+    def _timeout_error(self) -> RPCTimeoutError:
         return RPCTimeoutError(f"no progress on the connection with {self.peer} in time")
 
     def _poll_once(self, events: int, timeout: float | None) -> int:
-        self._enter()
+        self._begin_io()
         try:
             return self._poll(events, timeout)
         finally:
-            self._leave()
+            self._end_io()
 
     def _poll(self, events: int, timeout: float | None) -> int:
         ready = wait_for(self.sock.fileno(), events, timeout)
         if self._closing:
-            raise self._lost("closed on this side")
+            raise self._connection_lost_error("closed on this side")
         return ready
 
-    def _lost(self, cause: object) -> ConnectionLostError:
+    def _connection_lost_error(self, cause: object) -> ConnectionLostError:
         cause = "closed on this side" if self._closing else cause
         return ConnectionLostError(f"connection with {self.peer} lost: {cause}")
 
     # ---- lifecycle ----
 
-    def _enter(self) -> None:
+    def _begin_io(self) -> None:
         with self._lock:
             if self._closing:
-                raise self._lost("closed on this side")
-            self._users += 1
+                raise self._connection_lost_error("closed on this side")
+            self._active_calls += 1
 
-    def _leave(self) -> None:
+    def _end_io(self) -> None:
         with self._lock:
-            self._users -= 1
-            last = self._closing and self._users == 0
+            self._active_calls -= 1
+            last = self._closing and self._active_calls == 0
         if last:
             self._release()
 

@@ -14,7 +14,7 @@ from raft.errors import InvalidConfigError, PeerUnreachableError, TransportError
 from raft.interfaces import ServerAddressProvider
 from raft.logs import get_logger
 from raft.runtime import THREADS, Deadline, Runtime
-from raft.transport.listening import join_address, listen_in_time, split_address
+from raft.transport.listening import join_address, listen_with_retry, split_address
 from raft.transport.network import (
     DEFAULT_HANDSHAKE_TIMEOUT,
     DEFAULT_MAX_INBOUND,
@@ -28,15 +28,15 @@ from raft.types import ServerAddress, check_address
 
 logger = get_logger(__name__)
 
-_KEEPALIVE = 15  # idle seconds before the first TCP keepalive probe, and between probes
+_KEEPALIVE_SECONDS = 15  # idle seconds before the first TCP keepalive probe, and between probes
 _KEEPALIVE_PROBES = 4  # unanswered probes after which a connection is considered dead
 # Errors from accept() that can be ignored, such as a client that has already disconnected.
-_GONE = (errno.ECONNABORTED, errno.EAGAIN, errno.EINTR)
+_TRANSIENT_ACCEPT_ERRORS = (errno.ECONNABORTED, errno.EAGAIN, errno.EINTR)
 
 
 # ---- name resolution ----
 
-_Candidates = list[tuple[Any, ...]]
+_AddressInfos = list[tuple[Any, ...]]
 
 
 class _Lookup:
@@ -44,7 +44,7 @@ class _Lookup:
 
     def __init__(self, runtime: Runtime) -> None:
         self.done = runtime.event()
-        self.found: _Candidates = []
+        self.addresses: _AddressInfos = []
         self.error: Exception = PeerUnreachableError("the transport is closed")
 
 
@@ -60,10 +60,10 @@ class _Resolver:
         self._lock = runtime.lock()  # guards _pending
         self._pending: dict[tuple[str, int], _Lookup] = {}
 
-    def resolve(self, host: str, port: int, deadline: Deadline) -> _Candidates:
+    def resolve(self, host: str, port: int, deadline: Deadline) -> _AddressInfos:
         """Return the result of `socket.getaddrinfo`. Raise `OSError` or `PeerUnreachableError`."""
         try:
-            return _ask(host, port, socket.AI_NUMERICHOST)
+            return _getaddrinfo(host, port, socket.AI_NUMERICHOST)
         except socket.gaierror:
             pass  # not a numeric address, so it needs a DNS lookup
         with self._lock:
@@ -75,9 +75,9 @@ class _Resolver:
             self._start(host, port, lookup)
         if not lookup.done.wait(deadline.remaining()):
             raise PeerUnreachableError(f"the name {host} was not resolved in time")
-        if not lookup.found:
+        if not lookup.addresses:
             raise lookup.error
-        return lookup.found
+        return lookup.addresses
 
     def close(self) -> None:
         """Wake all threads that are waiting for a lookup."""
@@ -94,7 +94,7 @@ class _Resolver:
 
     def _run(self, host: str, port: int, lookup: _Lookup) -> None:
         try:
-            lookup.found = _ask(host, port, 0)
+            lookup.addresses = _getaddrinfo(host, port, 0)
             error: Exception = PeerUnreachableError(f"the name {host} has no address")
         except (OSError, ValueError) as exc:
             error = exc
@@ -107,7 +107,7 @@ class _Resolver:
         lookup.done.set()
 
 
-def _ask(host: str, port: int, flags: int) -> _Candidates:
+def _getaddrinfo(host: str, port: int, flags: int) -> _AddressInfos:
     return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags))
 
 
@@ -142,11 +142,11 @@ class TCPStreamLayer:
         self._lock = runtime.lock()  # guards _streams and _closed
         self._streams: dict[SocketStream, None] = {}
         self._closed = False
-        sock = listen_in_time(bind, bind_timeout, runtime)
-        self._listener = SocketStream(sock, bind, runtime, self._released)
+        sock = listen_with_retry(bind, bind_timeout, runtime)
+        self._listener = SocketStream(sock, bind, runtime, self._unregister_stream)
         self._streams[self._listener] = None
         try:
-            self._local_addr = _advertised(sock, advertise)
+            self._local_addr = _advertised_address(sock, advertise)
         except BaseException:
             self._listener.close()
             raise
@@ -179,11 +179,11 @@ class TCPStreamLayer:
         try:
             sock, name = self._listener.sock.accept()
         except OSError as exc:
-            if exc.errno in _GONE:
+            if exc.errno in _TRANSIENT_ACCEPT_ERRORS:
                 return None
             raise
-        tune(sock)
-        return self._own(sock, join_address(name[0], name[1]), inbound=True)
+        set_socket_options(sock)
+        return self._register_socket(sock, join_address(name[0], name[1]), inbound=True)
 
     def dial(self, address: ServerAddress, timeout: float) -> SocketStream:
         """Connect to an address, trying each IP address that its host name resolves to."""
@@ -220,9 +220,9 @@ class TCPStreamLayer:
     ) -> SocketStream:
         family, kind, protocol, _, name = candidate
         sock = socket.socket(family, kind, protocol)
-        stream = self._own(sock, address, inbound=False)
+        stream = self._register_socket(sock, address, inbound=False)
         try:
-            tune(sock)
+            set_socket_options(sock)
             code = sock.connect_ex(name)
             if code == errno.EINPROGRESS:
                 if not stream.wait_writable(timeout):
@@ -239,7 +239,7 @@ class TCPStreamLayer:
             raise
         return stream
 
-    def _own(self, sock: socket.socket, peer: str, *, inbound: bool) -> SocketStream:
+    def _register_socket(self, sock: socket.socket, peer: str, *, inbound: bool) -> SocketStream:
         try:
             stream = self._make_stream(sock, peer, inbound=inbound)
         except BaseException:
@@ -255,12 +255,12 @@ class TCPStreamLayer:
     def _make_stream(self, sock: socket.socket, peer: str, *, inbound: bool) -> SocketStream:
         """Wrap a socket in a stream. Subclasses override this to use another stream type."""
         if self._secrets is None:
-            return SocketStream(sock, peer, self._runtime, self._released)
+            return SocketStream(sock, peer, self._runtime, self._unregister_stream)
         return SecretStream(
-            sock, peer, self._runtime, self._released, self._secrets, inbound=inbound
+            sock, peer, self._runtime, self._unregister_stream, self._secrets, inbound=inbound
         )
 
-    def _released(self, stream: SocketStream) -> None:
+    def _unregister_stream(self, stream: SocketStream) -> None:
         with self._lock:
             self._streams.pop(stream, None)
 
@@ -271,7 +271,7 @@ def _check_dialable(address: ServerAddress) -> None:
     split_address(address)
 
 
-def _advertised(sock: socket.socket, advertise: ServerAddress | None) -> ServerAddress:
+def _advertised_address(sock: socket.socket, advertise: ServerAddress | None) -> ServerAddress:
     """Return the address to advertise. Raise `InvalidConfigError` if peers could not dial it."""
     if advertise is None:
         advertise = join_address(*sock.getsockname()[:2])
@@ -285,14 +285,14 @@ def _advertised(sock: socket.socket, advertise: ServerAddress | None) -> ServerA
     return advertise
 
 
-def tune(sock: socket.socket) -> None:
+def set_socket_options(sock: socket.socket) -> None:
     """Disable Nagle's algorithm, and enable TCP keepalive to detect dead hosts within minutes."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
-        ("TCP_KEEPIDLE", _KEEPALIVE),
-        ("TCP_KEEPALIVE", _KEEPALIVE),  # the macOS name for TCP_KEEPIDLE
-        ("TCP_KEEPINTVL", _KEEPALIVE),
+        ("TCP_KEEPIDLE", _KEEPALIVE_SECONDS),
+        ("TCP_KEEPALIVE", _KEEPALIVE_SECONDS),  # the macOS name for TCP_KEEPIDLE
+        ("TCP_KEEPINTVL", _KEEPALIVE_SECONDS),
         ("TCP_KEEPCNT", _KEEPALIVE_PROBES),
     ):
         if hasattr(socket, option):

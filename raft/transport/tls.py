@@ -28,10 +28,10 @@ from raft.logs import get_logger
 from raft.runtime import THREADS, Deadline, Runtime
 from raft.transport.certificates import (
     MutualTLS,
+    certificate_expiry,
     certificate_ids,
-    doubt_of_name,
-    end_of,
-    reason_of,
+    describe_ssl_error,
+    dns_name_warning,
     server_uri,
 )
 from raft.transport.network import (
@@ -43,15 +43,19 @@ from raft.transport.network import (
 )
 from raft.transport.stream import SocketStream
 from raft.transport.tcp import TCPStreamLayer
-from raft.transport.wrapped_stream import CodedStream
-from raft.types import ServerAddress, ServerID, plain
+from raft.transport.wrapped_stream import WrappedStream
+from raft.types import ServerAddress, ServerID, sanitize_for_log
 
 logger = get_logger(__name__)
 
 _DAY = 86400.0  # seconds per day
-_SOON = 14 * _DAY  # start warning this many seconds before a certificate or CRL expires
-_MOST_REPLIES = 4096  # maximum bytes of OpenSSL's own replies, such as key updates, left unsent
-_FAREWELL = 1.0  # seconds to wait for a rejected peer to read the TLS alert
+_EXPIRY_WARNING_PERIOD = (
+    14 * _DAY
+)  # start warning this many seconds before a certificate or CRL expires
+_MAX_PENDING_TLS_BYTES = (
+    4096  # maximum bytes of OpenSSL's own replies, such as key updates, left unsent
+)
+_ALERT_TIMEOUT = 1.0  # seconds to wait for a rejected peer to read the TLS alert
 
 Authorize: TypeAlias = Collection[ServerID] | Callable[[ServerID], bool]
 
@@ -59,7 +63,7 @@ Authorize: TypeAlias = Collection[ServerID] | Callable[[ServerID], bool]
 # ---- streams ----
 
 
-class TLSStream(CodedStream):
+class TLSStream(WrappedStream):
     """A stream that is encrypted and authenticated with TLS.
 
     The stream closes without sending close_notify. Frames are length-prefixed, so truncation is
@@ -79,7 +83,7 @@ class TLSStream(CodedStream):
     ) -> None:
         super().__init__(sock, peer, runtime, on_released)
         self._authorize = authorize
-        self._end: float | None = None  # Unix time at which the peer's certificate expires
+        self._peer_expiry: float | None = None  # Unix time at which the peer's certificate expires
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=inbound)
@@ -89,31 +93,31 @@ class TLSStream(CodedStream):
 
     def secure(self, timeout: float | None) -> frozenset[ServerID]:
         """Perform the TLS handshake and return the peer's certified and authorized server ids."""
-        self._enter()
+        self._begin_io()
         try:
             deadline = Deadline(self._runtime, timeout)
             try:
-                self._shake_hands(deadline)
+                self._handshake(deadline)
                 certificate = self._tls.getpeercert() or {}
             except (ssl.SSLError, ValueError) as exc:
-                self._say_farewell()
-                reason = reason_of(exc) if isinstance(exc, ssl.SSLError) else str(exc)
+                self._send_alert()
+                reason = describe_ssl_error(exc) if isinstance(exc, ssl.SSLError) else str(exc)
                 raise ProtocolError(f"TLS handshake with {self.peer} failed: {reason}") from exc
-            self._may_hold = True
-            self._end = end_of(certificate)
-            return self._authorized(certificate_ids(certificate))
+            self._may_have_buffered = True
+            self._peer_expiry = certificate_expiry(certificate)
+            return self._filter_authorized(certificate_ids(certificate))
         except RPCTimeoutError:
             raise  # a subclass of OSError, which must not be reported as a lost connection
         except OSError as exc:
-            raise self._lost(exc) from exc
+            raise self._connection_lost_error(exc) from exc
         finally:
-            self._leave()
+            self._end_io()
 
-    def _authorized(self, ids: frozenset[ServerID]) -> frozenset[ServerID]:
+    def _filter_authorized(self, ids: frozenset[ServerID]) -> frozenset[ServerID]:
         """Return the ids that `authorize` allows. Raise `WrongServerError` if it rejects all."""
         allowed = frozenset(filter(self._authorize, ids))
         if ids and not allowed:
-            named = plain(", ".join(sorted(ids)))
+            named = sanitize_for_log(", ".join(sorted(ids)))
             raise WrongServerError(
                 f"the certificate of {self.peer} is not authorized: {named}. If it belongs to this"
                 " cluster, add it to `authorize` on all servers"
@@ -122,7 +126,7 @@ class TLSStream(CodedStream):
 
     # ---- encryption and decryption ----
 
-    def _write(self, data: memoryview) -> tuple[int, bytes]:
+    def _encode(self, data: memoryview) -> tuple[int, bytes]:
         with self._tls_lock:
             taken = 0
             while taken < len(data):
@@ -130,22 +134,22 @@ class TLSStream(CodedStream):
             return taken, self._outgoing.read()
 
     def _try_receive(self, buffer: memoryview) -> int | None:
-        if self._end is not None and self._runtime.wall_time_ns() > self._end * 1e9:
+        if self._peer_expiry is not None and self._runtime.wall_time_ns() > self._peer_expiry * 1e9:
             raise ConnectionLostError(
                 f"the certificate of {self.peer} has expired since connecting"
             )
         return super()._try_receive(buffer)
 
-    def _read(self, raw: memoryview, buffer: memoryview) -> int | None:
+    def _decode(self, raw: memoryview, buffer: memoryview) -> int | None:
         with self._tls_lock:
             if raw:
                 self._incoming.write(raw)
             try:
                 count = cast(int, self._tls.read(len(buffer), buffer))
-                self._may_hold = self._tls.pending() > 0 or self._incoming.pending > 0
+                self._may_have_buffered = self._tls.pending() > 0 or self._incoming.pending > 0
             except ssl.SSLWantReadError:
-                self._may_hold = False
-                if self._outgoing.pending > _MOST_REPLIES:
+                self._may_have_buffered = False
+                if self._outgoing.pending > _MAX_PENDING_TLS_BYTES:
                     raise ConnectionLostError(
                         f"{self.peer} sent too many TLS key update requests"
                     ) from None
@@ -156,7 +160,7 @@ class TLSStream(CodedStream):
 
     # ---- handshake (single-threaded) ----
 
-    def _shake_hands(self, deadline: Deadline) -> None:
+    def _handshake(self, deadline: Deadline) -> None:
         while True:
             try:
                 self._tls.do_handshake()
@@ -168,16 +172,16 @@ class TLSStream(CodedStream):
                 return
             raw = self._receive_raw(len(self._raw), deadline)
             if not raw:
-                raise self._lost("closed during the TLS handshake")
+                raise self._connection_lost_error("closed during the TLS handshake")
             self._incoming.write(raw)
 
-    def _say_farewell(self) -> None:
+    def _send_alert(self) -> None:
         """Send the TLS alert for a failed handshake, and give the peer time to read it.
 
         Closing the socket with unread data would reset the connection, and the peer would lose the
         alert.
         """
-        deadline = Deadline(self._runtime, _FAREWELL)
+        deadline = Deadline(self._runtime, _ALERT_TIMEOUT)
         try:
             self._send_raw(self._outgoing.read(), deadline)
             self.sock.shutdown(socket.SHUT_WR)
@@ -186,8 +190,10 @@ class TLSStream(CodedStream):
         except (OSError, ConnectionLostError):
             pass  # sending the alert is best effort; the caller raises the real error
 
-    def _lost(self, cause: object) -> ConnectionLostError:
-        return super()._lost(reason_of(cause) if isinstance(cause, ssl.SSLError) else cause)
+    def _connection_lost_error(self, cause: object) -> ConnectionLostError:
+        return super()._connection_lost_error(
+            describe_ssl_error(cause) if isinstance(cause, ssl.SSLError) else cause
+        )
 
 
 # ---- stream layer and transport ----
@@ -205,17 +211,17 @@ class TLSStreamLayer(TCPStreamLayer):
         bind_timeout: float = 0.0,
         authorize: Authorize | None = None,
     ) -> None:
-        self.contexts = _checked(contexts)
+        self.contexts = _require_mutual_tls(contexts)
         self._authorize = authorize
-        self.end: float | None = None  # Unix time at which this server's certificate expires
+        self.expires_at: float | None = None  # Unix time at which this server's certificate expires
         self._warned_at = 0.0
         super().__init__(bind, advertise, runtime, bind_timeout)
         try:
-            self.end = end_of(contexts.own_certificate())
+            self.expires_at = certificate_expiry(contexts.own_certificate())
         except InvalidConfigError:
             # Custom contexts may fail the self-check. Each connection will report any real problem.
             pass
-        self._warn_of_end()
+        self._warn_if_expiring()
 
     def warn_unprotected(self, host: str) -> None:
         """Do nothing. The warning about unauthenticated TCP does not apply to TLS."""
@@ -230,28 +236,28 @@ class TLSStreamLayer(TCPStreamLayer):
                 " use this server's own certificate, or reissue it with"
                 f" URI:{server_uri(local_id)}"
             )
-        self.doubt = doubt_of_name(certificate, local_id)
+        self.doubt = dns_name_warning(certificate, local_id)
         if self.doubt:
             logger.warning("%s", self.doubt)
 
     def reload(self, contexts: MutualTLS) -> None:
         """Use new SSL contexts for all future connections. Thread-safe."""
-        self.end = end_of(_checked(contexts).own_certificate())
+        self.expires_at = certificate_expiry(_require_mutual_tls(contexts).own_certificate())
         self.contexts = contexts
         self._warned_at = 0.0
-        self._warn_of_end()
+        self._warn_if_expiring()
         logger.info("certificates replaced address=%s", self.local_addr())
 
-    def _warn_of_end(self) -> None:
+    def _warn_if_expiring(self) -> None:
         """Warn, at most once a day, if the certificate or the CRL expires within two weeks."""
         now = self._runtime.wall_time_ns() / 1e9
         if now - self._warned_at < _DAY:
             return
         for what, end in (
-            ("certificate", self.end),
+            ("certificate", self.expires_at),
             ("list of revoked certificates", self.contexts.revoked_until),
         ):
-            if end is not None and end - now < _SOON:
+            if end is not None and end - now < _EXPIRY_WARNING_PERIOD:
                 self._warned_at = now
                 logger.warning(
                     "%s expires soon, replace it address=%s days_left=%.1f",
@@ -262,7 +268,7 @@ class TLSStreamLayer(TCPStreamLayer):
 
     def accept(self, timeout: float) -> SocketStream | None:
         """Return the next inbound connection, or None on timeout."""
-        self._warn_of_end()  # accept() runs at least once a second, even without traffic
+        self._warn_if_expiring()  # accept() runs at least once a second, even without traffic
         return super().accept(timeout)
 
     def _make_stream(self, sock: socket.socket, peer: str, *, inbound: bool) -> SocketStream:
@@ -270,7 +276,13 @@ class TLSStreamLayer(TCPStreamLayer):
         contexts.check()  # the contexts are mutable and may have been weakened since the last check
         context = contexts.server if inbound else contexts.client
         return TLSStream(
-            sock, peer, self._runtime, self._released, context, self._is_authorized, inbound=inbound
+            sock,
+            peer,
+            self._runtime,
+            self._unregister_stream,
+            context,
+            self._is_authorized,
+            inbound=inbound,
         )
 
     def _is_authorized(self, server_id: ServerID) -> bool:
@@ -295,7 +307,7 @@ def _check_authorize(authorize: Authorize | None) -> None:
         )
 
 
-def _checked(contexts: MutualTLS) -> MutualTLS:
+def _require_mutual_tls(contexts: MutualTLS) -> MutualTLS:
     if not isinstance(contexts, MutualTLS):
         raise InvalidConfigError(
             "ssl_context must be a MutualTLS, because one ssl.SSLContext cannot act as both client"
@@ -343,15 +355,15 @@ class TLSTransport(NetworkTransport):
             handshake_timeout=handshake_timeout,
             runtime=runtime,
         )
-        self._is_selective = authorize is not None
+        self._has_authorize = authorize is not None
 
     def admits_strangers(self) -> bool:
         """Return True if `authorize` was not given, so that any certified server can connect."""
-        return not self._is_selective
+        return not self._has_authorize
 
     def certificate_end(self) -> float | None:
         """Return the Unix time at which this server's certificate expires, or None if unknown."""
-        return self._tls.end
+        return self._tls.expires_at
 
     def revocations_end(self) -> float | None:
         """Return the Unix time at which the revocation list expires, or None if there is none."""
@@ -365,7 +377,7 @@ class TLSTransport(NetworkTransport):
         """
         # Skip the check for custom contexts whose certificate could not be read. Each connection
         # will report any problem.
-        if self._tls.end is not None:
+        if self._tls.expires_at is not None:
             self._tls.check_name(self._tls.contexts, local_id)
         super().identify(local_id, cluster_id)
 
@@ -380,7 +392,7 @@ class TLSTransport(NetworkTransport):
                 yet valid, was issued by a different CA or does not contain this server's id.
         """
         self._guard.check()
-        self._tls.check_name(_checked(ssl_context), self._identity.server_id)
+        self._tls.check_name(_require_mutual_tls(ssl_context), self._identity.server_id)
         self._tls.reload(ssl_context)
 
     def reload_files(self) -> None:

@@ -1,8 +1,8 @@
 """Base class for streams that wrap their data in records: TLS and shared-secret streams.
 
 The underlying socket remains a plain socket, so polling, timeouts and closing work as they do in
-`SocketStream`. A subclass implements `_write` and `_read`, which convert between data and records
-without blocking.
+`SocketStream`. A subclass implements `_encode` and `_decode`, which convert between data and
+records without blocking.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from collections.abc import Callable
 from raft.runtime import Deadline, Runtime
 from raft.transport.stream import SocketStream
 
-_RECEIVED = 32 * 1024  # maximum bytes read from the socket per system call
-_ENCODED = 64 * 1024  # maximum bytes encoded and written per system call
+_READ_SIZE = 32 * 1024  # maximum bytes read from the socket per system call
+_WRITE_SIZE = 64 * 1024  # maximum bytes encoded and written per system call
 
 
-class CodedStream(SocketStream):
+class WrappedStream(SocketStream):
     """A socket stream that encodes data before sending it and decodes data after receiving it.
 
     The stream is unusable after an error in `send`, because encoded bytes may have been left
@@ -35,24 +35,25 @@ class CodedStream(SocketStream):
         super().__init__(sock, peer, runtime, on_released)
         # Owned by the receiving thread: the buffer for socket reads, and one decoded byte that
         # `wait_readable` has read ahead.
-        self._raw = memoryview(bytearray(_RECEIVED))
-        self._ahead = b""
+        self._raw = memoryview(bytearray(_READ_SIZE))
+        self._peeked_byte = b""
         # Owned by the sending thread. While `_encoded` is not empty, it holds the unsent part of
-        # the encoding of the first `_taken` bytes passed to `_try_send`.
+        # the encoding of the first `_consumed` bytes passed to `_try_send`.
         self._encoded = memoryview(b"")
-        self._taken = 0
+        self._consumed = 0
 
     # ---- subclass interface ----
 
-    def _write(self, data: memoryview) -> tuple[int, bytes]:
+    def _encode(self, data: memoryview) -> tuple[int, bytes]:
         """Encode a prefix of `data`. Return the number of bytes consumed and their encoding."""
         raise NotImplementedError
 
-    def _read(self, raw: memoryview, buffer: memoryview) -> int | None:
+    def _decode(self, raw: memoryview, buffer: memoryview) -> int | None:
         """Consume `raw` bytes from the socket, decode into `buffer` and return the decoded size.
 
-        Return None if no complete record is available, and 0 on EOF. Set `_may_hold` if more data
-        might be decoded without reading the socket; the next call then receives an empty `raw`.
+        Return None if no complete record is available, and 0 on EOF. Set `_may_have_buffered` if
+        more data might be decoded without reading the socket; the next call then receives an empty
+        `raw`.
         """
         raise NotImplementedError
 
@@ -77,42 +78,44 @@ class CodedStream(SocketStream):
 
         A readable socket may hold only a partial or empty record, so this decodes one byte ahead.
         """
-        self._enter()
+        self._begin_io()
         try:
             deadline = Deadline(self._runtime, timeout)
             byte = bytearray(1)
-            while not self._ahead:
-                if not self._may_hold and not self._poll(select.POLLIN, deadline.remaining()):
+            while not self._peeked_byte:
+                if not self._may_have_buffered and not self._poll(
+                    select.POLLIN, deadline.remaining()
+                ):
                     return False
                 count = self._try_receive(memoryview(byte))
                 if count == 0:
                     return True
                 if count is not None:
-                    self._ahead = bytes(byte)
-                    self._may_hold = True
+                    self._peeked_byte = bytes(byte)
+                    self._may_have_buffered = True
                 elif deadline.is_over():
                     return False
             return True
         except OSError as exc:
-            raise self._lost(exc) from exc
+            raise self._connection_lost_error(exc) from exc
         finally:
-            self._leave()
+            self._end_io()
 
     def _try_send(self, data: bytes | memoryview) -> int:
         if not self._encoded:
-            self._taken, encoded = self._write(memoryview(data)[:_ENCODED])
+            self._consumed, encoded = self._encode(memoryview(data)[:_WRITE_SIZE])
             self._encoded = memoryview(encoded)
         self._encoded = self._encoded[super()._try_send(self._encoded) :]
-        return 0 if self._encoded else self._taken
+        return 0 if self._encoded else self._consumed
 
     def _try_receive(self, buffer: memoryview) -> int | None:
-        if self._ahead:
-            buffer[:1] = self._ahead
-            self._ahead = b""
+        if self._peeked_byte:
+            buffer[:1] = self._peeked_byte
+            self._peeked_byte = b""
             return 1
         count: int | None = 0
-        if not self._may_hold:
+        if not self._may_have_buffered:
             count = super()._try_receive(self._raw)
             if not count:
                 return count  # None if no data is available, 0 on EOF
-        return self._read(self._raw[: count or 0], buffer)
+        return self._decode(self._raw[: count or 0], buffer)

@@ -25,18 +25,18 @@ _OTHERS_MAY_READ = stat.S_IRGRP | stat.S_IROTH
 
 # Bytes of holes that are always accepted in a sparse file. The preallocated zeros of a real log may
 # be stored as holes, but stay below this limit.
-_MOST_HOLES = 128 << 20
+_MAX_HOLE_BYTES = 128 << 20
 
 _FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # available only on macOS
 
 _Path = str | os.PathLike[str]
 
 
-def open_file(path: _Path, flags: int = os.O_RDONLY, *, is_ours: bool = False) -> int:
+def open_file(path: _Path, flags: int = os.O_RDONLY, *, require_owner: bool = False) -> int:
     """Open a regular file and return its descriptor. A new file gets mode 0600.
 
-    Never blocks. A file opened for writing must be owned by the current user or by root. `is_ours`
-    applies the same check to a file opened for reading.
+    Never blocks. A file opened for writing must be owned by the current user or by root.
+    `require_owner` applies the same check to a file opened for reading.
 
     Raises:
         OSError: the file cannot be opened, is a symlink (ELOOP), is not a regular file (EINVAL), or
@@ -44,31 +44,31 @@ def open_file(path: _Path, flags: int = os.O_RDONLY, *, is_ours: bool = False) -
     """
     descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, _FILE_MODE)
     try:
-        is_ours |= flags & (os.O_WRONLY | os.O_RDWR) != 0
-        _check(path, os.fstat(descriptor), is_ours=is_ours)
+        require_owner |= flags & (os.O_WRONLY | os.O_RDWR) != 0
+        _check_regular_file(path, os.fstat(descriptor), require_owner=require_owner)
     except BaseException:
         os.close(descriptor)
         raise
     return descriptor
 
 
-def read_file(path: _Path, most: int) -> bytes:
+def read_file(path: _Path, max_bytes: int) -> bytes:
     """Read a whole regular file. Raise `OSError` (EFBIG) if it exceeds the size limit."""
     with open(open_file(path), "rb") as file:
-        data = file.read(most + 1)
-    if len(data) > most:
-        raise OSError(errno.EFBIG, f"larger than {most} bytes", os.fspath(path))
+        data = file.read(max_bytes + 1)
+    if len(data) > max_bytes:
+        raise OSError(errno.EFBIG, f"larger than {max_bytes} bytes", os.fspath(path))
     return data
 
 
-def check_holes(path: _Path, descriptor: int) -> None:
+def check_not_sparse(path: _Path, descriptor: int) -> None:
     """Raise `StoreError` for a large sparse file that is mostly holes. Call this before reading.
 
     Such a file uses no disk space, but reading it could take unbounded memory and time. Some holes
     are normal, because ZFS, `rsync -S` and `tar -S` store zeros as holes.
     """
     size, filled, end = os.fstat(descriptor).st_size, 0, 0
-    if size <= _MOST_HOLES:
+    if size <= _MAX_HOLE_BYTES:
         return
     try:
         while end < size:
@@ -79,7 +79,7 @@ def check_holes(path: _Path, descriptor: int) -> None:
         if error.errno != errno.ENXIO:  # ENXIO means that the rest of the file is a hole
             raise
     os.lseek(descriptor, 0, os.SEEK_SET)
-    if size - filled > max(_MOST_HOLES, filled):
+    if size - filled > max(_MAX_HOLE_BYTES, filled):
         raise StoreError(
             f"{os.fspath(path)} is mostly holes ({size - filled:,} of {size:,} bytes), so this"
             " sparse file was not read. If you trust it, copy it with `cp --sparse=never` to a file"
@@ -87,7 +87,7 @@ def check_holes(path: _Path, descriptor: int) -> None:
         )
 
 
-def check_link(path: _Path) -> None:
+def check_not_symlink(path: _Path) -> None:
     """Raise `OSError` if `path` is a symlink, which could point to unrelated data after a copy."""
     if os.path.islink(path):
         raise OSError(
@@ -104,10 +104,10 @@ def check_file(path: _Path) -> None:
     replace the data written to it.
     """
     try:
-        found = os.lstat(path)
+        status = os.lstat(path)
     except FileNotFoundError:
         return
-    _check(path, found, is_ours=True)
+    _check_regular_file(path, status, require_owner=True)
 
 
 def check_owner(path: _Path) -> None:
@@ -120,11 +120,11 @@ def check_directory(path: _Path) -> None:
 
     SQLite acts on files next to the database, so other users must not create files there. A
     world-writable directory without the sticky bit is accepted, because container volumes often
-    have that mode; `warn_of_others` logs a warning for it.
+    have that mode; `warn_if_insecure` logs a warning for it.
     """
-    found = os.stat(path)
-    _check_owner(path, found)
-    if found.st_mode & stat.S_ISVTX and found.st_mode & _OTHERS_MAY_WRITE:
+    status = os.stat(path)
+    _check_owner(path, status)
+    if status.st_mode & stat.S_ISVTX and status.st_mode & _OTHERS_MAY_WRITE:
         raise OSError(
             errno.EPERM,
             "all users share this directory: use a private one, such as ~/raft/n1",
@@ -132,18 +132,18 @@ def check_directory(path: _Path) -> None:
         )
 
 
-def _check(path: _Path, found: os.stat_result, *, is_ours: bool) -> None:
-    if not stat.S_ISREG(found.st_mode):
+def _check_regular_file(path: _Path, status: os.stat_result, *, require_owner: bool) -> None:
+    if not stat.S_ISREG(status.st_mode):
         raise OSError(errno.EINVAL, "not a regular file", os.fspath(path))
-    if is_ours:
-        _check_owner(path, found)
+    if require_owner:
+        _check_owner(path, status)
 
 
-def _check_owner(path: _Path, found: os.stat_result) -> None:
-    if not _is_ours(found):
+def _check_owner(path: _Path, status: os.stat_result) -> None:
+    if not _has_trusted_owner(status):
         raise OSError(
             errno.EPERM,
-            f"it belongs to user {found.st_uid}, not to this process's user {os.geteuid()}: run"
+            f"it belongs to user {status.st_uid}, not to this process's user {os.geteuid()}: run"
             " this as its owner",
             os.fspath(path),
         )
@@ -187,43 +187,43 @@ def sync_directory(path: _Path) -> None:
         os.close(descriptor)
 
 
-def warn_of_others(directory: _Path, *files: _Path) -> None:
+def warn_if_insecure(directory: _Path, *files: _Path) -> None:
     """Log a warning if other users can read `files`, or can replace files in `directory`."""
     for path in (directory, *files):
         try:
-            found = os.stat(path)
+            status = os.stat(path)
         except OSError:
             continue  # the code that opens the path reports the error
-        if stat.S_ISDIR(found.st_mode):
-            if not _is_ours(found):
+        if stat.S_ISDIR(status.st_mode):
+            if not _has_trusted_owner(status):
                 _log.warning(
                     "directory belongs to user %d, who can replace its files: change its owner to"
                     " this process's user %d path=%s",
-                    found.st_uid,
+                    status.st_uid,
                     os.geteuid(),
                     path,
                 )
-            elif found.st_mode & _OTHERS_MAY_WRITE:
+            elif status.st_mode & _OTHERS_MAY_WRITE:
                 _log.warning(
                     "directory is world-writable, so others may replace its files: use a private"
                     " one, such as ~/raft/n1, or chmod o-w path=%s",
                     path,
                 )
-        elif found.st_mode & _OTHERS_MAY_READ:
+        elif status.st_mode & _OTHERS_MAY_READ:
             _log.warning("others may read this data file: chmod 600 path=%s", path)
 
 
-def warn_of_readers(path: _Path, what: str) -> None:
+def warn_if_secret_exposed(path: _Path, what: str) -> None:
     """Log a warning if other users can access a key or secret, and so impersonate a server.
 
     Group access to a file owned by root is allowed, because Kubernetes mounts secrets that way.
     """
-    found = os.stat(path)
-    is_given = found.st_uid == 0 != os.geteuid()
-    if found.st_mode & (stat.S_IRWXO if is_given else stat.S_IRWXG | stat.S_IRWXO):
+    status = os.stat(path)
+    is_mounted_by_root = status.st_uid == 0 != os.geteuid()
+    if status.st_mode & (stat.S_IRWXO if is_mounted_by_root else stat.S_IRWXG | stat.S_IRWXO):
         _log.warning("others may read the %s: chmod 600 path=%s", what, os.fspath(path))
 
 
-def _is_ours(found: os.stat_result) -> bool:
+def _has_trusted_owner(status: os.stat_result) -> bool:
     """Return True if the file is owned by the current user or by root."""
-    return found.st_uid in (os.geteuid(), 0)
+    return status.st_uid in (os.geteuid(), 0)

@@ -17,19 +17,19 @@ from raft.runtime import Deadline, Gate, Runtime
 T = TypeVar("T")
 
 
-def take_out(queue: deque[T] | list[T]) -> list[T]:
+def drain(queue: deque[T] | list[T]) -> list[T]:
     """Remove and return all items of a shared queue. Each item goes to exactly one caller."""
-    found: list[T] = []
+    items: list[T] = []
     while queue:
         try:
-            found.append(queue.pop())
+            items.append(queue.pop())
         except IndexError:
             break  # another thread took the last item
-    found.reverse()
-    return found
+    items.reverse()
+    return items
 
 
-class Chore(Generic[T]):
+class CombiningQueue(Generic[T]):
     """A combining queue: many threads add items, and one thread at a time processes them all.
 
     No thread blocks. If another thread is already processing, it also handles the new items,
@@ -41,19 +41,19 @@ class Chore(Generic[T]):
     def __init__(self, runtime: Runtime, work: Callable[[deque[T]], None]) -> None:
         self.items: deque[T] = deque()
         self._lock = runtime.lock()  # held while processing; only acquired without blocking
-        self._work = work  # callback that removes and processes items until none are left
+        self._handler = work  # callback that removes and processes items until none are left
 
-    def do(self) -> None:
+    def process(self) -> None:
         """Process all queued items, or return at once if another thread is processing them."""
         while self.items:
-            got: list[bool] = []
+            acquired: list[bool] = []
             try:
-                got.extend(map(self._lock.acquire, (False,)))
-                if not got[0]:
+                acquired.extend(map(self._lock.acquire, (False,)))
+                if not acquired[0]:
                     return
-                self._work(self.items)
+                self._handler(self.items)
             finally:
-                if True in got:
+                if True in acquired:
                     self._lock.release()
 
 
@@ -96,12 +96,12 @@ class Waiters:
     def wake_all(self) -> None:
         """Wake all waiting threads."""
         if self._gates:
-            for gate in take_out(self._gates):
+            for gate in drain(self._gates):
                 gate.open()
 
 
-class Place:
-    """A thread's entry in a `Relay`.
+class ChainWaiter:
+    """A thread's entry in a `WakeChain`.
 
     The thread waits on `gate`. `wakes_next` is True if it can be relied on to wake the next thread.
     """
@@ -113,7 +113,7 @@ class Place:
         self.wakes_next = wakes_next
 
 
-class Relay:
+class WakeChain:
     """A wake-up chain: wakes threads one at a time, and each woken thread wakes the next.
 
     If all threads were woken at once, most would find the GIL taken, go back to sleep, and have to
@@ -124,59 +124,61 @@ class Relay:
     """
 
     def __init__(self) -> None:
-        self._places: deque[Place] = deque()
-        self._is_held = False
-        self._next: Place | None = None  # head of the queue at the last call to `is_stuck`
+        self._waiters: deque[ChainWaiter] = deque()
+        self._is_paused = False
+        self._last_head: ChainWaiter | None = (
+            None  # head of the queue at the last call to `is_stuck`
+        )
 
-    def open(self, place: Place) -> None:
-        """Queue a thread to be woken, and advance the chain unless `hold` has paused it."""
-        self._places.append(place)
-        if not self._is_held:
-            self.pass_on()
+    def enqueue(self, waiter: ChainWaiter) -> None:
+        """Queue a thread to be woken, and advance the chain unless `pause` has paused it."""
+        self._waiters.append(waiter)
+        if not self._is_paused:
+            self.wake_next()
 
-    def leave(self, place: Place) -> None:
+    def leave(self, waiter: ChainWaiter) -> None:
         """Record that a thread has stopped waiting, whether woken or not, and wake the next one."""
-        place.wakes_next = False
-        if self._places:
-            self.pass_on()
+        waiter.wakes_next = False
+        if self._waiters:
+            self.wake_next()
 
-    def pass_on(self) -> None:
+    def wake_next(self) -> None:
         """Wake queued threads, up to and including the first that will continue the chain."""
-        while self._places:
+        while self._waiters:
             try:
-                place = self._places.popleft()
+                waiter = self._waiters.popleft()
             except IndexError:
                 return  # another thread took the last waiter
             # Read before waking: the woken thread clears it in `leave`.
-            wakes_next = place.wakes_next
-            place.gate.open()
+            wakes_next = waiter.wakes_next
+            waiter.gate.open()
             if wakes_next:
                 return
 
     # ---- called by the thread that completes the futures ----
 
-    def hold(self) -> None:
-        """Make `open` queue threads without waking them, until `start` is called."""
-        self._is_held = True
+    def pause(self) -> None:
+        """Make `enqueue` queue threads without waking them, until `resume` is called."""
+        self._is_paused = True
 
-    def start(self) -> None:
-        """End a `hold`, and wake the first queued thread."""
-        self._is_held = False
-        self.pass_on()
+    def resume(self) -> None:
+        """End a `pause`, and wake the first queued thread."""
+        self._is_paused = False
+        self.wake_next()
 
-    def is_under_way(self) -> bool:
+    def has_waiters(self) -> bool:
         """Return True if any queued thread has not been woken yet."""
-        return bool(self._places)
+        return bool(self._waiters)
 
     def is_stuck(self) -> bool:
         """Return True if the same thread is at the head of the queue as at the previous call."""
         try:
-            before, self._next = self._next, self._places[0]
+            before, self._last_head = self._last_head, self._waiters[0]
         except IndexError:
             return False
-        return self._next is before
+        return self._last_head is before
 
-    def finish(self) -> None:
+    def wake_all(self) -> None:
         """Wake all queued threads at once, in case the thread that should wake them is stalled."""
-        for place in take_out(self._places):
-            place.gate.open()
+        for waiter in drain(self._waiters):
+            waiter.gate.open()

@@ -8,7 +8,14 @@ from dataclasses import fields, replace
 
 import pytest
 
-from raft.config import MIB, Config, ReloadableConfig, default_config, doubts, validate_config
+from raft.config import (
+    MIB,
+    Config,
+    ReloadableConfig,
+    config_warnings,
+    default_config,
+    validate_config,
+)
 from raft.errors import InvalidConfigError
 
 
@@ -171,9 +178,9 @@ def test_the_first_fault_in_the_originals_order_is_named():
 
 def test_timeouts_above_a_minute_are_doubted():
     """5000 was most likely meant as milliseconds."""
-    assert doubts(Config(local_id="n1", heartbeat_timeout=60, election_timeout=60)) == []
+    assert config_warnings(Config(local_id="n1", heartbeat_timeout=60, election_timeout=60)) == []
 
-    (said,) = doubts(Config(local_id="n1", election_timeout=5000))
+    (said,) = config_warnings(Config(local_id="n1", election_timeout=5000))
 
     assert "election_timeout is 5000 seconds" in said
 

@@ -55,7 +55,7 @@ def test_a_checksum_can_be_continued():
 
 @pytest.mark.usefixtures("way")
 def test_a_large_block_is_the_sum_of_its_pieces():
-    data = random.Random(2).randbytes(module._BLOCK * 2 + 12_345)
+    data = random.Random(2).randbytes(module._BLOCK_BYTES * 2 + 12_345)
     expected = 0
     for start in range(0, len(data), 299):  # short enough not to be folded
         expected = crc64(data[start : start + 299], expected)

@@ -2,7 +2,12 @@
 
 import pytest
 
-from raft.encoding.entries import MOST_ENTRIES, pack_entries, receive_entries, unpack_entries
+from raft.encoding.entries import (
+    MAX_BATCH_ENTRIES,
+    pack_entries,
+    unpack_and_cache_entries,
+    unpack_entries,
+)
 from raft.errors import ProtocolError
 from raft.types import Log, LogType
 
@@ -15,7 +20,7 @@ SEVERAL = [
 
 
 @pytest.mark.parametrize(
-    "logs", [SEVERAL, SEVERAL[:1], [LARGEST], [Log(i, 1) for i in range(1, MOST_ENTRIES + 1)]]
+    "logs", [SEVERAL, SEVERAL[:1], [LARGEST], [Log(i, 1) for i in range(1, MAX_BATCH_ENTRIES + 1)]]
 )
 def test_entries_come_back_as_they_were(logs):
     found = unpack_entries(pack_entries(logs))
@@ -49,8 +54,8 @@ def test_what_was_received_is_stored_without_being_packed_again(logs):
     packed = pack_entries(logs)
     with_more = packed + b"more"
 
-    assert pack_entries(receive_entries(packed)) is packed
-    assert pack_entries(receive_entries(with_more)) == packed
+    assert pack_entries(unpack_and_cache_entries(packed)) is packed
+    assert pack_entries(unpack_and_cache_entries(with_more)) == packed
 
 
 def test_entries_with_a_gap_are_an_error():

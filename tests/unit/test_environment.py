@@ -90,14 +90,14 @@ def test_another_package_of_the_same_import_name_is_called_that(tmp_path):
 def test_a_lack_of_threads_at_the_end_of_the_program_is_called_that():
     script = """
 import threading
-from raft.runtime import no_thread
+from raft.runtime import no_thread_error
 
 def late():
     threading.main_thread().join()
-    print(no_thread("vote-n2", RuntimeError("can't create new thread at interpreter shutdown")))
+    print(no_thread_error("vote-n2", RuntimeError("can't create new thread at interpreter shutdown")))
 
 threading.Thread(target=late).start()
-print(no_thread("vote-n2", RuntimeError("can't start new thread")))
+print(no_thread_error("vote-n2", RuntimeError("can't start new thread")))
 """
 
     first, second = run(script).splitlines()

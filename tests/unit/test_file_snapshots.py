@@ -15,7 +15,7 @@ from raft.engine.snapshotting.writer import copy_snapshot
 from raft.errors import SnapshotCorruptError, SnapshotError
 from raft.runtime import ThreadRuntime
 from raft.snapshots import FileSnapshotStore
-from raft.snapshots.metadata import seal_metadata
+from raft.snapshots.metadata import add_metadata_checksum
 from raft.testing.contracts import CONFIGURATION, begin_snapshot, read_all, take_snapshot
 from raft.types import Configuration, EntryID, Server, ServerSuffrage, SnapshotMeta
 from raft.util.files import read_file
@@ -132,7 +132,7 @@ def test_the_originals_files_are_written(tmp_path, name):
     written = tmp_path / "snapshots" / name
     assert (written / "state.bin").read_bytes() == (original / "state.bin").read_bytes()
     metadata = (original / "meta.json").read_bytes()
-    assert (written / "meta.json").read_bytes() == seal_metadata(metadata)  # one more key
+    assert (written / "meta.json").read_bytes() == add_metadata_checksum(metadata)  # one more key
 
 
 def test_names_of_the_same_millisecond_differ(tmp_path):

@@ -18,7 +18,7 @@ from raft.util.files import (
     read_file,
     sync,
     sync_directory,
-    warn_of_others,
+    warn_if_insecure,
 )
 from raftsqlite import SQLiteStore
 
@@ -208,7 +208,7 @@ def test_directories_that_are_there_stay_as_they_are(tmp_path, caplog):
     make_directories(tmp_path / "a" / "b")
 
     assert (mode(tmp_path / "a"), mode(tmp_path / "a" / "b")) == (0o750, 0o700)
-    warn_of_others(tmp_path / "gone", tmp_path / "a")
+    warn_if_insecure(tmp_path / "gone", tmp_path / "a")
     assert not caplog.records
 
 
@@ -291,6 +291,6 @@ def test_root_may_give_a_secret_to_our_group(monkeypatch, caplog, mode, is_warne
     with monkeypatch.context() as patch:
         patch.setattr(os, "geteuid", lambda: 10001)
         patch.setattr(os, "stat", lambda _: os.stat_result((mode, 0, 0, 1, 0, 10001, 0, 0, 0, 0)))
-        raft.util.files.warn_of_readers("secret", "secret")
+        raft.util.files.warn_if_secret_exposed("secret", "secret")
 
     assert ("others may read the secret" in caplog.text) == is_warned

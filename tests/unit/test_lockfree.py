@@ -2,14 +2,14 @@
 
 import pytest
 
-from raft.util.lockfree import Chore, Place, Relay
+from raft.util.lockfree import ChainWaiter, CombiningQueue, WakeChain
 
 
 class Caller:
     """Waits at a gate; wakes the next, unless something holds it up."""
 
     def __init__(self, runtime, relay, *, is_held_up=False):
-        self.place = Place(runtime.gate())
+        self.place = ChainWaiter(runtime.gate())
         self.is_awake = False
         self._relay = relay
         self._is_held_up = is_held_up
@@ -25,44 +25,44 @@ class Caller:
 
 @pytest.fixture
 def relay():
-    return Relay()
+    return WakeChain()
 
 
 def test_a_single_caller_is_woken_at_once(runtime, relay):
     caller = Caller(runtime, relay)
 
-    relay.open(caller.place)
+    relay.enqueue(caller.place)
     runtime.run()
 
     assert caller.is_awake
-    assert not relay.is_under_way()
+    assert not relay.has_waiters()
 
 
 def test_each_caller_wakes_the_next(runtime, relay):
     callers = [Caller(runtime, relay, is_held_up=number == 2) for number in range(5)]
-    relay.hold()
+    relay.pause()
     for caller in callers:
-        relay.open(caller.place)
+        relay.enqueue(caller.place)
     runtime.run()
     assert not any(caller.is_awake for caller in callers)
 
-    relay.start()
+    relay.resume()
     runtime.run()
     assert [caller.is_awake for caller in callers] == [True, True, True, False, False]
-    assert relay.is_under_way()
+    assert relay.has_waiters()
 
-    relay.finish()
+    relay.wake_all()
     runtime.run()
     assert all(caller.is_awake for caller in callers)
 
 
 def test_who_comes_while_others_are_being_woken_is_woken_too(runtime, relay):
     first, second = Caller(runtime, relay), Caller(runtime, relay)
-    relay.hold()
-    relay.open(first.place)
-    relay.start()
+    relay.pause()
+    relay.enqueue(first.place)
+    relay.resume()
 
-    relay.open(second.place)
+    relay.enqueue(second.place)
     runtime.run()
 
     assert first.is_awake
@@ -70,27 +70,27 @@ def test_who_comes_while_others_are_being_woken_is_woken_too(runtime, relay):
 
 
 def test_a_relay_is_stuck_while_nobody_is_woken(runtime, relay):
-    relay.hold()
+    relay.pause()
     for _ in range(3):
-        relay.open(Place(runtime.gate()))
-    relay.start()
+        relay.enqueue(ChainWaiter(runtime.gate()))
+    relay.resume()
 
     assert [relay.is_stuck(), relay.is_stuck()] == [False, True]
-    relay.pass_on()
+    relay.wake_next()
     assert [relay.is_stuck(), relay.is_stuck()] == [False, True]
-    relay.pass_on()
+    relay.wake_next()
     assert not relay.is_stuck()
 
 
 def test_who_has_left_or_is_not_relied_upon_keeps_nobody_waiting(runtime, relay):
-    left, interrupted = Place(runtime.gate()), Place(runtime.gate(), wakes_next=False)
+    left, interrupted = ChainWaiter(runtime.gate()), ChainWaiter(runtime.gate(), wakes_next=False)
     last = Caller(runtime, relay)
-    relay.hold()
+    relay.pause()
     for place in (left, interrupted, last.place):
-        relay.open(place)
+        relay.enqueue(place)
     left.wakes_next = False
 
-    relay.start()
+    relay.resume()
     runtime.run()
 
     assert last.is_awake
@@ -106,12 +106,12 @@ def test_work_that_was_interrupted_is_done_by_the_next_who_comes(runtime):
                 raise KeyboardInterrupt
             done.append(items.popleft())
 
-    chore = Chore(runtime, work)
+    chore = CombiningQueue(runtime, work)
     chore.items.extend(["first", "interrupted"])
     with pytest.raises(KeyboardInterrupt):
-        chore.do()
+        chore.process()
 
     chore.items.append("last")
-    chore.do()
+    chore.process()
 
     assert done == ["first", "resumed", "last"]

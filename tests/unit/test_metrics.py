@@ -9,7 +9,7 @@ from raft.messages import AppendEntriesRequest, RequestPreVoteRequest, RPCHeader
 from raft.metrics import (
     Aggregate,
     InmemSink,
-    Laps,
+    LapTimer,
     Metrics,
     MetricsSink,
     Saturation,
@@ -109,9 +109,9 @@ def test_a_wait_counts_as_sleep():
         return "news"
 
     watched.clock.now += 25
-    assert watched.saturation.asleep_in(wait)(0) == "news"
+    assert watched.saturation.wrap_idle_wait(wait)(0) == "news"
     watched.clock.now += 50
-    watched.saturation.asleep_in(wait)(25)
+    watched.saturation.wrap_idle_wait(wait)(25)
 
     assert watched.reports == [0.75]
 
@@ -126,8 +126,8 @@ def test_a_sink_that_raises_is_logged_once_and_else_ignored(caplog):
     with caplog.at_level(logging.WARNING, "raft.metrics"):
         metrics.set_gauge("raft.peers", 3)
         metrics.incr_counter("raft.apply")
-        metrics.since("raft.commitTime", 0.0)
-        metrics.appended("n2", 0.0, 1)
+        metrics.measure_since("raft.commitTime", 0.0)
+        metrics.record_append_entries("n2", 0.0, 1)
 
     assert sink.calls == 7
     assert [record.getMessage() for record in caplog.records] == [
@@ -140,7 +140,7 @@ def test_timers_are_samples_in_milliseconds():
 
     began = metrics.now()
     runtime.now += 0.25
-    metrics.since("raft.commitTime", began)
+    metrics.measure_since("raft.commitTime", began)
 
     assert sink.intervals()[0].samples == {("raft.commitTime", ()): Aggregate(1, *[250.0] * 4)}
 
@@ -148,7 +148,7 @@ def test_timers_are_samples_in_milliseconds():
 def test_metrics_of_a_peer_come_with_a_label_and_under_the_legacy_name():
     _, sink, metrics = made()
 
-    metrics.appended("n2", metrics.now(), 4)
+    metrics.record_append_entries("n2", metrics.now(), 4)
 
     (interval,) = sink.intervals()
     rpc, logs = "raft.replication.appendEntries.rpc", "raft.replication.appendEntries.logs"
@@ -160,7 +160,7 @@ def test_metrics_of_a_peer_come_with_a_label_and_under_the_legacy_name():
 def test_legacy_names_can_be_left_out():
     _, sink, metrics = made(legacy=False)
 
-    metrics.appended("n2", metrics.now(), 4)
+    metrics.record_append_entries("n2", metrics.now(), 4)
 
     (interval,) = sink.intervals()
     assert [*interval.samples, *interval.counters] == [
@@ -214,7 +214,7 @@ def test_a_job_in_steps_is_measured_without_what_happens_between():
 
 def test_laps_are_measured_one_after_the_other():
     runtime, sink, metrics = made()
-    laps = Laps(metrics)
+    laps = LapTimer(metrics)
 
     runtime.now += 1.0
     laps.lap("raft.net.getRPCType")

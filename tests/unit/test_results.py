@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raft.encoding.results import Raised, pack_answer, unpack_answer
+from raft.encoding.results import Raised, decode_result, pack_answer
 from raft.errors import FSMError, ProtocolError
 
 
@@ -38,7 +38,7 @@ class WrongError(UnicodeDecodeError):
     ],
 )
 def test_plain_data_comes_back(answer):
-    assert unpack_answer(pack_answer(answer)) == answer
+    assert decode_result(pack_answer(answer)) == answer
 
 
 @pytest.mark.parametrize("answer", [object(), datetime(2026, 1, 1), {"a": object()}])
@@ -49,7 +49,7 @@ def test_other_objects_are_refused(answer):
 
 @pytest.mark.parametrize("error", [ValueError("no", 7), KeyError("x"), NotEnoughError("3 left")])
 def test_an_exception_keeps_its_class_and_arguments(error):
-    returned, raised = (unpack_answer(pack_answer(each)) for each in (error, Raised(error)))
+    returned, raised = (decode_result(pack_answer(each)) for each in (error, Raised(error)))
 
     assert (type(returned), returned.args) == (type(error), error.args)
     assert (type(raised.error), raised.error.args) == (type(error), error.args)
@@ -60,7 +60,7 @@ def test_no_code_of_an_exception_runs():
     packed = pack_answer(WantsTwoError("a", "b"))
     made = WantsTwoError.made
 
-    error = unpack_answer(packed)
+    error = decode_result(packed)
 
     assert (type(error), str(error), error.second) == (WantsTwoError, "a and b", "b")
     assert WantsTwoError.made == made
@@ -70,7 +70,7 @@ def test_an_exception_that_cannot_be_made_again_is_named():
     wrong = WrongError()
     wrong.add_note("at shop.py:7")
 
-    error = unpack_answer(pack_answer(wrong))
+    error = decode_result(pack_answer(wrong))
 
     assert type(error) is FSMError
     assert str(error).startswith("WrongError: ")
@@ -81,14 +81,14 @@ def test_an_exception_of_a_module_that_is_not_here_is_named(monkeypatch):
     packed = pack_answer(NotEnoughError(object()))
     monkeypatch.delitem(__import__("sys").modules, __name__)
 
-    assert str(unpack_answer(packed)).startswith("NotEnoughError: <object")
+    assert str(decode_result(packed)).startswith("NotEnoughError: <object")
 
 
 def test_only_exceptions_are_made():
     """A name in a snapshot calls no other class."""
     packed = pack_answer(ValueError("x")).replace(b"jValueError", b"jmemoryview")
 
-    assert type(unpack_answer(packed)) is FSMError
+    assert type(decode_result(packed)) is FSMError
 
 
 @pytest.mark.parametrize(
@@ -106,4 +106,4 @@ def test_only_exceptions_are_made():
 )
 def test_bytes_that_are_damaged_or_hold_the_interpreter_are_an_error(data):
     with pytest.raises(ProtocolError):
-        unpack_answer(data)
+        decode_result(data)

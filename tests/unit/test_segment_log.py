@@ -15,7 +15,7 @@ from raft.errors import (
     StoreReadOnlyError,
     StoreVersionError,
 )
-from raft.folder import log_in
+from raft.folder import open_log_store
 from raft.stores import InmemStore, SegmentLog, segment_log, segments
 from raft.testing.contracts import entries, stored
 from raft.types import SEGMENT_LOG_KEY, Log, LogType
@@ -483,7 +483,7 @@ def test_the_log_of_an_sqlite_store_moves_and_is_missed_there(tmp_path, folder):
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_a_move_that_failed_begins_anew(tmp_path, folder, monkeypatch, is_removed):
     """The node may have gone on over the old store meanwhile."""
-    monkeypatch.setattr(segment_log, "_MOVED_BYTES", 2_500)
+    monkeypatch.setattr(segment_log, "_MIGRATION_BATCH_BYTES", 2_500)
     with SQLiteStore(tmp_path / "raft.db") as stable:
         stable.store_logs(entries(1, 9, size=1_000))
         with monkeypatch.context() as failing:
@@ -492,7 +492,7 @@ def test_a_move_that_failed_begins_anew(tmp_path, folder, monkeypatch, is_remove
             with pytest.raises(StoreError):
                 SegmentLog(folder, stable)
         assert files(folder)
-        assert log_in(tmp_path, stable, read_only=True) is stable
+        assert open_log_store(tmp_path, stable, read_only=True) is stable
         if is_removed:
             shutil.rmtree(folder)
         stable.replace_suffix(2, entries(2, 7, term=2, size=1_000))
@@ -502,7 +502,7 @@ def test_a_move_that_failed_begins_anew(tmp_path, folder, monkeypatch, is_remove
 
 
 def test_a_log_that_moves_keeps_its_commit_index(tmp_path, folder, monkeypatch):
-    monkeypatch.setattr(segment_log, "_MOVED_BYTES", 2_500)
+    monkeypatch.setattr(segment_log, "_MIGRATION_BATCH_BYTES", 2_500)
     with SQLiteStore(tmp_path / "raft.db") as stable:
         stable.stage_commit_index(7)
         stable.store_logs(entries(1, 9, size=1_000))

@@ -7,7 +7,14 @@ import pytest
 
 from raft.encoding.values import dump_value
 from raft.errors import InvalidConfigError, SnapshotError
-from raft.sessions import ExactlyOnce, Operation, Refused, _Kept, encode_opening, extend
+from raft.sessions import (
+    ExactlyOnce,
+    Operation,
+    Refused,
+    _CachedResult,
+    encode_open_session,
+    join_extensions,
+)
 from raft.types import Log, LogType
 
 SECOND = 10**9
@@ -84,10 +91,10 @@ class Replica:
         for _ in range(-(-duration // MINUTE)):
             self.now += min(duration, MINUTE)
             duration -= MINUTE
-            self.apply(b"0", encode_opening("n2", b"othe", self.fsm.lifetime))
+            self.apply(b"0", encode_open_session("n2", b"othe", self.fsm.lifetime))
 
     def open(self):
-        self.session = self.apply(b"", encode_opening("n1", b"own.", self.fsm.lifetime))
+        self.session = self.apply(b"", encode_open_session("n1", b"own.", self.fsm.lifetime))
         return self.session
 
     def operation(self, number, needed_from=0, key=""):
@@ -144,7 +151,7 @@ def test_an_answer_that_is_not_needed_any_more_is_forgotten(replica):
     again = replica.do(b"5", 1)
 
     assert isinstance(again, Refused)
-    assert not again.is_forgotten
+    assert not again.is_session_unknown
     assert replica.machine.total == 10
 
 
@@ -166,7 +173,7 @@ def test_an_unknown_session_is_refused(replica):
     replica.open()
     replica.session = other
 
-    assert replica.do(b"5", 1).is_forgotten
+    assert replica.do(b"5", 1).is_session_unknown
     assert replica.machine.total == 5
 
 
@@ -180,7 +187,7 @@ def test_a_server_that_opens_ever_new_sessions_fills_no_memory(replica):
     """It needs no vote for that. The sessions of others stay."""
     first = replica.session
     for _ in range(1000):
-        replica.apply(b"", encode_opening("n9", b"chan", 3600.0))
+        replica.apply(b"", encode_open_session("n9", b"chan", 3600.0))
 
     assert len(list(replica.fsm._rows())) < 100
     assert replica.session == first
@@ -210,7 +217,7 @@ def test_an_operation_id_counts_in_all_sessions(replica):
 def test_what_a_caller_adds_makes_no_other_operation(replica):
     """A command that is sent again may carry another trace."""
     for added in (b"", b"trace/1", b"trace/2\0\n"):
-        again = extend(replica.operation(1, 0, "order-17"), added)
+        again = join_extensions(replica.operation(1, 0, "order-17"), added)
 
         assert replica.apply(b"5", again) == 5
 
@@ -295,7 +302,7 @@ def test_a_strange_table_of_sessions_is_refused_at_once(row):
 
 
 def test_an_answer_of_another_shape_is_gone():
-    assert _Kept(1, dump_value(["what?"])).again().is_applied
+    assert _CachedResult(1, dump_value(["what?"])).load().is_applied
 
 
 def test_another_command_with_a_known_operation_id_has_no_effect(replica):
@@ -303,12 +310,12 @@ def test_another_command_with_a_known_operation_id_has_no_effect(replica):
     assert replica.do(b"5", 1, 0, "order") == 5
 
     for again in (replica, replica.restarted()):
-        assert again.do(b"6", 2, 0, "order").is_another
+        assert again.do(b"6", 2, 0, "order").is_id_conflict
         assert again.do(b"5", 3, 0, "order") == 5
     replica.wait(HOUR // 2)
     assert replica.do(b"7", 4) == 12
     replica.wait(HOUR // 2 + 2 * MINUTE)
-    assert replica.do(b"6", 2, 0, "order").is_another, "also once the id is forgotten"
+    assert replica.do(b"6", 2, 0, "order").is_id_conflict, "also once the id is forgotten"
 
 
 def test_a_session_in_use_is_never_forgotten(replica):
@@ -333,7 +340,7 @@ def test_a_restore_brings_other_sessions(replica):
     replica.do(b"5", 1)
     replica.fsm.restore(io.BytesIO(Replica().written()))
 
-    assert replica.do(b"5", 1).is_forgotten
+    assert replica.do(b"5", 1).is_session_unknown
 
 
 def test_sessions_outlive_a_snapshot(replica):
@@ -443,8 +450,8 @@ def test_servers_with_different_lifetimes_forget_at_the_same_entry(restarts):
     """As during a restart of one after the other that changes it."""
     replicas = [Replica(lifetime=60.0), Replica(lifetime=7200.0)]
     for replica in replicas:
-        replica.apply(b"", encode_opening("n1", b"busy", 60.0))
-        replica.apply(b"", encode_opening("n2", b"idle", 7200.0))
+        replica.apply(b"", encode_open_session("n1", b"busy", 60.0))
+        replica.apply(b"", encode_open_session("n2", b"idle", 7200.0))
     busy, idle = replicas[0].fsm._sessions
     if restarts:
         replicas = [replica.restarted() for replica in replicas]

@@ -4,20 +4,20 @@ import pytest
 
 from raft.compat.shared_format import VERSION_ENTRY_DATA, describe_shared_version, shared_version_of
 from raft.encoding.values import dump_value
-from raft.sessions import PARTS_MARK
+from raft.sessions import SHARED_STATE_MAGIC
 
 
 def test_the_version_entry_looks_like_a_command_of_the_first_version():
-    assert PARTS_MARK + dump_value(["version"]) == VERSION_ENTRY_DATA
+    assert SHARED_STATE_MAGIC + dump_value(["version"]) == VERSION_ENTRY_DATA
 
 
 @pytest.mark.parametrize(
     ("command", "version"),
     [
-        (PARTS_MARK + b"x", 1),
+        (SHARED_STATE_MAGIC + b"x", 1),
         (b"\0raft.shared 12\nx", 12),
         (b"\0raft.shared 12", 0),
-        (b"x" + PARTS_MARK, 0),
+        (b"x" + SHARED_STATE_MAGIC, 0),
         (b"", 0),
     ],
 )

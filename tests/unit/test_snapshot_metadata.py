@@ -8,7 +8,7 @@ import pytest
 
 from raft.codec import decode_peers, encode_peers
 from raft.errors import ProtocolError, SnapshotError, SnapshotVersionError
-from raft.snapshots.metadata import decode_metadata, encode_metadata, seal_metadata
+from raft.snapshots.metadata import add_metadata_checksum, decode_metadata, encode_metadata
 from raft.types import Configuration, Server, ServerSuffrage, SnapshotMeta
 
 VECTORS = Path(__file__).parent.parent / "vectors"
@@ -92,7 +92,7 @@ def test_text_is_escaped_as_the_original_does():
 
 def test_no_bit_of_sealed_metadata_changes_what_is_read_unnoticed():
     meta = SnapshotMeta("3-10-5", 10, 3, Configuration([Server("a", "a:1")]), 2, 13, unsettled=True)
-    data = seal_metadata(encode_metadata(meta, 7))
+    data = add_metadata_checksum(encode_metadata(meta, 7))
     assert decode_metadata(data) == (meta, 7)
 
     for bit in range(8 * len(data)):
@@ -103,7 +103,7 @@ def test_no_bit_of_sealed_metadata_changes_what_is_read_unnoticed():
 
 
 def test_metadata_that_was_edited_is_refused_until_its_seal_is_removed():
-    data = seal_metadata(encode_metadata(META, 7))
+    data = add_metadata_checksum(encode_metadata(META, 7))
     edited = data.replace(b'"a:1"', b'"b:1"')
 
     with pytest.raises(SnapshotError, match="remove the key Seal"):

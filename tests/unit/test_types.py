@@ -19,7 +19,7 @@ from raft.types import (
     ServerSuffrage,
     check_configuration,
     check_name,
-    plain,
+    sanitize_for_log,
 )
 
 VOTER, NONVOTER, STAGING = ServerSuffrage.VOTER, ServerSuffrage.NONVOTER, ServerSuffrage.STAGING
@@ -202,4 +202,4 @@ def test_a_name_may_be_what_can_be_printed(name):
     ],
 )
 def test_what_a_stranger_says_becomes_one_line(said, shown):
-    assert plain(said) == shown
+    assert sanitize_for_log(said) == shown

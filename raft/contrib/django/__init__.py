@@ -21,13 +21,13 @@ from django.http import HttpRequest, HttpResponse
 from raft.client import RaftClient
 from raft.contrib.http import answer_to
 from raft.errors import RaftError
-from raft.shared.client.discovery import await_address, connect
-from raft.types import plain
+from raft.shared.client.discovery import connect, wait_for_address
+from raft.types import sanitize_for_log
 
 _log = logging.getLogger("raft.contrib.django")
 
 
-_client_at = cache(connect)
+_cached_client = cache(connect)
 
 
 def client() -> RaftClient:
@@ -35,7 +35,7 @@ def client() -> RaftClient:
 
     If that setting is missing, the node is discovered in the same way as for `Shared()`.
     """
-    return _client_at(await_address(getattr(settings, "RAFT_SOCKET", None)))
+    return _cached_client(wait_for_address(getattr(settings, "RAFT_SOCKET", None)))
 
 
 def call_on_commit(
@@ -65,7 +65,7 @@ def errors(get_response: Callable[[HttpRequest], HttpResponse]) -> Callable[...,
     def process_exception(_: HttpRequest, error: Exception) -> HttpResponse | None:
         if not isinstance(error, RaftError):
             return None
-        _log.warning("request failed: %s: %s", type(error).__name__, plain(str(error)))
+        _log.warning("request failed: %s: %s", type(error).__name__, sanitize_for_log(str(error)))
         found = answer_to(error)
         return HttpResponse(found.text, status=found.status, headers=found.headers())
 

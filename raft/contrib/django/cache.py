@@ -27,13 +27,13 @@ from typing import Any
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 from django.utils.module_loading import import_string
 
-from raft.contrib.cache_base import WAIT, Cache, OwnNames
-from raft.shared.client.validation import check_amount, fit_key
+from raft.contrib.cache_base import DEFAULT_CALL_TIMEOUT, Cache, KeyPattern
+from raft.shared.client.validation import check_amount, sanitize_key
 
-_PART = "dict/django cache"
+_NAMESPACE = "dict/django cache"
 # The maximum number of keys that a full cache evicts in one command. Other commands are blocked
 # while the eviction is applied.
-_MOST_AT_ONCE = 1000
+_MAX_EVICTION_BATCH = 1000
 
 
 class RaftCache(BaseCache):
@@ -50,39 +50,41 @@ class RaftCache(BaseCache):
             serializer = (import_string if "." in serializer else import_module)(serializer)
         if isinstance(serializer, type) or (serializer and not hasattr(serializer, "dumps")):
             serializer = serializer()  # a class or a factory
-        has_most = "MAX_ENTRIES" in options
-        share = self._max_entries // (self._cull_frequency or 1)  # keys to evict when full
+        has_limit = "MAX_ENTRIES" in options
+        cull_count = self._max_entries // (self._cull_frequency or 1)  # keys to evict when full
         # The limit is part of the namespace name. Otherwise a cache with a small limit would evict
         # the keys of a cache with a large one.
-        name = options.get("NAME") or (f"{self.key_prefix}:{self._max_entries}" if has_most else "")
+        name = options.get("NAME") or (
+            f"{self.key_prefix}:{self._max_entries}" if has_limit else ""
+        )
         self._needs_marker = not name and self.key_func is not default_key_func
         self._cache = Cache(
             address,
-            f"{_PART} {name}" if name else _PART,
+            f"{_NAMESPACE} {name}" if name else _NAMESPACE,
             serializer,
-            wait=options.get("WAIT", WAIT),
+            wait=options.get("WAIT", DEFAULT_CALL_TIMEOUT),
             ignore_errors=options.get("IGNORE_ERRORS", False),
-            own_names=None if name else self._own_names,
+            own_names=None if name else self._key_pattern,
             clear_marker=self._clear_marker,
-            most=self._max_entries if has_most else None,
-            share=min(share, _MOST_AT_ONCE) if self._cull_frequency else share,
+            most=self._max_entries if has_limit else None,
+            share=min(cull_count, _MAX_EVICTION_BATCH) if self._cull_frequency else cull_count,
         )
-        self._is_alone = bool(name)
+        self._owns_namespace = bool(name)
 
     # ---- key names ----
 
-    def _name(self, key: Any, version: Any) -> str:
+    def _storage_key(self, key: Any, version: Any) -> str:
         name: str = self.make_and_validate_key(key, version=version)
-        fitted = fit_key(name)
+        fitted = sanitize_key(name)
         # The key was replaced by a digest. Add the cache's prefix again, so that `clear` finds it.
         if fitted != name:
             name = self.make_key(fitted, version=version)
         return name
 
-    def _names(self, keys: Iterable[Any], version: Any) -> dict[str, Any]:
-        return {self._name(key, version): key for key in keys}
+    def _storage_keys(self, keys: Iterable[Any], version: Any) -> dict[str, Any]:
+        return {self._storage_key(key, version): key for key in keys}
 
-    def _own_names(self) -> OwnNames | None:
+    def _key_pattern(self) -> KeyPattern | None:
         """Return the pattern of this cache's keys, or None if a KEY_FUNCTION gives them no prefix.
 
         A version number usually follows the prefix. The pattern then requires it, so that the
@@ -91,20 +93,20 @@ class RaftCache(BaseCache):
         names = self._sample_names("abcdefghij")
         start = commonprefix(names)  # noqa: RUF071 - these are cache keys, not paths
         if names and all(name.startswith(f"{start}{n}") for n, name in enumerate(names)):
-            own = OwnNames(start, rf"\d|{re.escape(str(self.version))}")
+            own = KeyPattern(start, rf"\d|{re.escape(str(self.version))}")
         elif start:
-            own = OwnNames(start, "")
+            own = KeyPattern(start, "")
         else:
             return None
         return own._replace(is_ambiguous=self._needs_marker and self._matches_longer_prefix(own))
 
-    def _matches_longer_prefix(self, own: OwnNames) -> bool:
+    def _matches_longer_prefix(self, own: KeyPattern) -> bool:
         """Return True if the pattern also matches a longer key prefix, as `app` matches `app2`."""
         try:
             name = self.key_func("a", f"{self.key_prefix}2", self.version)
         except Exception:  # noqa: BLE001 - a KEY_FUNCTION need only accept the application's prefix
             return False
-        return name != self.make_key("a") and own.have(name)
+        return name != self.make_key("a") and own.matches(name)
 
     def _clear_marker(self) -> str | None:
         """Return the key that records the last `clear`, or None if this cache needs no marker.
@@ -115,7 +117,7 @@ class RaftCache(BaseCache):
         if not self._needs_marker:
             return None
         (sample,) = self._sample_names("a") or [self.key_prefix]
-        return fit_key(f"\0cleared {sample}")
+        return sanitize_key(f"\0cleared {sample}")
 
     def _sample_names(self, keys: Iterable[str]) -> list[str]:
         """Return the stored names of sample keys at versions 0, 1, and so on.
@@ -129,25 +131,32 @@ class RaftCache(BaseCache):
 
     def meets(self, other: RaftCache) -> bool:
         """Return True if either cache could overwrite or clear the other's keys."""
-        if self._cache.place != other._cache.place:
+        if self._cache.location != other._cache.location:
             return False
         mine, others = self.make_key("a"), other.make_key("a")
-        return self._is_alone or mine == others or self._has(others) or other._has(mine)
+        return (
+            self._owns_namespace
+            or mine == others
+            or self._owns_key(others)
+            or other._owns_key(mine)
+        )
 
-    def _has(self, name: str) -> bool:
-        names = self._own_names()
-        return names is not None and names.have(name)
+    def _owns_key(self, name: str) -> bool:
+        names = self._key_pattern()
+        return names is not None and names.matches(name)
 
     # ---- Django's cache API ----
 
-    def _seconds(self, timeout: Any) -> float | None:
+    def _timeout_to_ttl(self, timeout: Any) -> float | None:
         timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if timeout is None else float(timeout)
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None
     ) -> bool:
-        return self._cache.add(self._name(key, version), value, self._seconds(timeout))
+        return self._cache.add(
+            self._storage_key(key, version), value, self._timeout_to_ttl(timeout)
+        )
 
     def set(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None
@@ -157,30 +166,30 @@ class RaftCache(BaseCache):
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: Any = None
     ) -> list[Any]:
-        values = {name: data[key] for name, key in self._names(data, version).items()}
-        return [] if self._cache.set(values, self._seconds(timeout)) else list(data)
+        values = {name: data[key] for name, key in self._storage_keys(data, version).items()}
+        return [] if self._cache.set(values, self._timeout_to_ttl(timeout)) else list(data)
 
     def get(self, key: Any, default: Any = None, version: Any = None) -> Any:
         return self.get_many([key], version).get(key, default)
 
     def get_many(self, keys: Iterable[Any], version: Any = None) -> dict[Any, Any]:
-        names = self._names(keys, version)
+        names = self._storage_keys(keys, version)
         return {names[name]: value for name, value in self._cache.get(list(names)).items()}
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None) -> bool:
-        return self._cache.touch(self._name(key, version), self._seconds(timeout))
+        return self._cache.touch(self._storage_key(key, version), self._timeout_to_ttl(timeout))
 
     def delete(self, key: Any, version: Any = None) -> bool:
-        return self._cache.delete([self._name(key, version)])
+        return self._cache.delete([self._storage_key(key, version)])
 
     def delete_many(self, keys: Iterable[Any], version: Any = None) -> None:
-        self._cache.delete(list(self._names(keys, version)))
+        self._cache.delete(list(self._storage_keys(keys, version)))
 
     def clear(self) -> None:
         self._cache.clear()
 
     def incr(self, key: Any, delta: int = 1, version: Any = None) -> int:
-        name = self._name(key, version)
+        name = self._storage_key(key, version)
         number = self._cache.increment(name, check_amount(delta))
         if number is None:
             raise ValueError(f"Key '{key}' not found")

@@ -25,22 +25,22 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from raft.shared import Function, RunInfo, RunNotFoundError, Shared, StepError
-from raft.shared.durable.context import here
+from raft.shared.durable.context import current_context
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import describe_run
 from raft.shared.fsm.run_store import DONE, FAILED, RUNNING, RunRecord
 
-_STATES = {
+_TASK_STATUS_BY_RUN_STATE = {
     DONE: TaskResultStatus.SUCCESSFUL,
     FAILED: TaskResultStatus.FAILED,
     RUNNING: TaskResultStatus.RUNNING,
 }
-_OPTIONS = {"tries", "pause", "most", "keep"}
+_ALLOWED_OPTIONS = {"tries", "pause", "most", "keep"}
 
 # Caches the `Shared` connection and each queue's durable function, keyed by the back end's
 # settings.
-_made: dict[str, tuple[Shared, dict[str, Function[..., Any]]]] = {}
-_making = threading.Lock()
+_backend_cache: dict[str, tuple[Shared, dict[str, Function[..., Any]]]] = {}
+_backend_cache_lock = threading.Lock()
 
 
 class RaftBackend(BaseTaskBackend):
@@ -54,23 +54,26 @@ class RaftBackend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         options = {name.lower(): value for name, value in self.options.items()}
-        if unknown := options.keys() - _OPTIONS:
+        if unknown := options.keys() - _ALLOWED_OPTIONS:
             raise ImproperlyConfigured(
                 f"TASKS[{alias!r}] has unknown OPTIONS {sorted(unknown)}:"
-                f" the valid options are {sorted(_OPTIONS)}"
+                f" the valid options are {sorted(_ALLOWED_OPTIONS)}"
             )
-        if not self.queues:
+        if not self.queue_stats:
             raise ImproperlyConfigured(
                 f"TASKS[{alias!r}]: QUEUES is empty. List every queue that workers should serve"
             )
         address = getattr(settings, "RAFT_SOCKET", None)
-        key = repr((alias, address, sorted(self.queues), options))
-        with _making:  # Django creates one back end instance per thread
-            if key not in _made:
+        key = repr((alias, address, sorted(self.queue_stats), options))
+        with _backend_cache_lock:  # Django creates one back end instance per thread
+            if key not in _backend_cache:
                 shared, owner = Shared(address), "" if alias == "default" else f"{alias}/"
-                make = partial(shared.durable, _call, **options)
-                _made[key] = shared, {q: make(name=f"django {owner}{q}") for q in self.queues}
-        self._shared, self._functions = _made[key]
+                make = partial(shared.durable, _execute_task, **options)
+                _backend_cache[key] = (
+                    shared,
+                    {q: make(name=f"django {owner}{q}") for q in self.queue_stats},
+                )
+        self._shared, self._functions = _backend_cache[key]
 
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
         """Enqueue a task for a worker to run. Blocks until the cluster has committed the task."""
@@ -83,7 +86,7 @@ class RaftBackend(BaseTaskBackend):
         call += [self.alias, task.queue_name]
         run = function.using(delay=max(0.0, delay), priority=int(task.priority)).start(*call)
         record = RunRecord(run.number, function.name, "", b"", task.priority, 0, version=run.number)
-        result = _as_result(replace(describe_run(record), args=call), task)
+        result = _to_task_result(replace(describe_run(record), args=call), task)
         task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -95,10 +98,10 @@ class RaftBackend(BaseTaskBackend):
             raise TaskResultDoesNotExist(result_id) from None
         if run.function not in [each.name for each in self._functions.values()]:
             raise TaskResultDoesNotExist(result_id)
-        return _as_result(run, _find_task(run))
+        return _to_task_result(run, _import_task(run))
 
 
-def _find_task(run: RunInfo) -> Task:
+def _import_task(run: RunInfo) -> Task:
     """Import and return the Django task that a run refers to.
 
     Raise `StepError` if the imported object is not a `Task`, so that a log entry cannot make a
@@ -111,13 +114,13 @@ def _find_task(run: RunInfo) -> Task:
     return task.using(priority=run.priority, queue_name=queue, backend=alias)
 
 
-def _as_result(run: RunInfo, task: Task) -> TaskResult:
+def _to_task_result(run: RunInfo, task: Task) -> TaskResult:
     _, args, kwargs, alias, _ = run.args
     is_error = isinstance(run.result, BaseException)
     result = TaskResult(
         task=task,
         id=str(run.number),
-        status=_STATES.get(run.state, TaskResultStatus.READY),
+        status=_TASK_STATUS_BY_RUN_STATE.get(run.state, TaskResultStatus.READY),
         enqueued_at=run.started,
         started_at=run.began,
         last_attempted_at=run.taken,
@@ -125,33 +128,35 @@ def _as_result(run: RunInfo, task: Task) -> TaskResult:
         args=args,
         kwargs=kwargs,
         backend=alias,
-        errors=[_as_error(run.result, run.error.partition("\n")[2])] if is_error else [],
+        errors=[_to_task_error(run.result, run.error.partition("\n")[2])] if is_error else [],
         worker_ids=[run.worker] * max(run.tries, run.began is not None),
     )
     object.__setattr__(result, "_return_value", None if is_error else run.result)
     return result
 
 
-def _as_error(error: BaseException, traceback: str) -> TaskError:
+def _to_task_error(error: BaseException, traceback: str) -> TaskError:
     path = f"{type(error).__module__}.{type(error).__qualname__}"
     return TaskError(exception_class_path=path, traceback=traceback)
 
 
-def _call(path: str, args: list[Any], kwargs: dict[str, Any], alias: str, queue: str) -> Any:
+def _execute_task(
+    path: str, args: list[Any], kwargs: dict[str, Any], alias: str, queue: str
+) -> Any:
     """Execute a Django task on a worker thread, and send its started and finished signals."""
-    attempt = here.get()
+    attempt = current_context.get()
     assert isinstance(attempt, Attempt), (path, queue)
     run = describe_run(attempt.run)
     try:
-        task = _find_task(run)
+        task = _import_task(run)
     except ImportError as error:  # leave the run for a worker whose newer code may define the task
-        attempt.misfit(f"this worker cannot import the task: {error}")
-    sender, result = type(task_backends[alias]), _as_result(run, task)
+        attempt.report_mismatch(f"this worker cannot import the task: {error}")
+    sender, result = type(task_backends[alias]), _to_task_result(run, task)
     task_started.send(sender, task_result=result)
 
     def finish(state: str, value: Any, error: str = "") -> None:
         ended = replace(run, state=state, since=datetime.now(UTC), result=value, error=error)
-        task_finished.send_robust(sender, task_result=_as_result(ended, task))
+        task_finished.send_robust(sender, task_result=_to_task_result(ended, task))
 
     try:
         context = [TaskContext(task_result=result)] if task.takes_context else []

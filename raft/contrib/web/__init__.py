@@ -36,27 +36,31 @@ from flask.typing import ResponseReturnValue
 from werkzeug.wrappers import Response
 
 from raft.client import RaftClient
-from raft.contrib.web.actions import ACTIONS, act
-from raft.contrib.web.cluster import ClusterView, Watch
+from raft.contrib.web.actions import ACTIONS, perform_action
+from raft.contrib.web.cluster import ClusterMonitor, ClusterView
 from raft.contrib.web.filters import FILTERS
-from raft.contrib.web.primitives import LocalParts, show_locks, show_parts
-from raft.contrib.web.runs import find_run, show_run, show_runs
+from raft.contrib.web.primitives import LocalReader, lock_list_context, overview_context
+from raft.contrib.web.runs import find_run, run_detail_context, run_list_context
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, Throttle
 from raft.service.operations import advise_on_socket
 from raft.shared.durable.results import RunNotFoundError
-from raft.types import plain
+from raft.types import sanitize_for_log
 
 _log = get_logger(__name__)
 
-_SHORTEST_TOKEN = 16  # minimum length of the login token, in characters
-_OPEN = ("livez", "readyz")  # Flask endpoints that need no login
-_VIEWS = ("show", "runs", "run", "locks")  # Flask endpoints that only read data
-_VIEW = re.compile(r"/(runs(/[0-9]+)?|locks)?(\?[!-~]*)?")  # matches the URL of a read-only view
-_LONGEST_VISIT = timedelta(hours=12)  # a session cookie expires this long after it was last set
-MOST_BYTES = 64 * 1024  # maximum size of a request body, in bytes
-_LOG_PERIOD = 1.0  # minimum seconds between log records for each kind of rejected request
+_MIN_TOKEN_LENGTH = 16  # minimum length of the login token, in characters
+_PUBLIC_ENDPOINTS = ("livez", "readyz")  # Flask endpoints that need no login
+_READ_ONLY_ENDPOINTS = ("show", "runs", "run", "locks")  # Flask endpoints that only read data
+_VIEW_URL_PATTERN = re.compile(
+    r"/(runs(/[0-9]+)?|locks)?(\?[!-~]*)?"
+)  # matches the URL of a read-only view
+_SESSION_LIFETIME = timedelta(hours=12)  # a session cookie expires this long after it was last set
+MAX_REQUEST_BYTES = 64 * 1024  # maximum size of a request body, in bytes
+_REJECTION_LOG_INTERVAL = (
+    1.0  # minimum seconds between log records for each kind of rejected request
+)
 
 
 def make_page(
@@ -77,38 +81,38 @@ def make_page(
     Raises:
         InvalidConfigError: `is_operator` is not given, and `token` is shorter than 16 characters.
     """
-    if is_operator is None and len(token) < _SHORTEST_TOKEN:
+    if is_operator is None and len(token) < _MIN_TOKEN_LENGTH:
         raise InvalidConfigError(
-            f"the page can change the cluster: give a token of at least {_SHORTEST_TOKEN}"
+            f"the page can change the cluster: give a token of at least {_MIN_TOKEN_LENGTH}"
             " characters, or is_operator=..."
         )
     app = Flask(__name__, static_folder=None)
-    app.secret_key = _slow_key(token or secrets.token_hex())
-    app.session_interface = _Visits()
+    app.secret_key = _derive_signing_key(token or secrets.token_hex())
+    app.session_interface = _HttpsAwareSessionInterface()
     app.config.update(
         SESSION_COOKIE_NAME="raft_page",
         SESSION_COOKIE_SAMESITE="Strict",
-        PERMANENT_SESSION_LIFETIME=_LONGEST_VISIT,
-        MAX_CONTENT_LENGTH=MOST_BYTES,
+        PERMANENT_SESSION_LIFETIME=_SESSION_LIFETIME,
+        MAX_CONTENT_LENGTH=MAX_REQUEST_BYTES,
     )
     app.jinja_env.filters.update(FILTERS)
-    page = _Page(client, token, is_operator)
-    app.before_request(page.check)
-    app.after_request(page.protect)
-    app.add_url_rule("/", "show", page.show)
-    app.add_url_rule("/runs", "runs", page.runs)
-    app.add_url_rule("/runs/<int:number>", "run", page.run)
-    app.add_url_rule("/locks", "locks", page.locks)
+    page = _AdminPage(client, token, is_operator)
+    app.before_request(page.check_access)
+    app.after_request(page.add_security_headers)
+    app.add_url_rule("/", "show", page.overview)
+    app.add_url_rule("/runs", "runs", page.list_runs)
+    app.add_url_rule("/runs/<int:number>", "run", page.run_detail)
+    app.add_url_rule("/locks", "locks", page.list_locks)
     app.add_url_rule("/login", "login", page.login, methods=["POST"])
     app.add_url_rule("/logout", "logout", page.logout, methods=["POST"])
-    app.add_url_rule("/do/<action>", "act", page.act, methods=["POST"])
+    app.add_url_rule("/do/<action>", "act", page.handle_action, methods=["POST"])
     app.add_url_rule("/livez", "livez", page.livez)
     app.add_url_rule("/readyz", "readyz", page.readyz)
-    app.register_error_handler(RaftError, page.fail)
+    app.register_error_handler(RaftError, page.handle_node_error)
     return app
 
 
-def _slow_key(token: str) -> bytes:
+def _derive_signing_key(token: str) -> bytes:
     """Derive the cookie signing key from the login token.
 
     scrypt is deliberately slow, which makes it expensive to brute-force the token from a cookie.
@@ -116,13 +120,13 @@ def _slow_key(token: str) -> bytes:
     return hashlib.scrypt(token.encode(), salt=b"raft page", n=2**14, r=8, p=1)
 
 
-def _back() -> str:
+def _return_url() -> str:
     """Return the URL of the view that submitted the form, to redirect back to it.
 
     Any other target is replaced with the overview page, which prevents open redirects.
     """
     back = request.form.get("back", "")
-    return request.script_root + back if _VIEW.fullmatch(back) else url_for("show")
+    return request.script_root + back if _VIEW_URL_PATTERN.fullmatch(back) else url_for("show")
 
 
 def _render(view: str, **values: Any) -> str:
@@ -131,7 +135,7 @@ def _render(view: str, **values: Any) -> str:
     return render_template(f"page_{view}.html", here=here, **values)
 
 
-class _Visits(SecureCookieSessionInterface):
+class _HttpsAwareSessionInterface(SecureCookieSessionInterface):
     """Marks the session cookie as Secure once a session has used HTTPS, even behind a proxy."""
 
     def get_cookie_secure(self, app: Flask) -> bool:
@@ -141,39 +145,44 @@ class _Visits(SecureCookieSessionInterface):
         return "is_https" in session
 
 
-class _Page:
+class _AdminPage:
     """The request handlers and access control of the admin web page."""
 
     def __init__(
         self, client: RaftClient, token: str, is_operator: Callable[[Request], bool] | None
     ) -> None:
         self._client = client
-        self._watch = Watch(client)
+        self._monitor = ClusterMonitor(client)
         self._token = token
         self._is_operator = is_operator or self._has_logged_in
         # Ids of the sessions that have ended. Only authenticated operators can add to this set, so
         # it needs no size limit.
-        self._ended: set[object] = set()
-        self._complaints = defaultdict[str, Throttle](lambda: Throttle(THREADS, _LOG_PERIOD))
+        self._revoked_sessions: set[object] = set()
+        self._log_throttles = defaultdict[str, Throttle](
+            lambda: Throttle(THREADS, _REJECTION_LOG_INTERVAL)
+        )
 
     # ---- access control ----
 
-    def check(self) -> ResponseReturnValue | None:
+    def check_access(self) -> ResponseReturnValue | None:
         """Reject unauthenticated and cross-site requests. Return None to let a request proceed."""
         g.nonce = secrets.token_urlsafe(16)
-        if request.endpoint in _OPEN:
+        if request.endpoint in _PUBLIC_ENDPOINTS:
             return None
-        if request.endpoint not in ("login", *_VIEWS) and not self._is_ours():
-            self._complain("cross-site request")
+        if (
+            request.endpoint not in ("login", *_READ_ONLY_ENDPOINTS)
+            and not self._passes_csrf_check()
+        ):
+            self._log_rejection("cross-site request")
             return "Cross-site request rejected.\n", 403
         if request.endpoint == "login":
             return None
         if self._is_operator(request):
             session.setdefault("form", secrets.token_urlsafe(16))
             return None
-        if self._token and request.endpoint in _VIEWS:
+        if self._token and request.endpoint in _READ_ONLY_ENDPOINTS:
             return _render("login"), 401
-        self._complain("unauthenticated request")
+        self._log_rejection("unauthenticated request")
         return "Only operators may see this.\n", 403
 
     def _has_logged_in(self, _: Request) -> bool:
@@ -181,31 +190,34 @@ class _Page:
 
         The server tracks revoked sessions because copies of a cookie remain valid after a logout.
         """
-        visit = session.get("is_operator")
-        return bool(visit) and visit not in self._ended
+        session_id = session.get("is_operator")
+        return bool(session_id) and session_id not in self._revoked_sessions
 
-    def _end_visit(self) -> None:
-        if visit := session.get("is_operator"):
-            self._ended.add(visit)
+    def _revoke_session(self) -> None:
+        if session_id := session.get("is_operator"):
+            self._revoked_sessions.add(session_id)
 
-    def _is_ours(self) -> bool:
+    def _passes_csrf_check(self) -> bool:
         """Return True if the request has a valid CSRF token, or an Origin that matches its Host.
 
         The Origin check alone is not enough, because a reverse proxy may rewrite the Host header.
         """
-        known, given = session.get("form", ""), request.form.get("form", "")
-        if known and hmac.compare_digest(given.encode(), known.encode()):
+        expected, given = session.get("form", ""), request.form.get("form", "")
+        if expected and hmac.compare_digest(given.encode(), expected.encode()):
             return True
         return request.headers.get("Origin", "").partition("://")[2] == request.host
 
-    def _complain(self, who: str) -> None:
-        if self._complaints[who].admits():
-            path, origin = plain(request.path), plain(request.headers.get("Origin", ""))
+    def _log_rejection(self, who: str) -> None:
+        if self._log_throttles[who].allow():
+            path, origin = (
+                sanitize_for_log(request.path),
+                sanitize_for_log(request.headers.get("Origin", "")),
+            )
             _log.warning(
                 "rejected %s path=%s from=%s origin=%s", who, path, request.remote_addr, origin
             )
 
-    def protect(self, response: Response) -> Response:
+    def add_security_headers(self, response: Response) -> Response:
         """Add security headers, including a CSP that allows only the page's own script."""
         own = f"'nonce-{g.nonce}'"
         response.headers["Content-Security-Policy"] = (
@@ -220,77 +232,83 @@ class _Page:
     def login(self) -> ResponseReturnValue:
         """Start a login session if the token is correct, and redirect back to the view."""
         given = request.form.get("token", "").encode()
-        back = re.sub(r"[?&]wrong=1$", "", _back())
+        back = re.sub(r"[?&]wrong=1$", "", _return_url())
         if self._token and hmac.compare_digest(given, self._token.encode()):
-            self._end_visit()
+            self._revoke_session()
             # The value doubles as the session id.
             session["is_operator"] = secrets.token_urlsafe(16)
             return redirect(back, 303)
-        self._complain("login with incorrect token")
+        self._log_rejection("login with incorrect token")
         return redirect(f"{back}{'&' if '?' in back else '?'}wrong=1", 303)
 
     def logout(self) -> ResponseReturnValue:
         """End the login session. This process rejects copies of its cookie until it restarts."""
-        self._end_visit()
+        self._revoke_session()
         session.clear()
         return redirect(url_for("show"), 303)
 
     # ---- views and actions ----
 
-    def show(self) -> ResponseReturnValue:
+    def overview(self) -> ResponseReturnValue:
         """Render the overview: the cluster's health, the shared primitives and the servers."""
-        return self._view("home", lambda parts, _: show_parts(parts))
+        return self._render_view("home", lambda parts, _: overview_context(parts))
 
-    def runs(self) -> ResponseReturnValue:
+    def list_runs(self) -> ResponseReturnValue:
         """Render the list of runs, or redirect to the run whose id or number was searched for."""
         function, state, wanted = (request.args.get(n, "") for n in ("function", "state", "find"))
-        most = request.args.get("most", 0, int)
+        limit = request.args.get("most", 0, int)
 
-        def read(parts: LocalParts, cluster: ClusterView) -> dict[str, Any]:
+        def read(parts: LocalReader, cluster: ClusterView) -> dict[str, Any]:
             if wanted.strip() and (number := find_run(parts, function, wanted)):
                 abort(redirect(url_for("run", number=number), 303))
-            return show_runs(parts, cluster, function, state, most)
+            return run_list_context(parts, cluster, function, state, limit)
 
-        return self._view("runs", read, function=function, wanted=wanted)
+        return self._render_view("runs", read, function=function, wanted=wanted)
 
-    def run(self, number: int) -> ResponseReturnValue:
+    def run_detail(self, number: int) -> ResponseReturnValue:
         """Render the detail page of a run, including its steps."""
-        return self._view("run", partial(show_run, number=number), number=number)
+        return self._render_view("run", partial(run_detail_context, number=number), number=number)
 
-    def locks(self) -> ResponseReturnValue:
+    def list_locks(self) -> ResponseReturnValue:
         """Render the list of locks, filtered by the name prefix in the query string."""
         name = request.args.get("name", "")
-        return self._view("locks", lambda parts, _: show_locks(parts, name), name=name)
+        return self._render_view(
+            "locks", lambda parts, _: lock_list_context(parts, name), name=name
+        )
 
-    def _view(
-        self, view: str, read: Callable[[LocalParts, ClusterView], dict[str, Any]], **more: Any
+    def _render_view(
+        self, view: str, read: Callable[[LocalReader, ClusterView], dict[str, Any]], **more: Any
     ) -> ResponseReturnValue:
         """Render a view with the cluster's status and the template variables returned by `read`.
 
         If the shared state cannot be read, the view shows the error below the cluster's status.
         """
-        cluster = self._watch.look()
+        cluster = self._monitor.get_status()
         try:
             if "shared" not in cluster.stats:
                 raise InvalidConfigError("this node does not run the raft.shared state machine")
-            found, status = read(LocalParts(self._client), cluster), 200
+            context, status = read(LocalReader(self._client), cluster), 200
         except RunNotFoundError:
-            found, status = {"is_unknown": True}, 404
+            context, status = {"is_unknown": True}, 404
         except (RaftError, TimeoutError) as error:
-            found, status = {"unread": str(error)}, 200
-        return _render(view, cluster=cluster, **more, **found), status
+            context, status = {"unread": str(error)}, 200
+        return _render(view, cluster=cluster, **more, **context), status
 
-    def act(self, action: str) -> ResponseReturnValue:
+    def handle_action(self, action: str) -> ResponseReturnValue:
         """Perform an operator's action, and redirect back with a result message."""
         if action not in ACTIONS:
             return "Unknown action.\n", 404
-        _log.info("operator requested action=%s id=%s", action, plain(request.form.get("id", "")))
-        flash(act(self._client, action, request.form))
-        return redirect(_back(), 303)
+        _log.info(
+            "operator requested action=%s id=%s",
+            action,
+            sanitize_for_log(request.form.get("id", "")),
+        )
+        flash(perform_action(self._client, action, request.form))
+        return redirect(_return_url(), 303)
 
-    def fail(self, error: RaftError) -> ResponseReturnValue:
+    def handle_node_error(self, error: RaftError) -> ResponseReturnValue:
         """Respond with 503 if the local node is unreachable. Only operators see the cause."""
-        if request.endpoint in _OPEN:
+        if request.endpoint in _PUBLIC_ENDPOINTS:
             return "node not responding\n", 503
         return _render("away", why=advise_on_socket(error)), 503
 

@@ -14,38 +14,38 @@ from raft.client import RaftClient
 from raft.compat.texts import voters_without
 from raft.errors import DiskFullError, RaftError
 from raft.runtime import start_thread
-from raft.service.operations import check_rest
+from raft.service.operations import check_remaining_quorum
 from raft.types import Configuration, LeadershipEvent, Peer, Server, ServerSuffrage
 
 T = TypeVar("T")
 
-PATIENCE = 1.0
+QUERY_TIMEOUT = 1.0
 """How many seconds the page waits for a response from the local node or the leader."""
 
 # The maximum number of leadership changes that the page lists.
-_MOST_EVENTS = 10
-_LATE = 1000  # a follower that is more than this many entries behind is shown as lagging
+_MAX_LEADERSHIP_EVENTS = 10
+_MAX_HEALTHY_LAG = 1000  # a follower that is more than this many entries behind is shown as lagging
 
 
-class _Report(NamedTuple):
+class _LeaderReport(NamedTuple):
     """Status that only the leader has: follower progress, problems and state machine versions."""
 
     peers: list[Peer]
-    troubles: list[str]
+    problems: list[str]
     versions: str
 
 
-class _Write(NamedTuple):
+class _WriteProbeResult(NamedTuple):
     """The latency of a test write, or a description of why the write failed.
 
     Both fields keep their defaults if this host cannot measure write latency.
     """
 
     seconds: float | None = None
-    fault: str = ""
+    failure: str = ""
 
 
-_SLOW = _Write(fault="a write takes more than a second")
+_WRITE_TIMED_OUT = _WriteProbeResult(failure="a write takes more than a second")
 
 
 class ServerView(NamedTuple):
@@ -63,18 +63,18 @@ class ClusterView:
 
     stats: dict[str, str]
     leader: str
-    verdict: str
+    health_summary: str
     """A one-sentence summary of the cluster's health, shown as the page's heading."""
-    mood: str
+    severity: str
     """The CSS class for the health summary: `well` (healthy), `poor` (degraded) or `bad`."""
-    troubles: list[str]
+    problems: list[str]
     servers: list[ServerView]
-    has_report: bool
+    has_leader_report: bool
     """True if the leader sent its status. Otherwise this host cannot submit membership changes."""
-    too_old: str
+    outdated_voters: str
     """Names the voters that must be upgraded before durable functions can run; empty if none."""
     write_seconds: float | None
-    room: int | None
+    free_disk_bytes: int | None
     events: list[LeadershipEvent]
 
     @property
@@ -83,93 +83,104 @@ class ClusterView:
         return float(self.stats["wall_clock"])
 
 
-class _Inquiry(Generic[T]):
+class _SingleFlightQuery(Generic[T]):
     """Runs a potentially slow query on a background thread, at most once at a time.
 
     Concurrent page requests share the query in flight, so threads do not pile up when it hangs.
     """
 
-    def __init__(self, ask: Callable[[], T]) -> None:
-        self._ask = ask
-        self._lock = threading.Lock()  # guards `_latest`
+    def __init__(self, query: Callable[[], T]) -> None:
+        self._query = query
+        self._lock = threading.Lock()  # guards `_future_by_pid`
         # The most recent query, keyed by process id. A forked child must start its own query,
         # because the thread that would complete the parent's future does not exist in the child.
-        self._latest: dict[int, Future[T]] = {}
+        self._future_by_pid: dict[int, Future[T]] = {}
 
-    def begin(self) -> Future[T]:
+    def start_or_join(self) -> Future[T]:
         """Return the future of the query in flight, starting a new query if there is none."""
         with self._lock:
-            future = self._latest.get(os.getpid())
+            future = self._future_by_pid.get(os.getpid())
             if future is not None and not future.done():
                 return future
-            new = self._latest[os.getpid()] = Future()
-        start_thread("raft-page-asks", lambda: self._answer(new))
+            new = self._future_by_pid[os.getpid()] = Future()
+        start_thread("raft-page-asks", lambda: self._run_query(new))
         return new
 
-    def _answer(self, future: Future[T]) -> None:
+    def _run_query(self, future: Future[T]) -> None:
         try:
-            future.set_result(self._ask())
+            future.set_result(self._query())
         except Exception as error:  # noqa: BLE001 - the future passes the error to all waiters
             future.set_exception(error)
 
 
-class Watch:
+class ClusterMonitor:
     """Collects the cluster's status, waiting only briefly for the leader. Thread-safe."""
 
     def __init__(self, client: RaftClient) -> None:
         self._client = client
-        self._report = _Inquiry(self._ask_leader)
-        self._write = _Inquiry(self._time_write)
+        self._leader_query = _SingleFlightQuery(self._fetch_leader_report)
+        self._write_probe = _SingleFlightQuery(self._time_write)
 
-    def look(self) -> ClusterView:
+    def get_status(self) -> ClusterView:
         """Return the cluster's current status. Raise `RaftError` if the local node is down."""
         client = self._client
         # Call is_ready() first, so that an unreachable node fails fast. The other calls have much
         # longer timeouts.
-        is_ready = client.is_ready(PATIENCE)
-        report, write = self._hear() if client.leader_with_id()[1] else (None, _Write())
+        is_ready = client.is_ready(QUERY_TIMEOUT)
+        report, write = (
+            self._probe_leader() if client.leader_with_id()[1] else (None, _WriteProbeResult())
+        )
         stats, leader = client.stats(), client.leader_with_id()[1]
-        own, troubles, members = stats["server_id"], client.explain(), client.get_configuration()
-        if leader == own:
-            report = _Report(client.peers(), [], stats.get("fsm_versions", ""))
+        local_id, problems, members = (
+            stats["server_id"],
+            client.explain(),
+            client.get_configuration(),
+        )
+        if leader == local_id:
+            report = _LeaderReport(client.peers(), [], stats.get("fsm_versions", ""))
         elif not leader:
             report = None
         if report is not None:
-            others = [each for each in report.troubles if not each.startswith(f"{own} says: ")]
+            others = [each for each in report.problems if not each.startswith(f"{local_id} says: ")]
             # Prefix each problem with the leader's id, because its text refers to "this server".
-            troubles += [f"{leader} reports: {each}" for each in others]
+            problems += [f"{leader} reports: {each}" for each in others]
         peers = {peer.id: peer for peer in (client.peers() if report is None else report.peers)}
-        verdict, mood = _judge(leader, write, is_ready, troubles)
-        held_back = voters_without("raft.shared", 3, report.versions if report else "")
+        verdict, mood = _summarize_health(leader, write, is_ready, problems)
+        outdated_voters = voters_without("raft.shared", 3, report.versions if report else "")
         return ClusterView(
             stats=stats,
             leader=leader,
-            verdict=verdict,
-            mood=mood,
-            troubles=troubles,
+            health_summary=verdict,
+            severity=mood,
+            problems=problems,
             servers=[
                 ServerView(
                     server,
                     peer := peers.get(server.id),
-                    "leader" if server.id == leader else _health(peer),
-                    _actions(members, peers, server) if report and server.id != leader else [],
+                    "leader" if server.id == leader else _follower_health(peer),
+                    _available_actions(members, peers, server)
+                    if report and server.id != leader
+                    else [],
                 )
                 for server in members.servers
             ],
-            has_report=report is not None,
-            too_old=held_back,
+            has_leader_report=report is not None,
+            outdated_voters=outdated_voters,
             write_seconds=write.seconds,
-            room=client.store_stats().get("room_bytes"),
-            events=client.history()[: -_MOST_EVENTS - 1 : -1],
+            free_disk_bytes=client.store_stats().get("room_bytes"),
+            events=client.history()[: -_MAX_LEADERSHIP_EVENTS - 1 : -1],
         )
 
-    def _hear(self) -> tuple[_Report | None, _Write]:
+    def _probe_leader(self) -> tuple[_LeaderReport | None, _WriteProbeResult]:
         # Query the leader and time a test write concurrently, with one timeout for both.
-        report, write = self._report.begin(), self._write.begin()
-        wait(list[Future[Any]]((report, write)), PATIENCE)
-        return report.result() if report.done() else None, write.result() if write.done() else _SLOW
+        report, write = self._leader_query.start_or_join(), self._write_probe.start_or_join()
+        wait(list[Future[Any]]((report, write)), QUERY_TIMEOUT)
+        return (
+            report.result() if report.done() else None,
+            write.result() if write.done() else _WRITE_TIMED_OUT,
+        )
 
-    def _ask_leader(self) -> _Report | None:
+    def _fetch_leader_report(self) -> _LeaderReport | None:
         """Fetch the leader's status, or return None if it is not available.
 
         That happens if the leader runs an older release or does not respond, or if the local node
@@ -177,37 +188,41 @@ class Watch:
         """
         client = self._client
         with suppress(RaftError, TimeoutError):
-            versions = client._look("stats", of_leader=True).get("fsm_versions", "")
-            return _Report(client.peers(of_leader=True), client.explain(of_leader=True), versions)
+            versions = client._request_status("stats", of_leader=True).get("fsm_versions", "")
+            return _LeaderReport(
+                client.peers(of_leader=True), client.explain(of_leader=True), versions
+            )
         return None
 
-    def _time_write(self) -> _Write:
+    def _time_write(self) -> _WriteProbeResult:
         try:
-            return _Write(self._client.time_write(PATIENCE).applied)
+            return _WriteProbeResult(self._client.time_write(QUERY_TIMEOUT).applied)
         except TimeoutError:
-            return _SLOW
+            return _WRITE_TIMED_OUT
         except DiskFullError:
-            return _Write(fault="its disk is too full to accept writes")
+            return _WriteProbeResult(failure="its disk is too full to accept writes")
         # Only the leader's host can time a write. This host is not the leader, or leadership is
         # changing.
         except RaftError:
-            return _Write()
+            return _WriteProbeResult()
 
 
-def _judge(leader: str, write: _Write, is_ready: bool, troubles: list[str]) -> tuple[str, str]:
+def _summarize_health(
+    leader: str, write: _WriteProbeResult, is_ready: bool, problems: list[str]
+) -> tuple[str, str]:
     """Return a one-sentence summary of the cluster's health, and the CSS class for its severity."""
     if not leader:
         return "The cluster is down, as seen from this host: there is no leader.", "bad"
-    if write.fault:
-        return f"The cluster has a leader, but {write.fault}.", "bad"
+    if write.failure:
+        return f"The cluster has a leader, but {write.failure}.", "bad"
     if not is_ready:
         return "The cluster is up, but this host cannot serve requests.", "bad"
-    if troubles:
+    if problems:
         return "The cluster is up, but needs attention.", "poor"
     return "The cluster is up.", "well"
 
 
-def _health(peer: Peer | None) -> str:
+def _follower_health(peer: Peer | None) -> str:
     """Return a short label for a follower's replication state, or "" if the state is unknown."""
     if peer is None:
         return ""
@@ -217,15 +232,20 @@ def _health(peer: Peer | None) -> str:
         return ""
     if peer.counts is False and peer.suffrage is ServerSuffrage.VOTER:
         return "excluded from quorum"
-    return "lagging" if (peer.lag or 0) > _LATE else "up to date"
+    return "lagging" if (peer.lag or 0) > _MAX_HEALTHY_LAG else "up to date"
 
 
-def _actions(members: Configuration, peers: Mapping[str, Peer], server: Server) -> list[str]:
+def _available_actions(
+    members: Configuration, peers: Mapping[str, Peer], server: Server
+) -> list[str]:
     """Return the names of the actions that an operator can currently perform on a follower."""
     has_vote = server.suffrage is ServerSuffrage.VOTER
-    is_sound = _health(peers.get(server.id)) not in ("unreachable", "excluded from quorum")
-    actions = ["transfer" if has_vote else "add"] if is_sound else []
+    is_healthy = _follower_health(peers.get(server.id)) not in (
+        "unreachable",
+        "excluded from quorum",
+    )
+    actions = ["transfer" if has_vote else "add"] if is_healthy else []
     with suppress(RaftError):
-        check_rest(members, peers, server.id)
+        check_remaining_quorum(members, peers, server.id)
         actions += ["demote", "remove"] if has_vote else ["remove"]
     return actions

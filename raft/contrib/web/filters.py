@@ -6,56 +6,56 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import Any
 
-from raft.service.operations import moment
-from raft.types import one_line, printable
+from raft.service.operations import format_local_time
+from raft.types import escape_unprintable, one_line
 
-_UNITS = (86400, "days"), (3600, "h"), (60, "min")
+_DURATION_UNITS = (86400, "days"), (3600, "h"), (60, "min")
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration, rounded to whole seconds, minutes, hours or days."""
-    for size, unit in _UNITS:
+    for size, unit in _DURATION_UNITS:
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
     return f"{max(0.0, seconds):.0f} s"
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     """Format a count with a singular or plural noun, as in `1 run` and `2,000 runs`."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
-def clip(text: object, most: int = 200) -> str:
+def truncate_line(text: object, max_length: int = 200) -> str:
     """Return `text` as a single printable line, truncated with an ellipsis if it is too long."""
-    whole = str(text)
-    return one_line(whole if len(whole) <= most else f"{whole[:most]}…")
+    full_text = str(text)
+    return one_line(full_text if len(full_text) <= max_length else f"{full_text[:max_length]}…")
 
 
-def _fine_duration(seconds: float) -> str:
+def _format_precise_duration(seconds: float) -> str:
     if seconds < 1.0:
         return f"{max(0.0, seconds) * 1000:.0f} ms"
-    return f"{seconds:.1f} s" if seconds < 10.0 else duration(seconds)
+    return f"{seconds:.1f} s" if seconds < 10.0 else format_duration(seconds)
 
 
-def _moment(at: datetime | float) -> str:
-    return moment(at.timestamp() if isinstance(at, datetime) else at)
+def _format_timestamp(at: datetime | float) -> str:
+    return format_local_time(at.timestamp() if isinstance(at, datetime) else at)
 
 
-def _value(value: object, most: int = 2000) -> str:
+def _safe_repr(value: object, max_length: int = 2000) -> str:
     try:
-        return clip(repr(value), most)
+        return truncate_line(repr(value), max_length)
     except Exception:  # noqa: BLE001 - repr() can fail for a custom class or a huge integer
         return f"<{type(value).__name__}>"
 
 
 FILTERS: dict[str, Callable[..., Any]] = {
-    "clip": clip,
-    "counted": counted,
-    "duration": duration,
-    "fine_duration": _fine_duration,
-    "moment": _moment,
+    "clip": truncate_line,
+    "counted": format_count,
+    "duration": format_duration,
+    "fine_duration": _format_precise_duration,
+    "moment": _format_timestamp,
     "number": lambda number: f"{int(number):,}",
-    "printable": printable,
-    "value": _value,
+    "printable": escape_unprintable,
+    "value": _safe_repr,
 }
 """Maps the filter names used in the templates to their functions."""

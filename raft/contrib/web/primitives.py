@@ -7,30 +7,30 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from raft.client import RaftClient
-from raft.contrib.web.cluster import PATIENCE
+from raft.contrib.web.cluster import QUERY_TIMEOUT
 from raft.errors import NotAppliedError
-from raft.shared.client.connection import Parts
+from raft.shared.client.connection import SharedConnection
 from raft.shared.fsm.run_store import FAILED, READY
-from raft.shared.inspection import JOBS, LOCKS, Holder, list_holders, list_jobs
+from raft.shared.inspection import JOBS_NAMESPACE, LOCK_PREFIXES, Holder, list_holders, list_jobs
 
-_FEW = 10  # maximum rows in the overview's tables of locks, queues and sizes
-_MOST = 100  # maximum rows in the tables of functions and jobs, and on the locks page
+_MAX_OVERVIEW_ROWS = 10  # maximum rows in the overview's tables of locks, queues and sizes
+_MAX_TABLE_ROWS = 100  # maximum rows in the tables of functions and jobs, and on the locks page
 
 
-class LocalParts(Parts):
+class LocalReader(SharedConnection):
     """Reads shared state from the local node. Reads need no leader, but may be slightly stale."""
 
     def __init__(self, client: RaftClient) -> None:
-        super().__init__(client, PATIENCE)
+        super().__init__(client, QUERY_TIMEOUT)
 
-    def ask(self, name: str, *arguments: Any, is_consistent: bool = False) -> Any:
+    def query(self, name: str, *arguments: Any, is_consistent: bool = False) -> Any:
         """Run a query on the local node, ignoring `is_consistent` so that no leader is needed."""
-        return super().ask(name, *arguments, is_consistent=False)
+        return super().query(name, *arguments, is_consistent=False)
 
-    def ask_newer(self, name: str, *arguments: Any) -> Any:
+    def query_if_supported(self, name: str, *arguments: Any) -> Any:
         """Run a query on the local node, or return None if the node does not support it."""
         try:
-            return self.ask(name, *arguments)
+            return self.query(name, *arguments)
         except ValueError:
             return None
 
@@ -44,79 +44,86 @@ class QueueView(NamedTuple):
     oldest: float | None = None  # Unix time at which the oldest item was enqueued
 
 
-def show_parts(parts: LocalParts) -> dict[str, Any]:
+def overview_context(parts: LocalReader) -> dict[str, Any]:
     """Return the template variables for the shared primitives on the overview page."""
-    sizes = parts.ask("sizes")
+    sizes = parts.query("sizes")
     keys: dict[str, int] = {str(part): count for part, count in sizes["keys"].items()}
     queues = {part: count for part, count in keys.items() if part.startswith("queue/")}
-    others = {part: n for part, n in keys.items() if not part.startswith((*LOCKS, "queue/"))}
+    others = {
+        part: n for part, n in keys.items() if not part.startswith((*LOCK_PREFIXES, "queue/"))
+    }
     return {
-        **_functions(parts),
-        "locks": _locks(parts, "", _FEW),
-        "lock_count": sum(count for part, count in keys.items() if part.startswith(LOCKS)),
-        "queues": _queues(parts, _largest(queues)),
+        **_functions_context(parts),
+        "locks": _lock_holders(parts, "", _MAX_OVERVIEW_ROWS),
+        "lock_count": sum(count for part, count in keys.items() if part.startswith(LOCK_PREFIXES)),
+        "queues": _build_queue_views(parts, _largest_by_key_count(queues)),
         "queue_count": len(queues),
-        "jobs": list_jobs(parts, _MOST) if JOBS in keys else {},
-        "job_count": keys.get(JOBS, 0),
+        "jobs": list_jobs(parts, _MAX_TABLE_ROWS) if JOBS_NAMESPACE in keys else {},
+        "job_count": keys.get(JOBS_NAMESPACE, 0),
         "bytes": sizes["bytes"],
-        "largest": _largest(others),
+        "largest": _largest_by_key_count(others),
         "part_count": len(others),
     }
 
 
-def show_locks(parts: LocalParts, beginning: str) -> dict[str, Any]:
+def lock_list_context(parts: LocalReader, prefix: str) -> dict[str, Any]:
     """Return the template variables for the locks page, filtered by a name prefix."""
-    locks = _locks(parts, beginning, _MOST + 1)
-    return {"locks": locks and locks[:_MOST], "has_more": len(locks or ()) > _MOST}
+    locks = _lock_holders(parts, prefix, _MAX_TABLE_ROWS + 1)
+    return {
+        "locks": locks and locks[:_MAX_TABLE_ROWS],
+        "has_more": len(locks or ()) > _MAX_TABLE_ROWS,
+    }
 
 
-def _largest(keys: Mapping[str, int]) -> dict[str, int]:
-    return dict(heapq.nsmallest(_FEW, keys.items(), lambda each: (-each[1], each[0])))
+def _largest_by_key_count(keys: Mapping[str, int]) -> dict[str, int]:
+    return dict(heapq.nsmallest(_MAX_OVERVIEW_ROWS, keys.items(), lambda each: (-each[1], each[0])))
 
 
-def _functions(parts: LocalParts) -> dict[str, Any]:
+def _functions_context(parts: LocalReader) -> dict[str, Any]:
     """Return the template variables for the table of durable functions.
 
     "functions" is None if the node is too old to support them. If the table is truncated, functions
     with failed runs, or with ready runs but no workers, are kept first.
     """
     try:
-        found = parts.ask_runs("functions")
+        functions = parts.query_runs("functions")
     except NotAppliedError as error:
         if isinstance(error, TimeoutError):
             raise
         return {"functions": None}
 
-    def is_well(name: str) -> bool:
-        return not found[name][FAILED] and not (found[name][READY] and not found[name]["workers"])
+    def is_healthy(name: str) -> bool:
+        return not functions[name][FAILED] and not (
+            functions[name][READY] and not functions[name]["workers"]
+        )
 
-    shown = sorted(sorted(found, key=is_well)[:_MOST])
+    shown = sorted(sorted(functions, key=is_healthy)[:_MAX_TABLE_ROWS])
     return {
-        "functions": {name: found[name] for name in shown},
-        "function_count": len(found),
-        "failed": sum(each[FAILED] for each in found.values()),
+        "functions": {name: functions[name] for name in shown},
+        "function_count": len(functions),
+        "failed": sum(each[FAILED] for each in functions.values()),
     }
 
 
-def _locks(parts: LocalParts, beginning: str, most: int) -> list[Holder] | None:
+def _lock_holders(parts: LocalReader, prefix: str, limit: int) -> list[Holder] | None:
     """Return the holders of the locks and semaphores with a name prefix, sorted by name.
 
     Return None if the node's release is too old to list holders.
     """
     try:
-        found = [
+        holders = [
             holder
-            for start in (kind + beginning for kind in LOCKS)
-            for holder in list_holders(parts, [start], most)
+            for start in (kind + prefix for kind in LOCK_PREFIXES)
+            for holder in list_holders(parts, [start], limit)
             if holder.part.startswith(start)
         ]
     except ValueError:
         return None
-    return sorted(found, key=lambda holder: holder.part.partition("/")[2])[:most]
+    return sorted(holders, key=lambda holder: holder.part.partition("/")[2])[:limit]
 
 
-def _queues(parts: LocalParts, sizes: Mapping[str, int]) -> list[QueueView]:
-    known = (parts.ask_newer("queues", list(sizes)) if sizes else None) or {}
+def _build_queue_views(parts: LocalReader, sizes: Mapping[str, int]) -> list[QueueView]:
+    known = (parts.query_if_supported("queues", list(sizes)) if sizes else None) or {}
     views = []
     for part, count in sizes.items():
         taken, key = known.get(part, (None, ""))

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from raft.engine.core import Core
-from raft.engine.fsm.divergence import ASKED, is_digest
+from raft.engine.fsm.divergence import DIGEST_REQUEST, is_digest
 from raft.errors import FSMError, RaftError
 from raft.futures import ApplyFuture
 from raft.metrics import count_later
@@ -18,25 +18,27 @@ from raft.observer import ReplicaDivergedObservation
 from raft.runtime import Deadline
 from raft.types import LogType, RaftState, ReplicaComparison, ServerID
 
-_LOOK = 0.05  # seconds between checks for the peers' digests
-_PATIENCE = 30.0  # timeout of a periodic comparison, in seconds
+_POLL_INTERVAL = 0.05  # seconds between checks for the peers' digests
+_COMPARE_TIMEOUT = 30.0  # timeout of a periodic comparison, in seconds
 
 Submit = Callable[[LogType, bytes, bytes, float | None], ApplyFuture]
 
 
-def find_odd(core: Core, index: int) -> tuple[list[ServerID], list[ServerID]]:
+def find_diverged(core: Core, index: int) -> tuple[list[ServerID], list[ServerID]]:
     """Return the servers whose digest at `index` differs, and those that have not reported one."""
-    said = {core.local_id: core.header.digest} | {p.id: p.digest for p in core.peers()}
-    digests = {i: digest for i, (at, digest) in said.items() if at == index and is_digest(digest)}
+    reports = {core.local_id: core.header.digest} | {p.id: p.digest for p in core.peers()}
+    digests = {
+        i: digest for i, (at, digest) in reports.items() if at == index and is_digest(digest)
+    }
     counts = Counter(digests.values())
-    usual = [digest for digest in counts if counts[digest] == max(counts.values())]
+    most_common = [digest for digest in counts if counts[digest] == max(counts.values())]
     # If several digests tie for most common, none can be trusted, so every server counts as
     # diverged.
-    odd = [server_id for server_id, digest in digests.items() if [digest] != usual]
-    return odd, [server_id for server_id in said if server_id not in digests]
+    diverged = [server_id for server_id, digest in digests.items() if [digest] != most_common]
+    return diverged, [server_id for server_id in reports if server_id not in digests]
 
 
-class Replicas:
+class ReplicaComparer:
     """Compares the replicas' digests. Thread-safe; comparisons may run concurrently."""
 
     def __init__(self, core: Core, submit: Submit, has_digest: bool) -> None:
@@ -44,17 +46,17 @@ class Replicas:
         self._submit = submit
         self._has_digest = has_digest
 
-    def are_compared(self) -> bool:
+    def is_enabled(self) -> bool:
         """Return True if periodic comparison is enabled, and therefore needs a thread."""
         return self._has_digest and self._core.config.compare_interval > 0.0
 
     def run(self) -> None:
         """Run the loop that compares the replicas every `Config.compare_interval` while leading."""
         core = self._core
-        while not core.main_ended.wait(core.config.compare_interval):
+        while not core.main_exited.wait(core.config.compare_interval):
             if core.state.role is RaftState.LEADER:
                 try:
-                    self.compare(_PATIENCE)
+                    self.compare(_COMPARE_TIMEOUT)
                 except (RaftError, TimeoutError) as error:
                     core.logger.info("replicas were not compared error=%s", error)
 
@@ -70,15 +72,15 @@ class Replicas:
                 "the state machine has no method that can be called as digest(): see"
                 " raft.ComparableFSM"
             )
-        asked = self._submit(LogType.BARRIER, b"", ASKED, deadline.remaining())
-        asked.result(deadline.remaining())
-        index = asked.index()
-        odd, silent = find_odd(core, index)
-        while silent and not deadline.is_over() and not core.main_ended.wait(_LOOK):
-            odd, silent = find_odd(core, index)
-        for server_id in odd:
-            self._report(server_id, index, is_alone=len(odd) == 1)
-        return ReplicaComparison(index, tuple(odd), tuple(silent))
+        barrier = self._submit(LogType.BARRIER, b"", DIGEST_REQUEST, deadline.remaining())
+        barrier.result(deadline.remaining())
+        index = barrier.index()
+        diverged, silent = find_diverged(core, index)
+        while silent and not deadline.is_over() and not core.main_exited.wait(_POLL_INTERVAL):
+            diverged, silent = find_diverged(core, index)
+        for server_id in diverged:
+            self._report(server_id, index, is_alone=len(diverged) == 1)
+        return ReplicaComparison(index, tuple(diverged), tuple(silent))
 
     def _report(self, server_id: ServerID, index: int, *, is_alone: bool) -> None:
         core = self._core

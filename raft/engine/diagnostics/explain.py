@@ -9,27 +9,29 @@ from collections.abc import Iterator
 
 from raft.compat.texts import names_a_leader
 from raft.engine.core import Core
-from raft.engine.diagnostics.divergence import find_odd
-from raft.engine.diagnostics.network_hints import advise, is_silence
+from raft.engine.diagnostics.divergence import find_diverged
+from raft.engine.diagnostics.network_hints import add_advice, is_unreachable
 from raft.engine.diagnostics.stats import certificate_seconds, describe_peers, revocations_seconds
-from raft.engine.election_history import HAS_FORGOTTEN
-from raft.engine.fsm.divergence import Refusals
-from raft.engine.fsm.faults import shown
-from raft.engine.state import Published
+from raft.engine.election_history import DISK_LOSS_REASON
+from raft.engine.fsm.divergence import RejectionReport
+from raft.engine.fsm.faults import safe_repr
+from raft.engine.state import PublishedState
 from raft.errors import TooOldError
 from raft.interfaces import WithDoubts
 from raft.messages import RPCHeader
-from raft.types import Peer, RaftState, ServerID, ServerSuffrage, plain
+from raft.types import Peer, RaftState, ServerID, ServerSuffrage, sanitize_for_log
 
-_MANY = 1000  # entries by which a peer or the state machine may lag before it is reported
-_SLOW_WRITE = 0.1  # seconds per write; any healthy disk needs about a tenth of this
-_LONG_APPLY = 5.0  # seconds in one batch after which the state machine counts as stuck
-_LONG_WAIT = 1.0  # seconds of estimated apply backlog above which the backlog is reported
-_LONG_PAUSE = 0.5  # shortest process pause that is reported, in seconds
-_RECENT = 600.0  # seconds for which a process pause is still reported after it ends
-_ASKS_AGAIN = 10  # election timeouts within which a running candidate requests votes again
+_MAX_LAG_ENTRIES = (
+    1000  # entries by which a peer or the state machine may lag before it is reported
+)
+_SLOW_WRITE_SECONDS = 0.1  # seconds per write; any healthy disk needs about a tenth of this
+_STUCK_APPLY_SECONDS = 5.0  # seconds in one batch after which the state machine counts as stuck
+_MAX_BACKLOG_SECONDS = 1.0  # seconds of estimated apply backlog above which the backlog is reported
+_MIN_PAUSE_SECONDS = 0.5  # shortest process pause that is reported, in seconds
+_PAUSE_REPORT_SECONDS = 600.0  # seconds for which a process pause is still reported after it ends
+_CAMPAIGN_WINDOW = 10  # election timeouts within which a running candidate requests votes again
 _DAY = 86400.0
-_FEW_DAYS = 14.0  # warn this many days before a certificate or revocation list expires
+_EXPIRY_WARNING_DAYS = 14.0  # warn this many days before a certificate or revocation list expires
 
 
 def explain(core: Core, failure: BaseException | None = None) -> list[str]:
@@ -42,47 +44,49 @@ def explain(core: Core, failure: BaseException | None = None) -> list[str]:
         return [f"This node has stopped: {failure or 'it was shut down'}."]
     return [
         *explain_address(core),
-        *_addresses(core),
-        *_cluster(core, now),
-        *_own(core),
-        *_process(core),
+        *_address_problems(core),
+        *_cluster_problems(core, now),
+        *_local_problems(core),
+        *_process_pauses(core),
         *(core.transport.doubts() if isinstance(core.transport, WithDoubts) else ()),
     ]
 
 
-def _own(core: Core) -> Iterator[str]:
+def _local_problems(core: Core) -> Iterator[str]:
     """Yield the local problems that other servers cannot see. They are also sent to the leader."""
-    yield from _disk(core)
-    yield from _state_machine(core)
-    yield from _certificate(core)
-    if core.reload_failure:
+    yield from _disk_problems(core)
+    yield from _fsm_problems(core)
+    yield from _certificate_problems(core)
+    if core.certificate_reload_error:
         yield (
             "This server still uses its old certificates, and would not start again, because the"
-            f" new files cannot be used: {core.reload_failure}."
+            f" new files cannot be used: {core.certificate_reload_error}."
         )
 
 
-def own_troubles(core: Core) -> str:
+def describe_local_problems(core: Core) -> str:
     """Return the local problems that this server reports to the leader. Thread-safe, lock-free."""
-    return " ".join([*_addresses(core), *_own(core)])
+    return " ".join([*_address_problems(core), *_local_problems(core)])
 
 
-def tell_state(core: Core) -> None:
+def update_advertised_health(core: Core) -> None:
     """Update the health that this server advertises in its messages, including fitness to lead."""
     # Report lag at half the threshold at which a leader hands over. If one command is slow on every
     # server, the followers then already report lag, and leadership stays where it is.
-    is_late = core.is_late(0.5) or core.fsm.restores.poison is not None
-    refusals = core.fsm.refusals()
+    is_late = core.is_apply_lagging(0.5) or core.fsm.restores.failure is not None
+    refusals = core.fsm.rejection_report()
     is_unwell = core.disk.is_full or is_late
-    core.advertise_health(is_unwell=is_unwell, troubles=own_troubles(core), refusals=refusals)
+    core.advertise_health(
+        is_unhealthy=is_unwell, troubles=describe_local_problems(core), refusals=refusals
+    )
 
 
 def is_ready(core: Core) -> bool:
     """Return True if this node is ready to serve clients. Thread-safe and lock-free."""
-    is_sound = core.fault is None and core.disk.is_fit() and not core.disk.is_full
-    is_answering = core.fsm.restores.poison is None and _busy_seconds(core) < _LONG_APPLY
+    is_sound = core.storage_error is None and core.disk.is_healthy() and not core.disk.is_full
+    is_answering = core.fsm.restores.failure is None and _busy_seconds(core) < _STUCK_APPLY_SECONDS
     is_led = bool(core.state.published().leader_id)
-    return is_led and is_sound and is_answering and core.fsm.pending() < _MANY
+    return is_led and is_sound and is_answering and core.fsm.pending() < _MAX_LAG_ENTRIES
 
 
 def _busy_seconds(core: Core) -> float:
@@ -91,7 +95,7 @@ def _busy_seconds(core: Core) -> float:
     return 0.0 if since is None else core.runtime.monotonic() - since
 
 
-def _cluster(core: Core, now: Published) -> Iterator[str]:
+def _cluster_problems(core: Core, now: PublishedState) -> Iterator[str]:
     members = now.configuration
     if not members.servers:
         yield "This server belongs to no cluster yet. Bootstrap it, or have a leader add it."
@@ -101,17 +105,17 @@ def _cluster(core: Core, now: Published) -> Iterator[str]:
             f" `raft add {core.local_id} {core.header.address}` on the host of a member."
         )
     elif now.role is RaftState.LEADER:
-        yield from _peers(core, now)
-        yield from _never_added(core, now)
-        yield from _functions(core)
+        yield from _peer_problems(core, now)
+        yield from _servers_never_added(core, now)
+        yield from _functions_without_workers(core)
         if target := core.transfer_target():
             yield (
                 f"Leadership is being handed to {target}. Commands are refused until that ends."
                 f" That takes {2 * core.config.election_timeout:g} s at most."
             )
     elif not now.leader_id:
-        yield from _no_leader(core, now)
-    if stalls := core.elections.stalls:
+        yield from _election_problems(core, now)
+    if stalls := core.elections.commit_stalls:
         yield (
             f"{core.local_id} has led {stalls} times in a row and committed nothing, though"
             " heartbeats were answered. Run `raft doctor` on the others: their disks may be full."
@@ -121,7 +125,7 @@ def _cluster(core: Core, now: Published) -> Iterator[str]:
 
 def explain_address(core: Core) -> Iterator[str]:
     """Yield a finding if this host's name resolves to 127.0.1.1, which peers cannot reach."""
-    own = core.given.get(core.local_id, "")
+    own = core.seed_addresses.get(core.local_id, "")
     if core.header.address.startswith("127.0.1.1:") and not own.startswith("127."):
         yield (
             f"This host resolves {own} to {core.header.address}, which no other host reaches. Fix"
@@ -130,16 +134,16 @@ def explain_address(core: Core) -> Iterator[str]:
         )
 
 
-def _addresses(core: Core) -> Iterator[str]:
+def _address_problems(core: Core) -> Iterator[str]:
     """Yield findings for an outdated address of this server, and for a non-member candidate."""
     now = core.state.published()
-    own, given = now.configuration.server(core.local_id), core.given.get(core.local_id)
+    own, given = now.configuration.server(core.local_id), core.seed_addresses.get(core.local_id)
     if own is not None and given and own.address not in (given, core.header.address):
         yield (
             f"The cluster has {own.id} at {own.address}, and MEMBERS at {given}. Run `raft move"
             f" {own.id} {given}`, or the other servers cannot reach it."
         )
-    asker = _outsider(core)
+    asker = _recent_outside_candidate(core)
     if asker is not None and now.leader_id and now.configuration.server(asker.id) is None:
         yield (
             f"A machine at {asker.address} asks for votes as {asker.id}, which is not a member any"
@@ -147,34 +151,37 @@ def _addresses(core: Core) -> Iterator[str]:
         )
 
 
-def _outsider(core: Core) -> RPCHeader | None:
+def _recent_outside_candidate(core: Core) -> RPCHeader | None:
     """Return the header of a recent vote request from a non-member's address, or None."""
-    asker, at = core.elections.outsider
-    is_recent = core.runtime.monotonic() - at < _ASKS_AGAIN * core.config.election_timeout
+    asker, at = core.elections.non_member_candidate
+    is_recent = core.runtime.monotonic() - at < _CAMPAIGN_WINDOW * core.config.election_timeout
     return asker if asker.id and is_recent else None
 
 
-def _double(core: Core, peers: list[Peer]) -> Iterator[str]:
+def _duplicate_ids(core: Core, peers: list[Peer]) -> Iterator[str]:
     """Yield a finding if a second machine requests votes with the id of a healthy member.
 
     The configuration may list a host name where the server advertises an IP address. The candidate
     is therefore compared with the address that the responding member advertises.
     """
-    asker, calls_itself = _outsider(core), {each.id: each.address for each in core.peer_headers()}
+    asker, advertised = (
+        _recent_outside_candidate(core),
+        {each.id: each.address for each in core.peer_headers()},
+    )
     for peer in peers:
         if asker is None or peer.id != asker.id or peer.failures:
             continue
-        if calls_itself.get(peer.id) not in (None, asker.address):
+        if advertised.get(peer.id) not in (None, asker.address):
             yield (
                 f"A machine at {asker.address} claims to be {peer.id}, which responds at"
                 f" {peer.address}. Stop the service there, and empty its data directory."
             )
 
 
-def _never_added(core: Core, now: Published) -> Iterator[str]:
+def _servers_never_added(core: Core, now: PublishedState) -> Iterator[str]:
     """Yield a finding for each server that was passed to `open_node` but never added."""
     first = 1  # log index of the bootstrap configuration
-    for server_id, address in core.given.items():
+    for server_id, address in core.seed_addresses.items():
         if now.configuration_index == first and now.configuration.server(server_id) is None:
             yield (
                 f"MEMBERS names {server_id}, which is not a member: run `raft add {server_id}"
@@ -182,52 +189,60 @@ def _never_added(core: Core, now: Published) -> Iterator[str]:
             )
 
 
-def _advise(core: Core, now: Published, server_id: ServerID, error: str) -> str:
+def _advise_on_peer(core: Core, now: PublishedState, server_id: ServerID, error: str) -> str:
     """Return the error of a connection to a member, followed by advice on how to fix it."""
-    server, given = now.configuration.server(server_id), core.given.get(server_id)
-    if server is None or given in (None, server.address) or not is_silence(error):
-        return advise(error)
+    server, given = now.configuration.server(server_id), core.seed_addresses.get(server_id)
+    if server is None or given in (None, server.address) or not is_unreachable(error):
+        return add_advice(error)
     return (
         f"{error}. MEMBERS has it at {given}. If it has moved there, run `raft move {server_id}"
         f" {given}`."
     )
 
 
-def _functions(core: Core) -> Iterator[str]:
+def _functions_without_workers(core: Core) -> Iterator[str]:
     """Yield a finding for each durable function that has ready runs but no worker."""
-    for name, found in core.program.parts.functions().items() if core.program.parts else ():
+    for name, found in (
+        core.features.shared_fsm.functions().items() if core.features.shared_fsm else ()
+    ):
         if (ready := found["ready"]) and not found["workers"]:
             yield (
-                f"{ready} {'run' if ready == 1 else 'runs'} of {plain(name)} cannot go on, because"
+                f"{ready} {'run' if ready == 1 else 'runs'} of {sanitize_for_log(name)} cannot go"
+                " on, because"
                 " no worker knows that function. Start one with `raft work MODULE`."
             )
 
 
-def _no_leader(core: Core, now: Published) -> Iterator[str]:
+def _election_problems(core: Core, now: PublishedState) -> Iterator[str]:
     """Yield findings that explain why no leader is known and this server has not been elected."""
-    lost, own = core.elections.last, core.local_id
+    lost, own = core.elections.last_lost_round, core.local_id
     yield "No leader is known here, so no command works on this host."
     if not now.configuration.has_vote(own):
         voters = ", ".join(server.id for server in now.configuration.voters())
         yield f"{own} has no vote and cannot lead. Ask the voters: {voters}."
-    elif unheard := ", ".join(core.elections.unheard):
+    elif unheard := ", ".join(core.elections.unprobed_servers):
         yield (
             f"{own} is the only voter, unless its data was rolled back. So it waits up to"
-            f" {_ASKS_AGAIN * core.config.election_timeout:g} s after a start for {unheard} of"
+            f" {_CAMPAIGN_WINDOW * core.config.election_timeout:g} s after a start for {unheard} of"
             " MEMBERS. Start those servers, or remove them from MEMBERS."
         )
     elif lost is not None:
         quorum, reasons = lost.voters // 2 + 1, lost.refusals.values()
         yield f"{own} got {lost.votes} of {lost.voters} votes, and needs {quorum}."
         for peer, reason in lost.refusals.items():
-            yield f"{peer} has not voted for {own}: {_advise(core, now, peer, reason)}"
+            yield f"{peer} has not voted for {own}: {_advise_on_peer(core, now, peer, reason)}"
         if any(map(names_a_leader, reasons)):
             yield (
                 f"So there is a leader that does not reach {own}. Run `raft doctor` on its host. If"
                 f" {own} has a new address, run `raft move` there."
             )
-        elif lost.voters - sum(is_silence(r) or r == HAS_FORGOTTEN for r in reasons) < quorum:
-            if any(core.given.get(s.id, s.address) != s.address for s in now.configuration.servers):
+        elif (
+            lost.voters - sum(is_unreachable(r) or r == DISK_LOSS_REASON for r in reasons) < quorum
+        ):
+            if any(
+                core.seed_addresses.get(s.id, s.address) != s.address
+                for s in now.configuration.servers
+            ):
                 yield (
                     "`raft move` needs a leader. If a majority has moved, start it at the old"
                     " addresses again, and move one server after the other."
@@ -238,15 +253,15 @@ def _no_leader(core: Core, now: Published) -> Iterator[str]:
             )
 
 
-def _peers(core: Core, now: Published) -> Iterator[str]:
+def _peer_problems(core: Core, now: PublishedState) -> Iterator[str]:
     """Yield the leader's findings about its peers."""
     peers = describe_peers(core)
     silent = 0
     for peer in peers:
         if peer.failures:
             silent += peer.suffrage is ServerSuffrage.VOTER
-            error = _advise(core, now, peer.id, peer.last_error or "no answer")
-            yield f"{peer.id} {_absence(core, peer)}: {error}"
+            error = _advise_on_peer(core, now, peer.id, peer.last_error or "no answer")
+            yield f"{peer.id} {_describe_failing_peer(core, peer)}: {error}"
         elif peer.counts is False and peer.suffrage is ServerSuffrage.VOTER:
             silent += 1
             yield (
@@ -254,19 +269,19 @@ def _peers(core: Core, now: Published) -> Iterator[str]:
                 " disk is just unmounted, stop its service and mount it. Otherwise run `raft remove"
                 f" {peer.id}`, and then `raft add {peer.id} {peer.address}`."
             )
-        elif (peer.lag or 0) > _MANY:
+        elif (peer.lag or 0) > _MAX_LAG_ENTRIES:
             yield f"{peer.id} is {peer.lag:,} entries behind, and catching up ({peer.activity})."
-    yield from _double(core, peers)
-    if silent and _is_last_quorum(peers, silent):
+    yield from _duplicate_ids(core, peers)
+    if silent and _has_bare_quorum(peers, silent):
         yield "If one more server fails, no command works."
     absent = {peer.id for peer in peers if peer.failures}
     for each in core.peer_headers():
         if each.troubles:
             yield f"{each.id} {'said last' if each.id in absent else 'says'}: {each.troubles}"
-        elif lacking := core.program.missing_at(each):
+        elif lacking := core.features.missing_on_peer(each):
             yield f"{each.id} lacks {lacking}, which is in use. Upgrade its application."
-    own = core.fsm.refusals() or Refusals()
-    if disputes := {i: at for i, at in core.disputes.items() if at > own.began}:
+    own = core.fsm.rejection_report() or RejectionReport()
+    if disputes := {i: at for i, at in core.result_mismatches.items() if at > own.began}:
         yield (
             f"The state machines of {' and '.join(disputes)} and of this server are of different"
             f" versions: one raised an exception for entry {max(disputes.values())}, and the"
@@ -274,7 +289,7 @@ def _peers(core: Core, now: Published) -> Iterator[str]:
             " out whose state is right, back that up, and restore it."
         )
     latest, _ = core.header.digest
-    odd, silent_ones = find_odd(core, latest)
+    odd, silent_ones = find_diverged(core, latest)
     if odd:
         # No two servers have the same digest.
         is_split = len(odd) + len(silent_ones) == len(peers) + 1
@@ -289,7 +304,7 @@ def _peers(core: Core, now: Published) -> Iterator[str]:
             yield "Then find out whose state is right, before you remove any of them."
 
 
-def _absence(core: Core, peer: Peer) -> str:
+def _describe_failing_peer(core: Core, peer: Peer) -> str:
     """Describe a failing peer: it is either unreachable, or responds but rejects entries."""
     seconds = peer.last_contact or 0.0
     if seconds < core.config.heartbeat_timeout:
@@ -304,50 +319,53 @@ def _duration(seconds: float) -> str:
     return f"{seconds:.0f} s"
 
 
-def _is_last_quorum(peers: list[Peer], silent: int) -> bool:
+def _has_bare_quorum(peers: list[Peer], silent: int) -> bool:
     voters = 1 + sum(peer.suffrage is ServerSuffrage.VOTER for peer in peers)
     return voters - silent == voters // 2 + 1
 
 
-def _disk(core: Core) -> Iterator[str]:
+def _disk_problems(core: Core) -> Iterator[str]:
     if core.disk.is_stalled():
         yield (
             f"A write to this server's disk takes longer than {core.config.disk_stall_timeout:g} s."
             " Until it ends, this server neither votes nor leads."
         )
-    elif core.fault is not None or not core.disk.is_fit():
+    elif core.storage_error is not None or not core.disk.is_healthy():
         yield (
-            f"This server's disk has failed: {core.fault or 'the log says how'}. It neither votes"
+            f"This server's disk has failed: {core.storage_error or 'the log says how'}. It neither"
+            " votes"
             " nor leads until a write succeeds, and tries one every few seconds."
         )
-    elif core.disk.pace > _SLOW_WRITE:
+    elif core.disk.average_write_seconds > _SLOW_WRITE_SECONDS:
         yield (
-            f"This server's disk is slow: the last writes took {core.disk.pace:.2f} s each. Find"
+            "This server's disk is slow: the last writes took"
+            f" {core.disk.average_write_seconds:.2f} s each. Find"
             " out what else writes to it, or move the data directory to a faster disk."
         )
     if core.disk.is_full:
         yield "This server's disk is nearly full. As leader it refuses commands. Make room."
-    if core.runs.is_copy:
+    if core.epochs.is_rolled_back:
         own = core.local_id
         yield (
             f"{own} was started on an older copy of its data, and cannot lead. If the right disk is"
             " just unmounted, stop the service and mount it. Otherwise run `raft remove"
-            f" {own}`, and then `raft add {own} {core.given.get(own, core.header.address)}`."
+            f" {own}`, and then `raft add {own}"
+            f" {core.seed_addresses.get(own, core.header.address)}`."
         )
-    if not core.damage.is_whole():
+    if not core.corruption.is_intact():
         yield (
             f"This server's log is damaged. It does not lead until a leader has sent it everything"
-            f" up to entry {core.damage.end.index}."
+            f" up to entry {core.corruption.former_end.index}."
         )
 
 
-def _state_machine(core: Core) -> Iterator[str]:
-    if core.state.applied_index < core.halted_at:
+def _fsm_problems(core: Core) -> Iterator[str]:
+    if core.state.applied_index < core.halted_index:
         yield (
-            f"The state machine halted this server at entry {core.halted_at}, and may do"
+            f"The state machine halted this server at entry {core.halted_index}, and may do"
             " so again. Its log says why."
         )
-    poison = core.fsm.restores.poison
+    poison = core.fsm.restores.failure
     if isinstance(poison, TooOldError):
         yield (
             f"T{str(poison)[1:]}. It applies nothing from there on, serves no clients, and cannot"
@@ -356,12 +374,13 @@ def _state_machine(core: Core) -> Iterator[str]:
         return  # any further finding would be a consequence of this one
     if poison is not None:
         yield (
-            f"The state machine of this server could not restore a snapshot: {shown(poison)}. This"
+            f"The state machine of this server could not restore a snapshot: {safe_repr(poison)}."
+            " This"
             " server serves no clients and cannot lead. It keeps retrying until the cause is"
             " fixed. Its log has the full error. If a newer version wrote the snapshot, install"
             " that version here."
         )
-    if (seconds := _busy_seconds(core)) > _LONG_APPLY:
+    if (seconds := _busy_seconds(core)) > _STUCK_APPLY_SECONDS:
         yield (
             f"The state machine of this server has been busy for {_duration(seconds)} with"
             f" entry {core.state.applied_index + 1} and the rest of its batch. No later command"
@@ -372,8 +391,8 @@ def _state_machine(core: Core) -> Iterator[str]:
             f"The last snapshot of this server failed: {failure}. Until one succeeds, the log"
             " grows. Fix the cause, and run `raft snapshot`."
         )
-    pending, pace = core.fsm.pending(), core.fsm.pace
-    if pending > _MANY or pending * pace > _LONG_WAIT:
+    pending, pace = core.fsm.pending(), core.fsm.seconds_per_entry
+    if pending > _MAX_LAG_ENTRIES or pending * pace > _MAX_BACKLOG_SECONDS:
         yield (
             f"The state machine of this server is {pending:,} entries behind, and takes"
             f" {pace * 1000:.3g} ms for each, so callers wait for {pending * pace:.1f} s. Make"
@@ -381,12 +400,12 @@ def _state_machine(core: Core) -> Iterator[str]:
         )
 
 
-def _process(core: Core) -> Iterator[str]:
+def _process_pauses(core: Core) -> Iterator[str]:
     pause = core.last_pause
-    if pause is None or pause.seconds < _LONG_PAUSE:
+    if pause is None or pause.seconds < _MIN_PAUSE_SECONDS:
         return
     ago = core.runtime.monotonic() - pause.ended_at
-    if ago < _RECENT:
+    if ago < _PAUSE_REPORT_SECONDS:
         yield (
             f"This process was paused for {pause.seconds:.1f} s, {_duration(ago)} ago:"
             f" {pause.cause}. If that happens again, check what else runs in this process and on"
@@ -394,13 +413,13 @@ def _process(core: Core) -> Iterator[str]:
         )
 
 
-def _certificate(core: Core) -> Iterator[str]:
-    if end := _soon(certificate_seconds(core)):
+def _certificate_problems(core: Core) -> Iterator[str]:
+    if end := _describe_expiry(certificate_seconds(core)):
         yield (
             f"The certificate of this server {end}. Issue another one, copy it here, and reload"
             " or restart this service."
         )
-    if end := _soon(revocations_seconds(core)):
+    if end := _describe_expiry(revocations_seconds(core)):
         yield (
             f"This server's list of revoked certificates {end}. Without a valid one it accepts no"
             " other server. Renew it (`raft help transports`), copy it to all servers, and reload"
@@ -408,8 +427,8 @@ def _certificate(core: Core) -> Iterator[str]:
         )
 
 
-def _soon(seconds: float | None) -> str:
+def _describe_expiry(seconds: float | None) -> str:
     """Describe an expiry that is near or has passed. Return an empty string otherwise."""
-    if seconds is None or seconds >= _FEW_DAYS * _DAY:
+    if seconds is None or seconds >= _EXPIRY_WARNING_DAYS * _DAY:
         return ""
     return f"expires in {seconds / _DAY:.0f} days" if seconds > 0 else "has expired"

@@ -9,12 +9,14 @@ from __future__ import annotations
 from typing import Any
 
 from raft.engine.core import Core
-from raft.engine.diagnostics.stats import trust_seconds
+from raft.engine.diagnostics.stats import seconds_until_tls_expiry
 from raft.interfaces import MeasuredStore, oldest_log
 from raft.metrics import Metrics
 from raft.types import RaftState, ServerID
 
-_PERIOD = 10.0  # seconds between reports; hashicorp/raft reports the log's age at this interval
+_REPORT_INTERVAL = (
+    10.0  # seconds between reports; hashicorp/raft reports the log's age at this interval
+)
 
 _STORE_GAUGES = {
     "live_bytes": "raft.store.liveBytes",
@@ -27,22 +29,22 @@ _STORE_GAUGES = {
 class Gauges:
     """Emits gauges every `period` seconds until the node's main thread exits."""
 
-    def __init__(self, core: Core, metrics: Metrics, period: float = _PERIOD) -> None:
+    def __init__(self, core: Core, metrics: Metrics, period: float = _REPORT_INTERVAL) -> None:
         self._core = core
         self._metrics = metrics
         self._period = period
         self._store = core.log_store if isinstance(core.log_store, MeasuredStore) else None
         self._lags: dict[ServerID, int] = {}  # each peer's replication lag in the previous report
-        self._led = False  # whether this server was the leader in the previous report
+        self._was_leader = False  # whether this server was the leader in the previous report
         # Durable function stats in the previous report.
         self._functions: dict[str, dict[str, Any]] = {}
         # False until the first report, which skips event counts because they may come from log
         # replay.
-        self._is_warm = False
+        self._has_reported = False
 
     def run(self) -> None:
         """Run the loop of the metrics thread."""
-        while not self._core.main_ended.wait(self._period):
+        while not self._core.main_exited.wait(self._period):
             self._report()
         self._report_role()
 
@@ -61,9 +63,9 @@ class Gauges:
             emit("raft.replication.lag", lag, (("peer_id", peer),))
         self._lags = lags
         leads = now.role is RaftState.LEADER
-        if leads or self._led:
+        if leads or self._was_leader:
             emit("raft.leader.oldestLogAge", self._oldest_log_age() if leads else 0.0)
-        self._led = leads
+        self._was_leader = leads
 
     def _report(self) -> None:
         core, emit = self._core, self._metrics.set_gauge
@@ -74,12 +76,14 @@ class Gauges:
         emit("raft.commitIndex", now.commit_index)
         emit("raft.appliedIndex", now.applied_index)
         emit("raft.fsm.pending", core.fsm.pending())
-        seconds = trust_seconds(core)
+        seconds = seconds_until_tls_expiry(core)
         if seconds is not None:
             emit("raft.certificate.secondsLeft", seconds)
         self._report_store()
-        if core.program.parts is not None:
-            self._report_functions(core.program.parts.functions(), now.role is RaftState.LEADER)
+        if core.features.shared_fsm is not None:
+            self._report_functions(
+                core.features.shared_fsm.functions(), now.role is RaftState.LEADER
+            )
 
     def _report_functions(self, functions: dict[str, dict[str, Any]], leads: bool) -> None:
         """Emit the metrics of durable functions.
@@ -96,11 +100,13 @@ class Gauges:
             age = max(0.0, seconds - (found.get("ready_since") or seconds))
             emit("raft.runs.oldestReadyAge", 1000 * age, (label,))
             before = self._functions.get(name, {}).get("events", {})
-            for event, count in found.get("events", {}).items() if leads and self._is_warm else ():
+            for event, count in (
+                found.get("events", {}).items() if leads and self._has_reported else ()
+            ):
                 more = count - before.get(event, 0)
                 labels = label, ("event", event)
                 self._metrics.incr_counter("raft.runs.events", more if more >= 0 else count, labels)
-        self._functions, self._is_warm = functions, True
+        self._functions, self._has_reported = functions, True
 
     def _oldest_log_age(self) -> float:
         """Return the age of the oldest entry in milliseconds, or 0 if it is missing or undated."""

@@ -9,7 +9,7 @@ import re
 
 from raft.compat.texts import NOT_A_VOTER
 
-_SILENCE = (
+_UNREACHABLE_PATTERN = (
     "Connection refused|timed out|timeout|in time|No route|unreachable|reset by peer|no answer"
 )
 _ADVICE = (
@@ -43,21 +43,21 @@ _ADVICE = (
     ("certificate", "Check the certificates of both servers."),
     ("No space left|disk", "Check the disk of that server."),
     (
-        _SILENCE,  # "Connection refused" never gets here, because it matches above
+        _UNREACHABLE_PATTERN,  # "Connection refused" never gets here, because it matches above
         "Check that machine, and the network and firewalls in between.",
     ),
 )
 
 
-def is_silence(error: str) -> bool:
+def is_unreachable(error: str) -> bool:
     """Return True if the error message means that the peer did not respond at all."""
-    return re.search(_SILENCE, error) is not None
+    return re.search(_UNREACHABLE_PATTERN, error) is not None
 
 
-def advise(error: str) -> str:
+def add_advice(error: str) -> str:
     """Return the error message as a sentence, followed by advice if a pattern matches."""
     # Drop the list of other possible causes that follows a certificate alert.
     error = re.sub(r"(alert certificate [^)]*\)): .*", r"\1", error)
-    says_itself = ". " in error
-    found = next((t for pattern, t in _ADVICE if not says_itself and re.search(pattern, error)), "")
+    has_advice = ". " in error
+    found = next((t for pattern, t in _ADVICE if not has_advice and re.search(pattern, error)), "")
     return f"{error.rstrip('.')}. {found}".rstrip()

@@ -9,13 +9,13 @@ from __future__ import annotations
 from raft.compat.shared_format import SHARED_NAME
 from raft.compat.texts import VERSION_HELD_BACK
 from raft.engine.core import Core
-from raft.engine.fsm.versions import Versions, known_by
-from raft.engine.state import Published
+from raft.engine.fsm.versions import Versions, advertised_versions
+from raft.engine.state import PublishedState
 from raft.interfaces import WithCertificate, WithRevocations
 from raft.types import PROTOCOL_VERSION, SNAPSHOT_VERSION, Peer, RaftState
 
 
-def describe(core: Core) -> dict[str, str]:
+def collect_stats(core: Core) -> dict[str, str]:
     """Return the node's current statistics. Thread-safe."""
     now = core.state.published()
     return {
@@ -30,8 +30,8 @@ def describe(core: Core) -> dict[str, str]:
         "applied_index": str(now.applied_index),
         "fsm_pending": str(core.fsm.pending()),
         "fsm_failed_commands": str(core.fsm.failed_commands()),
-        "fsm_versions": _versions(core),
-        "disk_seconds": f"{core.disk.pace:.6f}",
+        "fsm_versions": _describe_versions(core),
+        "disk_seconds": f"{core.disk.average_write_seconds:.6f}",
         "last_snapshot_index": str(now.last_snapshot.index),
         "last_snapshot_term": str(now.last_snapshot.term),
         "protocol_version": str(PROTOCOL_VERSION),
@@ -41,20 +41,20 @@ def describe(core: Core) -> dict[str, str]:
         "snapshot_version_max": str(SNAPSHOT_VERSION),
         "latest_configuration_index": str(now.configuration_index),
         "latest_configuration": str(now.configuration),
-        "replaced_voters": ", ".join(core.incarnations.replaced()),
+        "replaced_voters": ", ".join(core.incarnations.replaced_voters()),
         "peers": "; ".join(map(str, describe_peers(core))),
-        "leader_seconds": _reign(core, now),
+        "leader_seconds": _leader_seconds(core, now),
         "last_lost_election": _lost_election(core, now),
-        "certificate_days_left": _days_left(core),
+        "certificate_days_left": _certificate_days_left(core),
         "num_peers": str(_count_peers(core, now)),
-        "last_contact": _contact(core, now),
+        "last_contact": _last_contact(core, now),
     }
 
 
 def describe_peers(core: Core) -> list[Peer]:
     """Return the status of every other member. Thread-safe and lock-free."""
     now, known = core.state.published(), {peer.id: peer for peer in core.peers()}
-    lost = core.elections.last
+    lost = core.elections.last_lost_round
     reasons = lost.refusals if lost is not None and not now.leader_id else {}
     return [
         known.get(s.id) or Peer(s.id, s.address, s.suffrage, last_error=reasons.get(s.id, ""))
@@ -81,7 +81,7 @@ def _seconds_until(core: Core, end: float | None) -> float | None:
     return None if end is None else end - core.runtime.wall_time_ns() / 1e9
 
 
-def trust_seconds(core: Core) -> float | None:
+def seconds_until_tls_expiry(core: Core) -> float | None:
     """Return the seconds until the certificate or the revocation list expires, whichever is first.
 
     Return None if this server has neither.
@@ -90,12 +90,12 @@ def trust_seconds(core: Core) -> float | None:
     return min((seconds for seconds in ends if seconds is not None), default=None)
 
 
-def _versions(core: Core) -> str:
+def _describe_versions(core: Core) -> str:
     """Describe the versions in use. On the leader, also name the voters that block an upgrade."""
-    used, members = core.program.used(), core.state.published().configuration
-    known = {each.id: known_by(each) for each in (core.header, *core.peer_headers())}
+    used, members = core.features.in_use(), core.state.published().configuration
+    known = {each.id: advertised_versions(each) for each in (core.header, *core.peer_headers())}
     voters = {voter.id: known.get(voter.id, Versions()) for voter in members.voters()}
-    wanted = Versions(0, core.wanted_shared, max(each.own for each in known.values()))
+    wanted = Versions(0, core.required_shared_version, max(each.own for each in known.values()))
     is_leader, lines = core.state.role is RaftState.LEADER, []
     for name, field in (("state machine", "own"), (SHARED_NAME, "shared")):
         now, then = getattr(used, field), getattr(wanted, field)
@@ -109,29 +109,33 @@ def _versions(core: Core) -> str:
     return "; ".join(lines)
 
 
-def _days_left(core: Core) -> str:
-    seconds = trust_seconds(core)
+def _certificate_days_left(core: Core) -> str:
+    seconds = seconds_until_tls_expiry(core)
     return "" if seconds is None else f"{seconds / 86400:.1f}"
 
 
-def _reign(core: Core, now: Published) -> str:
+def _leader_seconds(core: Core, now: PublishedState) -> str:
     """Return the seconds since this server learned of its current leader, or "" without one."""
     return f"{core.runtime.monotonic() - core.state.leader_since:.0f}" if now.leader_id else ""
 
 
-def _lost_election(core: Core, now: Published) -> str:
+def _lost_election(core: Core, now: PublishedState) -> str:
     """Describe the last election that this server lost, or return "" if a leader is known."""
-    return "" if now.leader_id or core.elections.last is None else str(core.elections.last)
+    return (
+        ""
+        if now.leader_id or core.elections.last_lost_round is None
+        else str(core.elections.last_lost_round)
+    )
 
 
-def _count_peers(core: Core, now: Published) -> int:
+def _count_peers(core: Core, now: PublishedState) -> int:
     """Return the number of other voters, or 0 if this server is not a voter (as hashicorp/raft)."""
     if not now.configuration.has_vote(core.local_id):
         return 0
     return len(now.configuration.voters()) - 1
 
 
-def _contact(core: Core, now: Published) -> str:
+def _last_contact(core: Core, now: PublishedState) -> str:
     """Return the time since the last contact with the leader: "0" on the leader, or "never"."""
     if now.role is RaftState.LEADER:
         return "0"

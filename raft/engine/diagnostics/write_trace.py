@@ -14,8 +14,8 @@ from raft.futures import IndexFuture
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, ServerID, WriteTimes
 
-_LOOK = 0.0005  # shortest interval between polls, in seconds
-_COARSENESS = 50  # the poll interval grows to the elapsed time divided by this number
+_MIN_POLL_INTERVAL = 0.0005  # shortest interval between polls, in seconds
+_POLL_DIVISOR = 50  # the poll interval grows to the elapsed time divided by this number
 
 
 def time_write(
@@ -33,19 +33,19 @@ def time_write(
         # Read the stages in reverse order. If a later stage is complete, the earlier ones are then
         # seen as complete too.
         is_applied, commit_index = future.done(), core.state.commit_index
-        passed = core.runtime.monotonic() - began
+        elapsed = core.runtime.monotonic() - began
         if index := future.index():
-            logged = logged or passed
+            logged = logged or elapsed
             if commit_index >= index:
-                committed = committed or passed
+                committed = committed or elapsed
             reached = {peer.id: peer.match_index or NO_INDEX for peer in core.peers()}
             reached[core.local_id] = core.raft_log.durable_index()
             for server_id in [each for each, upto in reached.items() if upto >= index]:
-                stored.setdefault(server_id, passed)
+                stored.setdefault(server_id, elapsed)
         if is_applied:
             future.result()  # raises if the write failed
-            return WriteTimes(logged, stored, committed, passed)
+            return WriteTimes(logged, stored, committed, elapsed)
         if deadline.is_over():
             raise ResultTimeoutError(f"a write takes longer than {timeout} s: see `raft doctor`")
         with suppress(ResultTimeoutError):
-            future.exception(max(_LOOK, passed / _COARSENESS))
+            future.exception(max(_MIN_POLL_INTERVAL, elapsed / _POLL_DIVISOR))

@@ -1,8 +1,8 @@
 """The state that a server stores in order to detect lost and rolled-back disks.
 
 `Incarnations` records which data directory of each voter this server has counted toward a quorum.
-`Runs` holds the epochs of the server's own data directory, which reveal a rollback. `Told` is the
-commit floor: a wiped server does not vote for a candidate whose log ends below it.
+`Epochs` holds the epochs of the server's own data directory, which reveal a rollback. `CommitFloor`
+is the commit floor: a wiped server does not vote for a candidate whose log ends below it.
 """
 
 from __future__ import annotations
@@ -11,10 +11,16 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from functools import partial
 
-from raft.codec import MOST_OTHER_ITEMS, dumps, loads, pack_notes, unpack_notes
-from raft.engine.context import World
+from raft.codec import (
+    DEFAULT_MAX_ITEMS,
+    dumps,
+    loads,
+    pack_incarnation_records,
+    unpack_incarnation_records,
+)
+from raft.engine.context import NodeContext
 from raft.engine.log.raft_log import RaftLog
-from raft.engine.log.writer import Disk
+from raft.engine.log.writer import DiskWriter
 from raft.engine.membership.configurations import Membership
 from raft.engine.state import decode_entry_id, encode_entry_id, read_value
 from raft.errors import KeyNotFoundError, ProtocolError
@@ -26,40 +32,40 @@ from raft.runtime import Runtime, Throttle
 from raft.types import NO_ENTRY, NO_INDEX, NO_TERM, Configuration, EntryID, Log, ServerID
 
 INCARNATION_KEY = b"Incarnation"
-NOTES_KEY = b"Incarnations"
+INCARNATION_RECORDS_KEY = b"Incarnations"
 
 # Stored in place of the incarnation of a leader that contradicted this server's committed entries.
-_DISOWNED = "disowned"
+_DISTRUSTED = "disowned"
 # Random bytes in an incarnation, enough that two data directories of one server never collide.
-_BYTES = 8
-_PERIOD = 60.0  # minimum seconds between log messages about the same replaced voter
+_INCARNATION_BYTES = 8
+_REPORT_INTERVAL = 60.0  # minimum seconds between log messages about the same replaced voter
 
-RUNS_KEY = b"Runs"
-COPY_KEY = b"IsCopy"
+EPOCHS_KEY = b"Runs"
+ROLLED_BACK_KEY = b"IsCopy"
 
 # Random bytes in an epoch, below its sequence number.
-_CHANCE_BYTES = 4
+_EPOCH_RANDOM_BYTES = 4
 _EPOCHS_KEPT = 100  # number of epochs stored; an older epoch is assumed to be this server's own
 _EPOCH_TIMEOUTS = 600  # election timeouts after which a new epoch begins, if commands arrive
 
-TOLD_KEY = b"CommittedAsTold"
+COMMIT_FLOOR_KEY = b"CommittedAsTold"
 
 
-def draw_incarnation(runtime: Runtime) -> str:
+def new_incarnation(runtime: Runtime) -> str:
     """Return a new random incarnation."""
-    return runtime.random_bytes(_BYTES).hex()
+    return runtime.random_bytes(_INCARNATION_BYTES).hex()
 
 
 def load_incarnation(stable: StableStore, runtime: Runtime) -> str:
     """Return the data directory's stored incarnation, or a new one if it has none.
 
-    `keep_incarnation` saves a new one. A store written by an older version has no incarnation
+    `save_incarnation` saves a new one. A store written by an older version has no incarnation
     either. It gets one and keeps its data.
     """
-    return read_value(stable, INCARNATION_KEY, bytes.decode, "") or draw_incarnation(runtime)
+    return read_value(stable, INCARNATION_KEY, bytes.decode, "") or new_incarnation(runtime)
 
 
-def keep_incarnation(stable: StableStore, incarnation: str) -> None:
+def save_incarnation(stable: StableStore, incarnation: str) -> None:
     """Save the incarnation unless one is already stored. Call before the node starts.
 
     Call only after all other state has been read successfully, so that a store written by a newer
@@ -73,14 +79,14 @@ def keep_incarnation(stable: StableStore, incarnation: str) -> None:
 
 def forget_incarnations(stable: StableStore) -> None:
     """Delete all incarnation records, after a manual recovery has replaced the membership."""
-    stable.set(NOTES_KEY, dumps([]))
+    stable.set(INCARNATION_RECORDS_KEY, dumps([]))
 
 
-def _not_after(index: int, note: Note) -> Note:
+def _cap_record_index(index: int, note: Note) -> Note:
     return note._replace(since=min(note.since, index))
 
 
-class Verdict(Enum):
+class IncarnationVerdict(Enum):
     """The result of comparing a voter's incarnation with the recorded one."""
 
     KNOWN = "matches the recorded incarnation, so the voter counts"
@@ -112,53 +118,56 @@ class Incarnations:
 
     def __init__(
         self,
-        world: World,
+        context: NodeContext,
         stable: StableStore,
-        disk: Disk,
+        disk: DiskWriter,
         membership: Membership,
     ) -> None:
-        self._world = world
+        self._context = context
         self._stable = stable
         self._disk = disk
         self._membership = membership
         # All records, including those that are still waiting to be written.
-        self._planned: dict[ServerID, Note] = {}
-        self._reports: dict[tuple[ServerID, str], Throttle] = {}
-        self.notes: tuple[Note, ...] = ()  # the durable records; replaced atomically
+        self._latest_records: dict[ServerID, Note] = {}
+        self._report_throttles: dict[tuple[ServerID, str], Throttle] = {}
+        self.records: tuple[Note, ...] = ()  # the durable records; replaced atomically
 
     def load(self) -> None:
         """Load the incarnation records from the stable store. Call before the node starts."""
-        self.notes = read_value(
-            self._stable, NOTES_KEY, lambda data: unpack_notes(loads(data), "notes"), ()
+        self.records = read_value(
+            self._stable,
+            INCARNATION_RECORDS_KEY,
+            lambda data: unpack_incarnation_records(loads(data), "notes"),
+            (),
         )
-        self._planned = {note.server_id: note for note in self.notes}
+        self._latest_records = {note.server_id: note for note in self.records}
 
-    def verdict(self, server_id: ServerID, incarnation: str) -> Verdict:
+    def verdict(self, server_id: ServerID, incarnation: str) -> IncarnationVerdict:
         """Decide whether a server with this incarnation counts toward a quorum."""
-        if not self.is_disowned(server_id):
-            noted = self._noted(server_id)
+        if not self.is_distrusted(server_id):
+            noted = self._valid_record(server_id)
             if not incarnation or (noted is not None and noted.incarnation == incarnation):
-                return Verdict.KNOWN
-            if noted is None or self._is_everybody_needed():
-                return Verdict.NEW
-        return Verdict.ANOTHER
+                return IncarnationVerdict.KNOWN
+            if noted is None or self._quorum_needs_all_voters():
+                return IncarnationVerdict.NEW
+        return IncarnationVerdict.ANOTHER
 
-    def knows(self, server_id: ServerID) -> bool:
+    def has_record(self, server_id: ServerID) -> bool:
         """Return True if this server or one of its leaders has a record for `server_id`."""
-        return server_id in self._planned
+        return server_id in self._latest_records
 
-    def is_disowned(self, server_id: ServerID) -> bool:
+    def is_distrusted(self, server_id: ServerID) -> bool:
         """Return True if a server contradicted committed entries and was not re-added since."""
-        note = self._planned.get(server_id)
-        if note is None or note.incarnation != _DISOWNED:
+        note = self._latest_records.get(server_id)
+        if note is None or note.incarnation != _DISTRUSTED:
             return False
         return note.since >= self._membership.voting_since(server_id)
 
-    def disowned(self) -> list[ServerID]:
+    def distrusted_servers(self) -> list[ServerID]:
         """Return the IDs of the servers that are distrusted for contradicting committed entries."""
-        return [server_id for server_id in self._planned if self.is_disowned(server_id)]
+        return [server_id for server_id in self._latest_records if self.is_distrusted(server_id)]
 
-    def _noted(self, server_id: ServerID) -> Note | None:
+    def _valid_record(self, server_id: ServerID) -> Note | None:
         """Return a voter's durable incarnation record, or None.
 
         A record from before the server was demoted or removed is ignored.
@@ -166,18 +175,18 @@ class Incarnations:
         members = self._membership
         has_vote = members.latest.has_vote(server_id)
         valid_from = members.voting_since(server_id) if has_vote else members.latest_index + 1
-        for note in self.notes:
+        for note in self.records:
             if note.server_id == server_id and note.since >= valid_from:
                 return note
         return None
 
-    def _is_everybody_needed(self) -> bool:
+    def _quorum_needs_all_voters(self) -> bool:
         """Return True if a quorum needs all voters, as it does with one or two voters.
 
         This must hold for both the latest and the committed configuration. Then every voter has
         every committed entry, and no leader is elected without all voters, so a voter that has lost
-        data may count again immediately. `Commitment.add_third` ensures that both of two voters
-        know when a third is added.
+        data may count again immediately. `Commitment.prepare_third_voter` ensures that both of two
+        voters know when a third is added.
         """
         members = self._membership
         return all(
@@ -185,61 +194,63 @@ class Incarnations:
             for configuration in (members.latest, members.committed)
         )
 
-    def told(self, leader: RPCHeader, run: int = 0) -> tuple[Note, ...]:
+    def records_to_broadcast(self, leader: RPCHeader, epoch: int = 0) -> tuple[Note, ...]:
         """Return the incarnation records that a leader sends to its peers. Thread-safe.
 
         They include a record of the leader itself, because a server added during its term has heard
         from no other server that could provide one.
         """
-        notes = [note for note in self.notes if note.incarnation != _DISOWNED]
+        notes = [note for note in self.records if note.incarnation != _DISTRUSTED]
         if leader.incarnation:
-            notes.append(Note(leader.id, leader.incarnation, self._membership.latest_index, run))
+            notes.append(Note(leader.id, leader.incarnation, self._membership.latest_index, epoch))
         return tuple(notes)
 
-    def known_of(self, server_id: ServerID) -> tuple[Note, ...]:
+    def records_for_rollback_check(self, server_id: ServerID) -> tuple[Note, ...]:
         """Return the record to send to a voter, so that it can check itself for a rollback.
 
         The voter does this check before it votes or leads. The result is empty if no epoch is
         recorded for the voter.
         """
-        noted = self._noted(server_id)
+        noted = self._valid_record(server_id)
         return (noted,) if noted is not None and noted.run else ()
 
     # ---- updating records: the returned callables write them, on the disk thread ----
 
-    def plan(self, server_id: ServerID, incarnation: str) -> Callable[[], None]:
+    def prepare_record(self, server_id: ServerID, incarnation: str) -> Callable[[], None]:
         """Record a voter's incarnation, and return the write that makes the record durable."""
-        self._take([Note(server_id, incarnation, self._membership.latest_index)])
-        return self._write(self._planned.values())
+        self._merge_records([Note(server_id, incarnation, self._membership.latest_index)])
+        return self._prepare_write(self._latest_records.values())
 
-    def _take(self, notes: Iterable[Note]) -> None:
+    def _merge_records(self, notes: Iterable[Note]) -> None:
         for note in notes:
-            own = self._planned.get(note.server_id)
+            own = self._latest_records.get(note.server_id)
             if own is not None and own.incarnation == note.incarnation:
                 later = own._replace(since=max(own.since, note.since), run=max(own.run, note.run))
-                self._planned[note.server_id] = later
+                self._latest_records[note.server_id] = later
                 continue
-            self._planned[note.server_id] = note._replace(has=NO_INDEX)
-            for report in [each for each in self._reports if each[0] == note.server_id]:
-                del self._reports[report]  # the report was about a different data directory
+            self._latest_records[note.server_id] = note._replace(has=NO_INDEX)
+            for report in [each for each in self._report_throttles if each[0] == note.server_id]:
+                del self._report_throttles[
+                    report
+                ]  # the report was about a different data directory
 
-    def disown(self, server_id: ServerID) -> Callable[[], None]:
+    def distrust(self, server_id: ServerID) -> Callable[[], None]:
         """Distrust a leader that contradicts committed entries, and return the write to run."""
-        return self.plan(server_id, _DISOWNED)
+        return self.prepare_record(server_id, _DISTRUSTED)
 
-    def plan_learned(self, notes: Iterable[Note]) -> Callable[[], None] | None:
+    def prepare_merge(self, notes: Iterable[Note]) -> Callable[[], None] | None:
         """Adopt the records that are newer than the local ones.
 
         Return the write that makes them durable, or None if no record is newer.
         """
-        learned = [note for note in notes if self._is_news(note)]
-        self._take(learned)
-        return self._write(self._planned.values()) if learned else None
+        learned = [note for note in notes if self._is_newer(note)]
+        self._merge_records(learned)
+        return self._prepare_write(self._latest_records.values()) if learned else None
 
-    def plan_forgetting(self) -> Callable[[], None]:
+    def prepare_clear(self) -> Callable[[], None]:
         """Drop all records, which a rollback has outdated. Return the write that saves this."""
-        self._planned = {}
-        return self._write(())
+        self._latest_records = {}
+        return self._prepare_write(())
 
     def forget_removed(self, committed: Configuration) -> None:
         """Drop the records of servers that are not in the committed configuration.
@@ -248,7 +259,7 @@ class Incarnations:
         it. The old record is dropped whatever its index, because a record from a dishonest server
         could claim to be newer than that entry.
         """
-        self._forget(note for note in self.notes if committed.server(note.server_id) is None)
+        self._forget(note for note in self.records if committed.server(note.server_id) is None)
 
     def truncate(self, first: int) -> None:
         """Cap each record's index below `first`, after the log was truncated from there.
@@ -256,34 +267,34 @@ class Incarnations:
         The truncated entries and their pins are gone. A record that kept its index would override
         the record of a server that is later added again at the same index.
         """
-        if any(note.since >= first for note in self._planned.values()):
-            older = partial(_not_after, first - 1)
-            self._planned = {i: older(note) for i, note in self._planned.items()}
-            # Do not copy from `_planned`: a record must not count before it is durable.
-            self.notes = tuple(map(older, self.notes))
-            self._disk.submit("incarnations", self._write(self._planned.values()))
+        if any(note.since >= first for note in self._latest_records.values()):
+            older = partial(_cap_record_index, first - 1)
+            self._latest_records = {i: older(note) for i, note in self._latest_records.items()}
+            # Do not copy from `_latest_records`: a record must not count before it is durable.
+            self.records = tuple(map(older, self.records))
+            self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
 
-    def forget_disowned(self) -> None:
+    def clear_distrust(self) -> None:
         """Stop distrusting leaders, after a snapshot replaced the log that they contradicted.
 
         They may have been removed and added again in the entries that the snapshot covers.
         """
-        self._forget(note for note in self.notes if note.incarnation == _DISOWNED)
+        self._forget(note for note in self.records if note.incarnation == _DISTRUSTED)
 
     def _forget(self, notes: Iterable[Note]) -> None:
         """Drop records from memory immediately, and from disk asynchronously."""
-        gone = [note for note in notes if self._planned.get(note.server_id) == note]
+        gone = [note for note in notes if self._latest_records.get(note.server_id) == note]
         for note in gone:
-            del self._planned[note.server_id]
+            del self._latest_records[note.server_id]
         if gone:
-            self.notes = tuple(note for note in self.notes if note not in gone)
-            self._disk.submit("incarnations", self._write(self._planned.values()))
+            self.records = tuple(note for note in self.records if note not in gone)
+            self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
 
-    def _is_news(self, note: Note) -> bool:
-        own = self._planned.get(note.server_id)
-        if self.is_disowned(note.server_id) or note.incarnation == _DISOWNED:
+    def _is_newer(self, note: Note) -> bool:
+        own = self._latest_records.get(note.server_id)
+        if self.is_distrusted(note.server_id) or note.incarnation == _DISTRUSTED:
             return False
-        if note.server_id == self._world.config.local_id:
+        if note.server_id == self._context.config.local_id:
             return False
         if own is None or note.since > own.since:
             return True
@@ -293,15 +304,15 @@ class Incarnations:
         # without a configuration change. Its new incarnation is recognized by a later epoch.
         return note.since == own.since and note.run > own.run
 
-    def pin(self, incarnations: Mapping[ServerID, str]) -> bytes:
+    def encode_pins(self, incarnations: Mapping[ServerID, str]) -> bytes:
         """Encode incarnations as the extensions of the configuration entry that adds a voter.
 
         Every server thus learns of a new voter and of its incarnation in one atomic step.
         """
         pins = [Note(i, each, NO_INDEX) for i, each in incarnations.items() if each]
-        return dumps(pack_notes(pins)) if pins else b""
+        return dumps(pack_incarnation_records(pins)) if pins else b""
 
-    def learn_pin(self, log: Log) -> None:
+    def adopt_pins(self, log: Log) -> None:
         """Adopt the incarnations that a configuration entry pins.
 
         They take effect immediately, because the entry is durable. They are also written to the
@@ -309,79 +320,79 @@ class Incarnations:
         """
         try:
             pins = (
-                unpack_notes(loads(log.extensions, MOST_OTHER_ITEMS), "pins")
+                unpack_incarnation_records(loads(log.extensions, DEFAULT_MAX_ITEMS), "pins")
                 if log.extensions
                 else ()
             )
         except ProtocolError:
             return  # the extensions hold something other than pins
-        if learn := self.plan_learned(pin._replace(since=log.index) for pin in pins):
-            self.notes = tuple(self._planned.values())
+        if learn := self.prepare_merge(pin._replace(since=log.index) for pin in pins):
+            self.records = tuple(self._latest_records.values())
             self._disk.submit("incarnations", learn)
 
-    def _write(self, planned: Iterable[Note]) -> Callable[[], None]:
+    def _prepare_write(self, planned: Iterable[Note]) -> Callable[[], None]:
         notes = tuple(planned)
 
         def action() -> None:
-            self._stable.set(NOTES_KEY, dumps(pack_notes(notes)))
-            self.notes = notes
+            self._stable.set(INCARNATION_RECORDS_KEY, dumps(pack_incarnation_records(notes)))
+            self.records = notes
 
         return action
 
     # ---- reporting ----
 
-    def report(self, server_id: ServerID, incarnation: str) -> None:
+    def report_excluded_voter(self, server_id: ServerID, incarnation: str) -> None:
         """Report a voter that no longer counts, through a metric, an observation and the log.
 
         The observation and the log message are rate-limited.
         """
-        count(self._world.metrics, "raft.voter.replaced")
-        throttle = self._reports.setdefault(
-            (server_id, incarnation), Throttle(self._world.runtime, _PERIOD)
+        count(self._context.metrics, "raft.voter.replaced")
+        throttle = self._report_throttles.setdefault(
+            (server_id, incarnation), Throttle(self._context.runtime, _REPORT_INTERVAL)
         )
-        if not throttle.admits():
+        if not throttle.allow():
             return
-        noted = self._noted(server_id)
+        noted = self._valid_record(server_id)
         expected = noted.incarnation if noted is not None else ""
         reason = "voter's data directory was replaced, so it has lost acknowledged entries"
-        cure = (
+        advice = (
             "Remove the server and add it again (remove_server, then add_voter with catch_up=True)"
         )
-        if self.is_disowned(server_id):
+        if self.is_distrusted(server_id):
             reason = "leader contradicts what is committed here"
-            cure = "Rebuild the server that the others contradict (`raft help backup`)"
-        self._world.emit(VoterReplacedObservation(server_id, expected, incarnation))
-        self._world.logger.error(
+            advice = "Rebuild the server that the others contradict (`raft help backup`)"
+        self._context.emit(VoterReplacedObservation(server_id, expected, incarnation))
+        self._context.logger.error(
             "%s: its votes and acknowledgements do not count. %s peer=%s expected=%s found=%s",
             reason,
-            cure,
+            advice,
             server_id,
             expected,
             incarnation,
         )
 
-    def replaced(self) -> list[ServerID]:
+    def replaced_voters(self) -> list[ServerID]:
         """Return the IDs of reported voters that still do not count. Thread-safe."""
         return sorted(
             {
                 server_id
-                for server_id, incarnation in list(self._reports)
+                for server_id, incarnation in list(self._report_throttles)
                 if self._membership.latest.has_vote(server_id)
-                and self.verdict(server_id, incarnation) is Verdict.ANOTHER
+                and self.verdict(server_id, incarnation) is IncarnationVerdict.ANOTHER
             }
         )
 
 
-def forget_copy(stable: StableStore) -> None:
+def clear_rollback_flag(stable: StableStore) -> None:
     """Clear the stored flag that marks the data directory as rolled back."""
-    stable.set(COPY_KEY, b"")
+    stable.set(ROLLED_BACK_KEY, b"")
 
 
-def _number(run: int) -> int:
-    return run >> 8 * _CHANCE_BYTES
+def _epoch_number(epoch: int) -> int:
+    return epoch >> 8 * _EPOCH_RANDOM_BYTES
 
 
-class Runs:
+class Epochs:
     """The recent epochs of this data directory. Any thread may read the durable state.
 
     A server cannot detect a rollback of its own disk, but its peers remember what it has reported.
@@ -395,79 +406,80 @@ class Runs:
     could catch up with the number by restarting a few times.
     """
 
-    def __init__(self, world: World, stable: StableStore, disk: Disk) -> None:
-        self._world = world
+    def __init__(self, context: NodeContext, stable: StableStore, disk: DiskWriter) -> None:
+        self._context = context
         self._stable = stable
         self._disk = disk
-        self._runs: tuple[int, ...] = ()  # the durable epochs, oldest first; replaced atomically
+        self._epochs: tuple[int, ...] = ()  # the durable epochs, oldest first; replaced atomically
         # Term, commit index and time at which the latest epoch began.
-        self._began = NO_TERM, NO_INDEX, 0.0
+        self._epoch_start = NO_TERM, NO_INDEX, 0.0
         # True from the detection of a rollback until a peer accepts the new incarnation.
-        self.is_copy = False
+        self.is_rolled_back = False
 
     def load(self) -> None:
         """Load the epochs and the rollback flag. Call before the node starts."""
-        self._runs = read_value(
-            self._stable, RUNS_KEY, lambda data: tuple(map(int, loads(data))), ()
+        self._epochs = read_value(
+            self._stable, EPOCHS_KEY, lambda data: tuple(map(int, loads(data))), ()
         )
-        self.is_copy = read_value(self._stable, COPY_KEY, bool, False)
+        self.is_rolled_back = read_value(self._stable, ROLLED_BACK_KEY, bool, False)
 
     def latest(self) -> int:
         """Return the latest durable epoch, which may be reported to peers, or 0 if none exists."""
-        return self._runs[-1] if self._runs else 0
+        return self._epochs[-1] if self._epochs else 0
 
-    def lacks(self, run: int) -> bool:
+    def is_unknown(self, epoch: int) -> bool:
         """Return True if this data directory does not know an epoch that a peer has recorded.
 
         An epoch that is older than all retained epochs is assumed to be known.
         """
-        runs = self._runs
-        is_too_old = len(runs) == _EPOCHS_KEPT and _number(run) < _number(runs[0])
-        return bool(run) and run not in runs and not is_too_old
+        epochs = self._epochs
+        is_too_old = len(epochs) == _EPOCHS_KEPT and _epoch_number(epoch) < _epoch_number(epochs[0])
+        return bool(epoch) and epoch not in epochs and not is_too_old
 
-    def keep_up(self, term: int, commit_index: int) -> None:
+    def advance_if_due(self, term: int, commit_index: int) -> None:
         """Begin a new epoch if one is due, without waiting for the write.
 
         Called on the main thread while a leader is known.
         """
-        now, (of_term, of_commit, at) = self._world.runtime.monotonic(), self._began
+        now, (of_term, of_commit, at) = self._context.runtime.monotonic(), self._epoch_start
         is_over = (
             commit_index > of_commit
-            and now - at > _EPOCH_TIMEOUTS * self._world.config.election_timeout
+            and now - at > _EPOCH_TIMEOUTS * self._context.config.election_timeout
         )
         if term != of_term or is_over:
-            self._began = term, commit_index, now
-            self._disk.submit("run", self._begin)
+            self._epoch_start = term, commit_index, now
+            self._disk.submit("run", self._begin_epoch)
 
     # ---- disk thread ----
 
-    def _begin(self, after: int = 0) -> None:
-        number = _number(max(after, self.latest())) + 1
-        chance = self._world.runtime.random_bytes(_CHANCE_BYTES)
-        runs = (*self._runs, number << 8 * _CHANCE_BYTES | int.from_bytes(chance, "big"))[
-            -_EPOCHS_KEPT:
-        ]
-        self._stable.set(RUNS_KEY, dumps(runs))
-        self._runs = runs
+    def _begin_epoch(self, after: int = 0) -> None:
+        number = _epoch_number(max(after, self.latest())) + 1
+        random_bits = self._context.runtime.random_bytes(_EPOCH_RANDOM_BYTES)
+        epochs = (
+            *self._epochs,
+            number << 8 * _EPOCH_RANDOM_BYTES | int.from_bytes(random_bits, "big"),
+        )[-_EPOCHS_KEPT:]
+        self._stable.set(EPOCHS_KEY, dumps(epochs))
+        self._epochs = epochs
 
-    def note_copy(self, known: int) -> None:
+    def record_rollback(self, known: int) -> None:
         """Mark the directory as rolled back, and begin an epoch later than the `known` one."""
-        self._stable.set(COPY_KEY, b"1")
-        self.is_copy = True
-        self._begin(known)
+        self._stable.set(ROLLED_BACK_KEY, b"1")
+        self.is_rolled_back = True
+        self._begin_epoch(known)
 
-    def forget_copy(self) -> None:
+    def clear_rollback(self) -> None:
         """Clear the flag that marks the data directory as rolled back."""
-        forget_copy(self._stable)
-        self.is_copy = False
+        clear_rollback_flag(self._stable)
+        self.is_rolled_back = False
 
 
-def forget_told(stable: StableStore) -> None:
+def clear_commit_floor(stable: StableStore) -> None:
     """Clear the stored commit floor, for example after a manual recovery redefined the commits."""
-    stable.set(TOLD_KEY, encode_entry_id(NO_ENTRY))
+    stable.set(COMMIT_FLOOR_KEY, encode_entry_id(NO_ENTRY))
 
 
-class Told:
+class CommitFloor:
     """The commit floor: the highest index and term that leaders have reported as committed.
 
     A server that was wiped and added again under its old ID has forgotten its votes and
@@ -487,51 +499,53 @@ class Told:
         self._stable = stable
         self._raft_log = raft_log
         # The highest term and the highest index reported, which may belong to different entries.
-        self.upto = NO_ENTRY
+        self.floor = NO_ENTRY
         self._is_stored = False
 
     def load(self) -> None:
         """Load the commit floor from the stable store. Call before the node starts."""
-        self.upto = read_value(self._stable, TOLD_KEY, decode_entry_id, NO_ENTRY)
-        self._is_stored = self.upto != NO_ENTRY
+        self.floor = read_value(self._stable, COMMIT_FLOOR_KEY, decode_entry_id, NO_ENTRY)
+        self._is_stored = self.floor != NO_ENTRY
 
-    def forget(self, write: Callable[[str, Callable[[], None]], None]) -> None:
+    def clear(self, write: Callable[[str, Callable[[], None]], None]) -> None:
         """Clear the commit floor, because the log has reached it.
 
         `write` is called to run the update of the stable store, if one is needed.
         """
-        self.upto = NO_ENTRY
+        self.floor = NO_ENTRY
         if self._is_stored:
             self._is_stored = False
-            write("committed as told", lambda: forget_told(self._stable))
+            write("committed as told", lambda: clear_commit_floor(self._stable))
 
-    def hear_request(self, request: AppendEntriesRequest) -> Callable[[], None] | None:
+    def observe_request(self, request: AppendEntriesRequest) -> Callable[[], None] | None:
         """Raise the floor to a request's commit index. Return the write to run, or None."""
         is_committed = NO_INDEX < request.prev_log_index <= request.leader_commit
         term = request.prev_log_term if is_committed else NO_TERM
-        return self.hear(EntryID(term, request.leader_commit))
+        return self.observe_commit(EntryID(term, request.leader_commit))
 
-    def hear(self, committed: EntryID) -> Callable[[], None] | None:
+    def observe_commit(self, committed: EntryID) -> Callable[[], None] | None:
         """Raise the floor to a committed entry. Return the write to run, or None.
 
         The floor is saved only while the log is empty. Once the log has an entry, the election
         restriction begins to apply, and further increases are kept in memory only.
         """
-        upto = EntryID(max(self.upto.term, committed.term), max(self.upto.index, committed.index))
-        if upto == self.upto:
+        floor = EntryID(
+            max(self.floor.term, committed.term), max(self.floor.index, committed.index)
+        )
+        if floor == self.floor:
             return None
-        self.upto = upto
+        self.floor = floor
         if self._raft_log.last() != NO_ENTRY:
             return None
         self._is_stored = True
-        return lambda: self._stable.set(TOLD_KEY, encode_entry_id(upto))
+        return lambda: self._stable.set(COMMIT_FLOOR_KEY, encode_entry_id(floor))
 
     def is_catching_up(self) -> bool:
         """Return True if this server started empty and its log has not reached the floor yet."""
-        return self._is_stored and self.refusal(self._raft_log.last()) is not None
+        return self._is_stored and self.rejection_reason(self._raft_log.last()) is not None
 
-    def refusal(self, last: EntryID) -> str | None:
+    def rejection_reason(self, last: EntryID) -> str | None:
         """Return the reason to reject a candidate whose log ends at `last`, or None to allow it."""
-        if last.term < self.upto.term or last.index < self.upto.index:
-            return f"log ends before what is committed at index {self.upto.index}"
+        if last.term < self.floor.term or last.index < self.floor.index:
+            return f"log ends before what is committed at index {self.floor.index}"
         return None

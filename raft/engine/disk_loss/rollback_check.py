@@ -8,36 +8,41 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raft.engine.core import Core
-from raft.engine.disk_loss.incarnations import INCARNATION_KEY, draw_incarnation
+from raft.engine.disk_loss.incarnations import INCARNATION_KEY, new_incarnation
 from raft.messages import Note
 
 
-def hear_of_itself(core: Core, notes: Sequence[Note]) -> None:
+def check_for_rollback(core: Core, notes: Sequence[Note]) -> None:
     """Check a peer's incarnation records for evidence that this server was rolled back."""
     for note in notes:
         if (note.server_id, note.incarnation) != (core.local_id, core.header.incarnation):
             continue
-        if core.runs.lacks(note.run) or core.damage.last().index < note.has:
-            be_copy(core, "it is missing state that this server reported to its peers", note.run)
-        elif core.runs.is_copy:  # the peer has accepted the new incarnation
-            core.write("older copy", core.runs.forget_copy)
+        if (
+            core.epochs.is_unknown(note.run)
+            or core.corruption.last_entry_for_voting().index < note.has
+        ):
+            mark_rolled_back(
+                core, "it is missing state that this server reported to its peers", note.run
+            )
+        elif core.epochs.is_rolled_back:  # the peer has accepted the new incarnation
+            core.write("older copy", core.epochs.clear_rollback)
 
 
-def be_copy(core: Core, reason: str, known_run: int = 0) -> None:
+def mark_rolled_back(core: Core, reason: str, known_epoch: int = 0) -> None:
     """Mark this data directory as rolled back, and switch to a new incarnation.
 
     All peers then treat this server as one that was wiped, and it does not become leader. Its
     incarnation records are outdated too. They are dropped so that it does not reject a voter that
     has since been added again.
     """
-    incarnation = draw_incarnation(core.runtime)
-    forget_notes = core.incarnations.plan_forgetting()
+    incarnation = new_incarnation(core.runtime)
+    forget_notes = core.incarnations.prepare_clear()
 
     def begin_anew() -> None:
         # Write the incarnation first, so that the directory cannot pass as intact after a crash.
         core.stable.set(INCARNATION_KEY, incarnation.encode())
         forget_notes()
-        core.runs.note_copy(known_run)
+        core.epochs.record_rollback(known_epoch)
 
     core.write("older copy", begin_anew)
     core.advertise_incarnation(incarnation)

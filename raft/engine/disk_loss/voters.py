@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from raft.engine.core import Core
-from raft.engine.disk_loss.incarnations import Verdict
-from raft.engine.inbox_messages import PeerMet, TailWriteFailed
+from raft.engine.disk_loss.incarnations import IncarnationVerdict
+from raft.engine.inbox_messages import PeerIncarnationSeen, TailWriteFailed
 from raft.engine.log.writer import Write
 from raft.engine.replication.commitment import Commitment
 from raft.messages import Note
 from raft.types import NO_INDEX, Configuration, ServerID
 
 
-class Voters:
+class VoterTracker:
     """Tracks each peer's incarnation during one leadership term, and whether the peer counts.
 
     Main thread only. Invariant: a voter that reports an incarnation counts toward a quorum only
@@ -21,43 +21,47 @@ class Voters:
     """
 
     def __init__(
-        self, core: Core, term: int, commitment: Commitment, tell_notes: Callable[[], None]
+        self, core: Core, term: int, commitment: Commitment, broadcast_records: Callable[[], None]
     ) -> None:
         self._core = core
-        self._tell_notes = tell_notes
+        self._broadcast_records = broadcast_records
         self._term = term
         self._commitment = commitment
-        self._told = core.incarnations.notes, core.runs.latest()
-        self._look_at = core.runtime.monotonic() + core.config.heartbeat_timeout
-        self._met: dict[ServerID, str] = {}
-        self._counted: dict[ServerID, str] = {}
-        self.strangers: set[ServerID] = set()  # voters that do not count toward a quorum
+        self._last_broadcast = core.incarnations.records, core.epochs.latest()
+        self._next_check_at = core.runtime.monotonic() + core.config.heartbeat_timeout
+        self._reported_incarnations: dict[ServerID, str] = {}
+        self._counted_incarnations: dict[ServerID, str] = {}
+        self.excluded: set[ServerID] = set()  # voters that do not count toward a quorum
 
-    def met(self, message: PeerMet) -> None:
+    def on_peer_identified(self, message: PeerIncarnationSeen) -> None:
         """Record the incarnation that a peer reported, and decide whether it counts.
 
         The match indexes that the peer has reported so far are held back until this decision.
         """
         if message.term == self._term:
-            self._met[message.server_id] = message.incarnation
-            self._decide(message.server_id)
+            self._reported_incarnations[message.server_id] = message.incarnation
+            self._evaluate_voter(message.server_id)
 
     def forget(self, server_id: ServerID) -> None:
         """Forget the incarnation of a demoted or removed voter, which may now be wiped."""
-        self._met.pop(server_id, None)
+        self._reported_incarnations.pop(server_id, None)
 
-    def follow(self, configuration: Configuration) -> None:
+    def on_configuration_change(self, configuration: Configuration) -> None:
         """Re-evaluate which voters count after a configuration change."""
-        self._met = {i: met for i, met in self._met.items() if configuration.server(i) is not None}
+        self._reported_incarnations = {
+            i: met
+            for i, met in self._reported_incarnations.items()
+            if configuration.server(i) is not None
+        }
         for server in configuration.voters():
-            if server.id in self._met:
-                self._decide(server.id)
+            if server.id in self._reported_incarnations:
+                self._evaluate_voter(server.id)
 
-    def has_met(self, server_id: ServerID) -> bool:
+    def knows_incarnation(self, server_id: ServerID) -> bool:
         """Return True if the server's incarnation is known."""
-        return server_id in self._met
+        return server_id in self._reported_incarnations
 
-    def pin(self, server_id: ServerID, configuration: Configuration) -> bytes:
+    def pin_incarnations(self, server_id: ServerID, configuration: Configuration) -> bytes:
         """Return the extensions for a configuration entry, which pin a new voter's incarnation.
 
         The result is empty unless the entry makes `server_id` a voter. When a third voter is added,
@@ -67,78 +71,80 @@ class Voters:
         core, before = self._core, self._core.membership.latest
         if before.has_vote(server_id) or not configuration.has_vote(server_id):
             return b""
-        pins = {server_id: self._met.get(server_id, "")}
+        pins = {server_id: self._reported_incarnations.get(server_id, "")}
         if len(before.voters()) == 2:
-            counted = self._counted | {core.local_id: core.header.incarnation}
+            counted = self._counted_incarnations | {core.local_id: core.header.incarnation}
             pins |= {each.id: counted.get(each.id, "") for each in before.voters()}
-        return core.incarnations.pin(pins)
+        return core.incarnations.encode_pins(pins)
 
-    def renew(self, pair: Configuration) -> None:
+    def refresh_records(self, pair: Configuration) -> None:
         """Re-record the incarnations of two voters as of the entry that adds a third.
 
         That entry pins them too, but snapshots do not include pins.
         """
         for each in pair.voters():
-            if incarnation := self._counted.get(each.id):
-                write = self._core.incarnations.plan(each.id, incarnation)
+            if incarnation := self._counted_incarnations.get(each.id):
+                write = self._core.incarnations.prepare_record(each.id, incarnation)
                 self._core.disk.submit("incarnation", write)
 
-    def counts(self, server_id: ServerID, incarnation: str) -> bool:
+    def counts_for_quorum(self, server_id: ServerID, incarnation: str) -> bool:
         """Return True if a response from this incarnation of a server counts toward a quorum."""
-        return not incarnation or self._counted.get(server_id) == incarnation
+        return not incarnation or self._counted_incarnations.get(server_id) == incarnation
 
-    def on_tick(self, named: Mapping[ServerID, tuple[str, int]]) -> None:
+    def on_tick(self, reported: Mapping[ServerID, tuple[str, int]]) -> None:
         """Record the epochs that voters have reported, and broadcast those recorded earlier.
 
-        `named` maps each voter to its incarnation and epoch. This runs at most once per heartbeat
-        timeout, and not right after the election, because a broadcast pauses replication for one
-        round trip.
+        `reported` maps each voter to its incarnation and epoch. This runs at most once per
+        heartbeat timeout, and not right after the election, because a broadcast pauses replication
+        for one round trip.
         """
         core, now = self._core, self._core.runtime.monotonic()
-        if now < self._look_at or not core.membership.latest.has_other_voter(core.local_id):
+        if now < self._next_check_at or not core.membership.latest.has_other_voter(core.local_id):
             return
-        self._look_at = now + core.config.heartbeat_timeout
-        self._tell()
-        core.runs.keep_up(self._term, core.state.commit_index)
-        said = [
+        self._next_check_at = now + core.config.heartbeat_timeout
+        self._broadcast_if_changed()
+        core.epochs.advance_if_due(self._term, core.state.commit_index)
+        records = [
             Note(i, incarnation, NO_INDEX, run)
-            for i, (incarnation, run) in named.items()
-            if run and core.incarnations.knows(i) and self._counted.get(i) == incarnation
+            for i, (incarnation, run) in reported.items()
+            if run
+            and core.incarnations.has_record(i)
+            and self._counted_incarnations.get(i) == incarnation
         ]
-        if write := core.incarnations.plan_learned(said):
+        if write := core.incarnations.prepare_merge(records):
             core.disk.submit("runs of voters", write)
 
-    def _tell(self) -> None:
+    def _broadcast_if_changed(self) -> None:
         """Send the incarnation records to all peers if they changed since the last broadcast."""
-        noted = self._core.incarnations.notes, self._core.runs.latest()
-        if noted != self._told:
-            self._told = noted
-            self._tell_notes()
+        noted = self._core.incarnations.records, self._core.epochs.latest()
+        if noted != self._last_broadcast:
+            self._last_broadcast = noted
+            self._broadcast_records()
 
-    def _decide(self, server_id: ServerID) -> None:
-        core, incarnation = self._core, self._met[server_id]
+    def _evaluate_voter(self, server_id: ServerID) -> None:
+        core, incarnation = self._core, self._reported_incarnations[server_id]
         if not core.membership.latest.has_vote(server_id):
             return  # a non-voter does not count toward a quorum, so there is nothing to decide
         verdict = core.incarnations.verdict(server_id, incarnation)
-        if verdict is Verdict.NEW:
-            message = PeerMet(self._term, server_id, incarnation)
+        if verdict is IncarnationVerdict.NEW:
+            message = PeerIncarnationSeen(self._term, server_id, incarnation)
             core.disk.submit(
                 "incarnation",
-                core.incarnations.plan(server_id, incarnation),
-                lambda write: self._noted(write, message),
+                core.incarnations.prepare_record(server_id, incarnation),
+                lambda write: self._on_record_written(write, message),
             )
-        elif verdict is Verdict.KNOWN:
-            self.strangers.discard(server_id)
-            self._counted[server_id] = incarnation
+        elif verdict is IncarnationVerdict.KNOWN:
+            self.excluded.discard(server_id)
+            self._counted_incarnations[server_id] = incarnation
             self._commitment.admit(server_id, incarnation)
-            self._tell()
+            self._broadcast_if_changed()
         else:
-            self.strangers.add(server_id)
-            self._counted.pop(server_id, None)
+            self.excluded.add(server_id)
+            self._counted_incarnations.pop(server_id, None)
             self._commitment.admit(server_id, None)
-            core.incarnations.report(server_id, incarnation)
+            core.incarnations.report_excluded_voter(server_id, incarnation)
 
-    def _noted(self, write: Write, message: PeerMet) -> None:
+    def _on_record_written(self, write: Write, message: PeerIncarnationSeen) -> None:
         """Notify the main thread that the write of an incarnation record has finished or failed.
 
         Runs on the disk thread.

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from raft.engine.context import World
-from raft.engine.fsm.forwarded_calls import Call, ForwardedCalls
+from raft.engine.context import NodeContext
+from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.futures import ApplyFuture
-from raft.sessions import Operation, encode_opening, extend
+from raft.sessions import Operation, encode_open_session, join_extensions
 
 # Random bytes in the request that opens a session.
-_CHANCE_BYTES = 4
+_NONCE_BYTES = 4
 
 
 class ClientSession:
@@ -22,75 +22,79 @@ class ClientSession:
 
     def __init__(
         self,
-        world: World,
+        context: NodeContext,
         lifetime: float,
         calls: ForwardedCalls,
         wake: Callable[[], None],
     ) -> None:
-        self._runtime, self._local_id = world.runtime, world.config.local_id
+        self._runtime, self._local_id = context.runtime, context.config.local_id
         self._lifetime = lifetime
         self._calls = calls
         self._wake = wake  # wakes the forwarder thread when opening a session completes
         self._name = ""
-        self._opening: Call | None = None
-        self._count = 0
+        self._open_command: ForwardedCall | None = None
+        self._last_sequence_number = 0
         # Commands that may still be waiting for a result, with their sequence numbers.
-        self._numbered: deque[tuple[int, Call]] = deque()
+        self._pending_calls: deque[tuple[int, ForwardedCall]] = deque()
 
-    def opening(self) -> Call | None:
+    def claim_open_command(self) -> ForwardedCall | None:
         """Claim and return the command that opens a session, or None if it need not be sent now."""
-        if self._opening is not None and self._opening.future.done():
-            if self._opening.future.exception(0) is None:
-                self._name, self._count = self._opening.future.result(0), 0
-                self._numbered.clear()
-            self._opening = None
+        if self._open_command is not None and self._open_command.future.done():
+            if self._open_command.future.exception(0) is None:
+                self._name, self._last_sequence_number = self._open_command.future.result(0), 0
+                self._pending_calls.clear()
+            self._open_command = None
         if self._name:
             return None
-        if self._opening is not None:
+        if self._open_command is not None:
             # A failed claim means that the command is already in flight.
-            return self._opening if self._opening.claim() else None
+            return self._open_command if self._open_command.claim() else None
         future = ApplyFuture()
         future.add_done_callback(lambda _: self._wake())
-        call = Call(self.new_place(), b"", future)
+        call = ForwardedCall(self.new_session_header(), b"", future)
         call.is_numbered = True
         self._calls.add(call)
         call.claim()
-        self._opening = call
+        self._open_command = call
         return call
 
-    def new_place(self) -> bytes:
+    def new_session_header(self) -> bytes:
         """Return the encoded session header for a command that opens a new session. Thread-safe."""
-        chance = self._runtime.random_bytes(_CHANCE_BYTES)
-        return encode_opening(self._local_id, chance, self._lifetime)
+        nonce = self._runtime.random_bytes(_NONCE_BYTES)
+        return encode_open_session(self._local_id, nonce, self._lifetime)
 
-    def is_opening(self, call: Call) -> bool:
+    def is_open_command(self, call: ForwardedCall) -> bool:
         """Return True if `call` is the command that opens the session, which is never queued."""
-        return call is self._opening
+        return call is self._open_command
 
-    def refusal_of(self, call: Call) -> str:
+    def rejection_reason(self, call: ForwardedCall) -> str:
         """Return the reason why a command has not been accepted yet. Thread-safe.
 
         For a command that is waiting for the session to open, this is the opening command's reason.
         """
-        opening = self._opening
+        opening = self._open_command
         return call.refusal if call.is_numbered or opening is None else opening.refusal
 
-    def admit(self, call: Call) -> bool:
+    def assign_sequence_number(self, call: ForwardedCall) -> bool:
         """Assign a sequence number to `call` if it has none. Return False if no session is open."""
         if call.is_numbered:
             return True
         if not self._name:
             return False
-        self._count += 1
-        self._numbered.append((self._count, call))
-        while len(self._numbered) > 1 and not self._calls.has(self._numbered[0][1]):
-            self._numbered.popleft()
-        operation = Operation(self._name, self._count, self._numbered[0][0], call.operation_id)
+        self._last_sequence_number += 1
+        self._pending_calls.append((self._last_sequence_number, call))
+        while len(self._pending_calls) > 1 and not self._calls.is_pending(
+            self._pending_calls[0][1]
+        ):
+            self._pending_calls.popleft()
+        operation = Operation(
+            self._name, self._last_sequence_number, self._pending_calls[0][0], call.operation_id
+        )
         call.is_numbered = True
-        self._calls.rename(call, extend(operation.encode(), call.extensions))
+        self._calls.change_id(call, join_extensions(operation.encode(), call.extensions))
         return True
 
-    def lose(self, call: Call) -> None:
+    def invalidate(self, call: ForwardedCall) -> None:
         """Discard the session of `call`, which the state machine no longer knows.
 
         The next command opens a new session. Called on the FSM thread.

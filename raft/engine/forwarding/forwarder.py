@@ -19,10 +19,10 @@ from functools import partial
 from itertools import count
 from typing import NamedTuple, cast
 
-from raft.engine.context import World
+from raft.engine.context import NodeContext
 from raft.engine.forwarding.client_session import ClientSession
-from raft.engine.forwarding.leader_client import Line
-from raft.engine.fsm.forwarded_calls import Call, ForwardedCalls
+from raft.engine.forwarding.leader_client import LeaderClient
+from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.errors import (
     EnqueueTimeoutError,
     InvalidConfigError,
@@ -34,129 +34,139 @@ from raft.errors import (
 )
 from raft.futures import ApplyFuture
 from raft.messages import ForwardRequest, ForwardResponse, Response
-from raft.sessions import extend, name_in_log
-from raft.util.lockfree import take_out
+from raft.sessions import join_extensions, name_in_log
+from raft.util.lockfree import drain
 
-MOST_COMMANDS = 512  # maximum commands per forwarding request
+MAX_COMMANDS_PER_REQUEST = 512  # maximum commands per forwarding request
 # Random bytes in the prefix that all call IDs of this node share. A counter follows the prefix.
 _ID_BYTES = 8
-_PAUSE = 0.02  # seconds before resending a command that the leader did not accept
-_ASIDE = 0.1  # seconds before resending a command that itself caused a rejection
-_NO_SESSIONS = "the node's state machine is not wrapped in raft.sessions.ExactlyOnce"
+_RETRY_DELAY = 0.02  # seconds before resending a command that the leader did not accept
+_REJECTED_RETRY_DELAY = 0.1  # seconds before resending a command that itself caused a rejection
+_NO_SESSIONS_MESSAGE = "the node's state machine is not wrapped in raft.sessions.ExactlyOnce"
 # Election timeouts to wait for a possibly delivered command to appear in the log, before its
 # outcome is reported as unknown.
-_DOUBT = 5
+_IN_DOUBT_ELECTION_TIMEOUTS = 5
 
 
-class Numbered(NamedTuple):
+class SessionHeader(NamedTuple):
     """The session and sequence number that a client assigned to a command (see `raft.sessions`)."""
 
     text: bytes
     is_in_doubt: bool = False
     """True if the command may have taken effect already, through an earlier process of this node.
     """
-    is_told: bool = False
+    notify_session_loss: bool = False
     """True if the client wants to be notified when the state machine has dropped its session."""
 
 
 class Forwarder:
     """Forwards one node's commands to the leader from a dedicated thread. Thread-safe."""
 
-    def __init__(self, world: World, line: Line, lifetime: float | None = None) -> None:
+    def __init__(
+        self, context: NodeContext, leader_client: LeaderClient, lifetime: float | None = None
+    ) -> None:
         """`lifetime` is the session lifetime, or None if commands are not applied exactly once."""
-        self._runtime, self._config = runtime, config = world.runtime, world.config
-        self._line = line
+        self._runtime, self._config = runtime, config = context.runtime, context.config
+        self._leader_client = leader_client
         name = name_in_log(config.local_id)  # the leader checks this name against the sender
         self._prefix = b"call/" + name + b"/" + runtime.random_bytes(_ID_BYTES)
-        self._numbers = count(1)
-        self._queue: deque[Call] = deque()
+        self._call_counter = count(1)
+        self._queue: deque[ForwardedCall] = deque()
         # Commands that themselves caused a rejection. They are retried later, because the cause may
         # be temporary, such as a setting or a server that needs an upgrade.
-        self._aside: deque[Call] = deque()
-        self._aside_until = 0.0
+        self._deferred: deque[ForwardedCall] = deque()
+        self._deferred_until = 0.0
         # Commands that the leader may or may not have received, each with the time at which to give
         # up.
-        self._doubts: deque[tuple[float, Call]] = deque()
-        self._news = runtime.gate()
-        self._has_returned = False  # True if a command that a leader had accepted was queued again
-        self._pause = runtime.gate()  # an interruptible sleep: only `stop` opens this gate
+        self._in_doubt: deque[tuple[float, ForwardedCall]] = deque()
+        self._wakeup = runtime.gate()
+        self._has_requeued = False  # True if a command that a leader had accepted was queued again
+        self._stop_signal = runtime.gate()  # an interruptible sleep: only `stop` opens this gate
         self._stopped = False
         self.calls = ForwardedCalls(self._send_again)
         self._session = (
             None
             if lifetime is None
-            else ClientSession(world, lifetime, self.calls, self._news.open)
+            else ClientSession(context, lifetime, self.calls, self._wakeup.open)
         )
 
     def is_exactly_once(self) -> bool:
         """Return True if it is safe to resend a command that may already have taken effect."""
         return self._session is not None
 
-    def begin(
+    def submit(
         self,
         command: bytes,
         future: ApplyFuture,
         operation_id: str = "",
         extensions: bytes = b"",
-        place: Numbered | None = None,
-        together: deque[Call] | None = None,
-    ) -> Call:
+        session_header: SessionHeader | None = None,
+        batch: deque[ForwardedCall] | None = None,
+    ) -> ForwardedCall:
         """Queue a command for the leader. `future` gets the result from this node's FSM.
 
-        A caller that stops waiting must end the call with `give_up` or `calls.drop`. If `together`
+        A caller that stops waiting must end the call with `time_out` or `calls.drop`. If `batch`
         is given, the call may be added to that batch instead of the queue, and the caller must then
         pass the batch to `send`.
         """
-        if place is not None and self._session is None:
-            raise InvalidConfigError(_NO_SESSIONS)
-        number = next(self._numbers)
+        if session_header is not None and self._session is None:
+            raise InvalidConfigError(_NO_SESSIONS_MESSAGE)
+        number = next(self._call_counter)
         own = self._prefix + number.to_bytes(8, "big")
-        call_id = extend(own if place is None else place.text, extensions)
-        call = Call(call_id, command, future, operation_id, extensions)
-        if place is not None:
-            call.is_numbered, call.is_in_doubt = True, place.is_in_doubt
-            call.is_told = place.is_told
+        call_id = join_extensions(
+            own if session_header is None else session_header.text, extensions
+        )
+        call = ForwardedCall(call_id, command, future, operation_id, extensions)
+        if session_header is not None:
+            call.is_numbered, call.is_in_doubt = True, session_header.is_in_doubt
+            call.notify_session_expiry = session_header.notify_session_loss
         self.calls.add(call)
-        if together is not None and (self._session is None or call.is_numbered):
-            together.append(call)
+        if batch is not None and (self._session is None or call.is_numbered):
+            batch.append(call)
         else:
             self._queue.append(call)
-            self._news.open()
+            self._wakeup.open()
         if self._stopped:
             self.calls.abandon()
         return call
 
-    def send(self, together: deque[Call]) -> None:
-        """Send a batch of calls collected by `begin`, on the calling thread if this node leads.
+    def send(self, calls: deque[ForwardedCall]) -> None:
+        """Send a batch of calls collected by `submit`, on the calling thread if this node leads.
 
         Never blocks. Must be called on one of the node's threads, with no lock held.
         """
-        while together:
+        while calls:
             # Preserve the order of commands: send inline only if none are queued already.
-            may_go = not self._queue and self._line.is_here()
-            if may_go and (batch := self._claim(together)):
-                self._line.ask_here(self._request(batch), partial(self._answered_here, batch))
+            send_inline = not self._queue and self._leader_client.is_local_leader()
+            if send_inline and (batch := self._claim_batch(calls)):
+                self._leader_client.send_local(
+                    self._build_request(batch), partial(self._on_local_response, batch)
+                )
             else:
-                self._queue.extend(take_out(together))
-                self._news.open()
+                self._queue.extend(drain(calls))
+                self._wakeup.open()
 
-    def _answered_here(
-        self, batch: list[Call], answer: Response | None, error: Exception | None
+    def _on_local_response(
+        self, batch: list[ForwardedCall], response: Response | None, error: Exception | None
     ) -> None:
-        is_taken = self._settle(batch, cast(ForwardResponse, answer) if error is None else error)
-        if self._doubts or not is_taken:
-            self._news.open()  # the forwarder thread handles retries and unknown outcomes
+        is_taken = self._handle_response(
+            batch, cast(ForwardResponse, response) if error is None else error
+        )
+        if self._in_doubt or not is_taken:
+            self._wakeup.open()  # the forwarder thread handles retries and unknown outcomes
 
-    def place_of_opening(self) -> Numbered:
+    def new_session_header(self) -> SessionHeader:
         """Return the session header for a command that opens a new session for a client."""
         if self._session is None:
-            raise InvalidConfigError(_NO_SESSIONS)
-        return Numbered(self._session.new_place())
+            raise InvalidConfigError(_NO_SESSIONS_MESSAGE)
+        return SessionHeader(self._session.new_session_header())
 
-    def give_up(self, call: Call) -> None:
+    def time_out(self, call: ForwardedCall) -> None:
         """Fail a call that has timed out, unless it already has a result."""
         if call.withdraw():
-            refusal = call.refusal if self._session is None else self._session.refusal_of(call)
+            refusal = (
+                call.refusal if self._session is None else self._session.rejection_reason(call)
+            )
             error: RaftError = EnqueueTimeoutError(
                 f"no leader took the command in time: {refusal}. Call explain() for details"
             )
@@ -165,62 +175,68 @@ class Forwarder:
         call.future.fail(error)
         self.calls.drop(call)
 
-    def _send_again(self, call: Call, refusal: str, is_in_doubt: bool) -> bool:
+    def _send_again(self, call: ForwardedCall, refusal: str, is_in_doubt: bool) -> bool:
         """Queue a command to be resent. Return False instead if it might be applied twice."""
         if is_in_doubt and self._session is None:
             return False
         if self._session is not None and not call.is_numbered:
-            self._session.lose(call)
+            self._session.invalidate(call)
         # Set this before the call is queued, because its caller may withdraw it immediately
         # afterwards.
         call.is_in_doubt |= is_in_doubt
-        self._put_back(call, refusal, self._queue)
-        self._has_returned = True
-        self._news.open()
+        self._requeue(call, refusal, self._queue)
+        self._has_requeued = True
+        self._wakeup.open()
         return True
 
     def stop(self) -> None:
         """Signal the forwarder thread to exit. `calls.abandon` then fails the pending calls."""
         self._stopped = True
-        self._pause.open()
-        self._news.open()
+        self._stop_signal.open()
+        self._wakeup.open()
 
     # ---- forwarder thread ----
 
     def run(self) -> None:
         """Run the forwarder thread's main loop until `stop` is called."""
         while not self._stopped:
-            left = self._look_at_doubts()
-            if self._has_returned:
+            left = self._expire_in_doubt()
+            if self._has_requeued:
                 # Pause to avoid a busy loop: the same server may still be considered the leader,
                 # and would accept the command again and again.
-                self._has_returned = False
-                self._pause.wait(_PAUSE)
-            batch = self._take()
+                self._has_requeued = False
+                self._stop_signal.wait(_RETRY_DELAY)
+            batch = self._next_batch()
             if not batch:
-                self._news.wait(min(_ASIDE, left or _ASIDE) if self._aside else left)
+                self._wakeup.wait(
+                    min(_REJECTED_RETRY_DELAY, left or _REJECTED_RETRY_DELAY)
+                    if self._deferred
+                    else left
+                )
             elif not self._forward(batch):
-                self._news.wait(_PAUSE)
+                self._wakeup.wait(_RETRY_DELAY)
 
-    def _take(self) -> list[Call]:
+    def _next_batch(self) -> list[ForwardedCall]:
         """Claim the next batch of calls, or the session-opening command if that must go first."""
-        if self._session is not None and self._is_wanted():
-            opening = self._session.opening()
+        if self._session is not None and self._has_waiting_calls():
+            opening = self._session.claim_open_command()
             if opening is not None:
                 return [opening]
-        if self._aside and self._runtime.monotonic() >= self._aside_until:
-            self._queue.extend(take_out(self._aside))
-        return self._claim(self._queue)
+        if self._deferred and self._runtime.monotonic() >= self._deferred_until:
+            self._queue.extend(drain(self._deferred))
+        return self._claim_batch(self._queue)
 
-    def _claim(self, queue: deque[Call]) -> list[Call]:
+    def _claim_batch(self, queue: deque[ForwardedCall]) -> list[ForwardedCall]:
         """Claim as many calls from `queue` as fit in one request."""
-        batch: list[Call] = []
+        batch: list[ForwardedCall] = []
         size = 0
-        while queue and len(batch) < MOST_COMMANDS and size < self._config.max_append_bytes:
+        while (
+            queue and len(batch) < MAX_COMMANDS_PER_REQUEST and size < self._config.max_append_bytes
+        ):
             call = queue.popleft()
-            if not (call.claim() and self.calls.has(call)):
+            if not (call.claim() and self.calls.is_pending(call)):
                 continue  # the caller has given up
-            if self._session is not None and not self._session.admit(call):
+            if self._session is not None and not self._session.assign_sequence_number(call):
                 call.release(call.refusal)
                 queue.appendleft(call)
                 break  # the call must wait until a session is open
@@ -228,82 +244,90 @@ class Forwarder:
             size += len(call.command)
         return batch
 
-    def _is_wanted(self) -> bool:
+    def _has_waiting_calls(self) -> bool:
         """Return True if a queued command still has a waiting caller. Discards abandoned calls."""
         while self._queue:
             # Pop instead of peeking, because the FSM thread may insert another call at the front.
             call = self._queue.popleft()
-            if self.calls.has(call):
+            if self.calls.is_pending(call):
                 self._queue.appendleft(call)
                 return True
         return False
 
-    def _put_back(self, call: Call, refusal: str, queue: deque[Call]) -> None:
+    def _requeue(self, call: ForwardedCall, refusal: str, queue: deque[ForwardedCall]) -> None:
         """Return a command that was sent to the front of `queue`, to be sent again."""
-        if call.release(refusal) and not (self._session and self._session.is_opening(call)):
+        if call.release(refusal) and not (self._session and self._session.is_open_command(call)):
             queue.appendleft(call)
 
-    def _forward(self, batch: list[Call]) -> bool:
+    def _forward(self, batch: list[ForwardedCall]) -> bool:
         """Send a batch to the leader. Return False if the commands were requeued for a retry."""
         try:
-            return self._settle(batch, self._line.forward(self._request(batch)))
+            return self._handle_response(
+                batch, self._leader_client.forward(self._build_request(batch))
+            )
         except (RaftError, OSError) as error:
-            return self._settle(batch, error)
+            return self._handle_response(batch, error)
 
-    def _request(self, batch: list[Call]) -> ForwardRequest:
-        return ForwardRequest(self._line.header, tuple((call.id, call.command) for call in batch))
+    def _build_request(self, batch: list[ForwardedCall]) -> ForwardRequest:
+        return ForwardRequest(
+            self._leader_client.header, tuple((call.id, call.command) for call in batch)
+        )
 
-    def _settle(self, batch: list[Call], answer: ForwardResponse | Exception) -> bool:
+    def _handle_response(
+        self, batch: list[ForwardedCall], response: ForwardResponse | Exception
+    ) -> bool:
         """Handle the leader's response to a batch, or the error from sending it. Thread-safe.
 
         Return False if the commands were requeued for a retry.
         """
         # Commands that caused the rejection. They are deferred so that they do not hold up the
         # others.
-        at_fault: set[Call] = set()
-        if isinstance(answer, ForwardResponse):
-            if answer.first_index:
-                for index, call in enumerate(batch, answer.first_index):
-                    self.calls.expect(call, index, answer.term)
+        at_fault: set[ForwardedCall] = set()
+        if isinstance(response, ForwardResponse):
+            if response.first_index:
+                for index, call in enumerate(batch, response.first_index):
+                    self.calls.record_entry(call, index, response.term)
                 return True
-            refusal = answer.reason
-            at_fault = {batch[place] for place in answer.refused if place < len(batch)}
+            refusal = response.reason
+            at_fault = {batch[place] for place in response.refused if place < len(batch)}
         else:
-            refusal = describe_error(answer)
+            refusal = describe_error(response)
             # After any other error, the leader may have received the request.
-            if not isinstance(answer, PeerUnreachableError):
+            if not isinstance(response, PeerUnreachableError):
                 if self._session is None:
-                    self._doubt(batch, refusal)
+                    self._mark_in_doubt(batch, refusal)
                     return True
                 for call in batch:
                     call.is_in_doubt = True
         for call in reversed(batch):
-            self._put_back(call, refusal, self._aside if call in at_fault else self._queue)
+            self._requeue(call, refusal, self._deferred if call in at_fault else self._queue)
         if at_fault:
-            self._aside_until = self._runtime.monotonic() + _ASIDE
+            self._deferred_until = self._runtime.monotonic() + _REJECTED_RETRY_DELAY
             if len(at_fault) < len(batch):
-                self._news.open()  # resend the rest of the batch immediately
+                self._wakeup.open()  # resend the rest of the batch immediately
         return False
 
     # ---- commands with an unknown outcome ----
 
-    def _doubt(self, batch: list[Call], refusal: str) -> None:
+    def _mark_in_doubt(self, batch: list[ForwardedCall], refusal: str) -> None:
         """Give commands that the leader may have received a limited time to appear in the log."""
-        until = self._runtime.monotonic() + _DOUBT * self._config.election_timeout
+        until = (
+            self._runtime.monotonic() + _IN_DOUBT_ELECTION_TIMEOUTS * self._config.election_timeout
+        )
         for call in batch:
             call.refusal = refusal
-            self._doubts.append((until, call))
+            self._in_doubt.append((until, call))
 
-    def _look_at_doubts(self) -> float | None:
+    def _expire_in_doubt(self) -> float | None:
         """Fail the in-doubt commands that did not appear in the log in time.
 
         Return the seconds until the next one expires, or None if there are no more.
         """
-        while self._doubts:
-            until, call = self._doubts[0]
+        while self._in_doubt:
+            until, call = self._in_doubt[0]
             if not call.future.done() and (left := until - self._runtime.monotonic()) > 0.0:
                 return left
-            self._doubts.popleft()
+            self._in_doubt.popleft()
             call.future.fail(
                 OutcomeUnknownError(
                     f"the leader was lost while the command was being sent: {call.refusal}"

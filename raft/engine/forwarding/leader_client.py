@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import TypeAlias, cast
 
 from raft.compat.shared_format import shared_version_of
-from raft.engine.context import World
-from raft.engine.fsm.versions import Program, Versions
+from raft.engine.context import NodeContext
+from raft.engine.fsm.versions import Versions, VersionTracker
 from raft.engine.state import NodeState
 from raft.errors import PeerUnreachableError, RemoteError, RPCTimeoutError, describe_error
 from raft.interfaces import Transport, WithForwarding
@@ -22,10 +22,10 @@ from raft.messages import (
     RPCHeader,
 )
 
-Answer: TypeAlias = Callable[[Response | None, Exception | None], None]
+ResponseCallback: TypeAlias = Callable[[Response | None, Exception | None], None]
 
 
-class Line:
+class LeaderClient:
     """Sends requests to the current leader, which may be this node. Thread-safe.
 
     Methods raise `PeerUnreachableError` if nothing was sent. After any other error, the leader may
@@ -34,14 +34,14 @@ class Line:
 
     def __init__(
         self,
-        world: World,
+        context: NodeContext,
         transport: Transport,
         header: RPCHeader,
         state: NodeState,
         deliver: Callable[[RPC], None],
-        program: Program,
+        program: VersionTracker,
     ) -> None:
-        self._runtime, self._config = world.runtime, world.config
+        self._runtime, self._config = context.runtime, context.config
         # Check once: `isinstance` on a protocol costs about a fifth as much as a whole command.
         self._transport = transport if isinstance(transport, WithForwarding) else None
         self.header = header
@@ -49,17 +49,17 @@ class Line:
         self._deliver = deliver
         self._program = program
         # Header of the leader that this server most recently followed.
-        self.leader_said = RPCHeader()
+        self.leader_header = RPCHeader()
 
-    def is_possible(self) -> bool:
+    def supports_forwarding(self) -> bool:
         """Return True if the transport supports forwarding."""
         return self._transport is not None
 
-    def is_here(self) -> bool:
+    def is_local_leader(self) -> bool:
         """Return True if this node believes that it is the leader."""
         return self._state.leader()[1] == self.header.id
 
-    def ask_here(self, request: Request, answer: Answer) -> None:
+    def send_local(self, request: Request, answer: ResponseCallback) -> None:
         """Deliver a request to this node, without waiting for the response.
 
         The request may be handled, and `answer` called, on the calling thread.
@@ -70,38 +70,44 @@ class Line:
         """Send commands to the leader and return its response. Blocks, and never retries."""
         address, leader_id = self._leader()
         if leader_id == self.header.id:
-            return cast(ForwardResponse, self._ask_here(request))
-        if refusal := self._refuse_for(leader_id, request):
+            return cast(ForwardResponse, self._call_local(request))
+        if refusal := self._reject_for_old_leader(leader_id, request):
             return refusal
-        return self._way().forward(leader_id, address, request, self._config.election_timeout)
+        return self._forwarding_transport().forward(
+            leader_id, address, request, self._config.election_timeout
+        )
 
-    def _refuse_for(self, leader_id: str, request: ForwardRequest) -> ForwardResponse | None:
+    def _reject_for_old_leader(
+        self, leader_id: str, request: ForwardRequest
+    ) -> ForwardResponse | None:
         """Reject commands locally if they need a `raft.shared` version that the leader may lack.
 
         A leader from an old release reports no versions and accepts every command, so the follower
         must check on its behalf. Return None if the request may be sent.
         """
-        said, program = self.leader_said, self._program
-        if program.parts is None or (said.id == leader_id and said.versions):
+        header, program = self.leader_header, self._program
+        if program.shared_fsm is None or (header.id == leader_id and header.versions):
             return None
-        used = program.used().shared
+        used = program.in_use().shared
         needed = [shared_version_of(command) for _, command in request.commands]
         if max(needed, default=0) <= used:
             return None
-        lacking = Versions().lacks(Versions(shared=max(needed)))
+        lacking = Versions().describe_missing(Versions(shared=max(needed)))
         reason = f"{leader_id} has not said that it knows {lacking}: install the same program there"
-        places = tuple(place for place, version in enumerate(needed) if version > used)
-        return ForwardResponse(said, 0, 0, reason, places)
+        positions = tuple(place for place, version in enumerate(needed) if version > used)
+        return ForwardResponse(header, 0, 0, reason, positions)
 
     def read_index(self) -> ReadIndexResponse:
         """Ask the leader for the index that this server must apply before a linearizable read."""
         address, leader_id = self._leader()
         request = ReadIndexRequest(self.header)
         if leader_id == self.header.id:
-            return cast(ReadIndexResponse, self._ask_here(request))
-        return self._way().read_index(leader_id, address, request, self._config.election_timeout)
+            return cast(ReadIndexResponse, self._call_local(request))
+        return self._forwarding_transport().read_index(
+            leader_id, address, request, self._config.election_timeout
+        )
 
-    def _way(self) -> WithForwarding:
+    def _forwarding_transport(self) -> WithForwarding:
         if self._transport is None:
             raise PeerUnreachableError("the transport does not support forwarding to the leader")
         return self._transport
@@ -112,7 +118,7 @@ class Line:
             raise PeerUnreachableError("no leader is known")
         return address, leader_id
 
-    def _ask_here(self, request: Request) -> Response:
+    def _call_local(self, request: Request) -> Response:
         answers: list[Response | Exception | None] = []
         answered = self._runtime.gate()
 
@@ -120,7 +126,7 @@ class Line:
             answers.append(error if response is None else response)
             answered.open()
 
-        self.ask_here(request, answer)
+        self.send_local(request, answer)
         if not answered.wait(self._config.election_timeout):
             raise RPCTimeoutError("timed out waiting for the local node to handle the request")
         if isinstance(answers[0], Exception):

@@ -9,28 +9,33 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from raft.engine.context import World
-from raft.engine.forwarding.leader_client import Line
+from raft.engine.context import NodeContext
+from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.inbox_messages import ReadConfirmed
 from raft.errors import NotLeaderError, RaftError, ShutdownNotAppliedError, describe_error
 from raft.futures import IndexFuture
 from raft.runtime import Deadline
-from raft.util.lockfree import take_out
+from raft.util.lockfree import drain
 
-_PATIENCE = 5  # timeout for reads that have no deadline, in election timeouts
-_PAUSE = 0.02  # seconds between attempts to get a read index from the leader
+_DEFAULT_READ_ELECTION_TIMEOUTS = 5  # timeout for reads that have no deadline, in election timeouts
+_RETRY_DELAY = 0.02  # seconds between attempts to get a read index from the leader
 
 
 class FollowerReads:
     """Requests one read index from the leader for all waiting readers, on a dedicated thread."""
 
-    def __init__(self, world: World, line: Line, tell: Callable[[ReadConfirmed], None]) -> None:
-        self._runtime = runtime = world.runtime
-        self._line = line
-        self._patience = _PATIENCE * world.config.election_timeout
-        self._tell = tell
+    def __init__(
+        self,
+        context: NodeContext,
+        leader_client: LeaderClient,
+        on_confirmed: Callable[[ReadConfirmed], None],
+    ) -> None:
+        self._runtime = runtime = context.runtime
+        self._leader_client = leader_client
+        self._default_timeout = _DEFAULT_READ_ELECTION_TIMEOUTS * context.config.election_timeout
+        self._on_confirmed = on_confirmed
         self._readers: deque[tuple[Deadline, IndexFuture[int]]] = deque()
-        self._news = runtime.gate()
+        self._wakeup = runtime.gate()
         self._stopped = False
 
     def add(self, future: IndexFuture[int], deadline: Deadline) -> None:
@@ -39,41 +44,41 @@ class FollowerReads:
         The future fails if no leader has provided a read index by `deadline`.
         """
         if deadline.at is None:
-            deadline = Deadline(self._runtime, self._patience)
+            deadline = Deadline(self._runtime, self._default_timeout)
         self._readers.append((deadline, future))
-        self._news.open()
+        self._wakeup.open()
         if self._stopped:
-            self._end()
+            self._fail_pending_reads()
 
     def stop(self) -> None:
         """Signal the read thread to exit, without waiting for it."""
         self._stopped = True
-        self._news.open()
+        self._wakeup.open()
 
     def run(self) -> None:
         """Run the read thread's main loop until `stop` is called."""
         while not self._stopped:
             # Collect the readers before sending the request: it does not confirm readers that
             # arrive later.
-            readers = take_out(self._readers)
+            readers = drain(self._readers)
             if not readers:
-                self._news.wait()
-            elif not self._ask(readers):
-                self._news.wait(_PAUSE)
-        self._end()
+                self._wakeup.wait()
+            elif not self._request_read_index(readers):
+                self._wakeup.wait(_RETRY_DELAY)
+        self._fail_pending_reads()
 
-    def _ask(self, readers: list[tuple[Deadline, IndexFuture[int]]]) -> bool:
+    def _request_read_index(self, readers: list[tuple[Deadline, IndexFuture[int]]]) -> bool:
         """Request a read index for `readers`, and return True on success.
 
         On failure, fail the readers whose deadline has passed and requeue the others.
         """
         try:
-            answer = self._line.read_index()
-            index, refusal = answer.index, answer.reason
+            response = self._leader_client.read_index()
+            index, refusal = response.index, response.reason
         except (RaftError, OSError) as error:
             index, refusal = 0, describe_error(error)
         if index:
-            self._tell(ReadConfirmed(index, tuple(future for _, future in readers)))
+            self._on_confirmed(ReadConfirmed(index, tuple(future for _, future in readers)))
             return True
         for deadline, future in readers:
             if deadline.is_over():
@@ -82,6 +87,6 @@ class FollowerReads:
                 self._readers.append((deadline, future))
         return False
 
-    def _end(self) -> None:
-        for _, future in take_out(self._readers):
+    def _fail_pending_reads(self) -> None:
+        for _, future in drain(self._readers):
             future.fail(ShutdownNotAppliedError("the node is shut down"))

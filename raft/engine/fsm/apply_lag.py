@@ -10,7 +10,7 @@ from raft.runtime import Runtime
 from raft.types import NO_INDEX
 
 
-class Lateness:
+class ApplyLag:
     """Measures the apply lag by tracking one committed entry at a time. Main thread only.
 
     Once the tracked entry is applied, the latest committed entry replaces it. A slow state machine
@@ -20,16 +20,16 @@ class Lateness:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._index = NO_INDEX  # the committed entry that is being tracked
+        self._tracked_index = NO_INDEX  # the committed entry that is being tracked
         # When tracking of the entry began, and when it was last seen waiting.
-        self._since = self._seen_at = 0.0
-        self._before = 0.0  # seconds that the previously tracked entry waited
+        self._tracked_since = self._seen_at = 0.0
+        self._previous_wait = 0.0  # seconds that the previously tracked entry waited
 
-    def look(self, committed: int, applied: int) -> float:
+    def measure(self, committed: int, applied: int) -> float:
         """Return the apply lag: how many seconds a committed entry has waited to be applied."""
         now = self._runtime.monotonic()
-        if applied >= self._index:
-            self._before = self._seen_at - self._since
-            self._index, self._since = committed, now
+        if applied >= self._tracked_index:
+            self._previous_wait = self._seen_at - self._tracked_since
+            self._tracked_index, self._tracked_since = committed, now
         self._seen_at = now
-        return max(self._before, now - self._since)
+        return max(self._previous_wait, now - self._tracked_since)

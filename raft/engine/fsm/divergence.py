@@ -1,7 +1,8 @@
 """What each server reports about its state machine, so that the leader can detect divergence.
 
-A state machine with a `digest` method reports a digest (`Digests`). Any other one reports the last
-command that it rejected with an exception (`Refusals`). Both travel in `RPCHeader.digest`.
+A state machine with a `digest` method reports a digest (`DigestReporter`). Any other one reports
+the last command that it rejected with an exception (`RejectionReport`). Both travel in
+`RPCHeader.digest`.
 """
 
 from __future__ import annotations
@@ -13,51 +14,51 @@ from typing import NamedTuple
 from raft.engine.fsm.validation import is_comparable
 from raft.interfaces import FSM
 from raft.logs import Logger
-from raft.runtime import let_pass
+from raft.runtime import reraise_if_thread_exit
 from raft.types import NO_INDEX, Log, LogType
 
-ASKED = b"digest"
+DIGEST_REQUEST = b"digest"
 # The length of a digest.
-_BYTES = 16
-_FIRST = 7  # length of the first field of a packed `Refusals`
-_NOT_YET = (1 << 56) - 1  # higher than the index of any real entry
+_DIGEST_BYTES = 16
+_FIRST_FIELD_BYTES = 7  # length of the first field of a packed `RejectionReport`
+_UNREACHABLE_INDEX = (1 << 56) - 1  # higher than the index of any real entry
 
 
-class Digests:
+class DigestReporter:
     """Computes the state machine's digest at the entries that request one. FSM thread only.
 
-    The leader appends a barrier whose extensions are `ASKED`. Every server computes its digest
-    right after applying that entry, so all digests describe the same log position. This needs no
-    new message or entry type: a hashicorp/raft server sees an ordinary barrier and reports nothing.
-    `raft/engine/diagnostics/divergence.py` compares the digests.
+    The leader appends a barrier whose extensions are `DIGEST_REQUEST`. Every server computes its
+    digest right after applying that entry, so all digests describe the same log position. This
+    needs no new message or entry type: a hashicorp/raft server sees an ordinary barrier and reports
+    nothing. `raft/engine/diagnostics/divergence.py` compares the digests.
     """
 
     def __init__(self, fsm: FSM, logger: Logger) -> None:
         self._fsm = fsm if is_comparable(fsm) else None
         self._logger = logger
-        self.tell: Callable[[int, bytes], None] = lambda _index, _digest: None
+        self.on_digest: Callable[[int, bytes], None] = lambda _index, _digest: None
         # The last log index at startup. Digest requests up to this index are skipped, because no
         # comparison is waiting for them and there may be thousands.
-        self.since = _NOT_YET
+        self.startup_index = _UNREACHABLE_INDEX
 
-    def parts(self, logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
+    def split_batches(self, logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
         """Split `logs` into batches, ending a batch after each entry that requests a digest."""
         first = 0
         if self._fsm is not None:
             for end, log in enumerate(logs, 1):
-                if self._is_due(log):
+                if self._requests_digest(log):
                     yield logs[first:end]
                     first = end
         if first < len(logs):
             yield logs[first:]
 
-    def _is_due(self, log: Log) -> bool:
-        is_asked = log.type is LogType.BARRIER and log.extensions == ASKED
-        return is_asked and log.index > self.since
+    def _requests_digest(self, log: Log) -> bool:
+        is_asked = log.type is LogType.BARRIER and log.extensions == DIGEST_REQUEST
+        return is_asked and log.index > self.startup_index
 
-    def applied(self, log: Log) -> None:
+    def on_applied(self, log: Log) -> None:
         """Compute and report the digest if `log`, the entry just applied, requests one."""
-        if self._fsm is None or not self._is_due(log):
+        if self._fsm is None or not self._requests_digest(log):
             return
         try:
             found: object = self._fsm.digest()
@@ -69,15 +70,15 @@ class Digests:
                 )
                 self._fsm = None
                 return
-            digest = hashlib.blake2b(found, digest_size=_BYTES).digest()
+            digest = hashlib.blake2b(found, digest_size=_DIGEST_BYTES).digest()
         except BaseException as error:
-            let_pass(error)
+            reraise_if_thread_exit(error)
             self._logger.exception("failed to compute state machine digest index=%d", log.index)
         else:
-            self.tell(log.index, digest)
+            self.on_digest(log.index, digest)
 
 
-class Refusals(NamedTuple):
+class RejectionReport(NamedTuple):
     """The range of entries that a state machine has applied, and the last one that it rejected.
 
     During a rolling deployment, one version of a state machine may reject a command that another
@@ -95,24 +96,27 @@ class Refusals(NamedTuple):
 
     def pack(self) -> tuple[int, bytes]:
         """Encode the record for `RPCHeader.digest`. Its length distinguishes it from a digest."""
-        return self.applied, self.began.to_bytes(_FIRST) + self.last.to_bytes(8)
+        return self.applied, self.began.to_bytes(_FIRST_FIELD_BYTES) + self.last.to_bytes(8)
 
 
-def is_digest(said: bytes) -> bool:
-    """Return True if a server's report is a state digest, and not a packed `Refusals`."""
-    return len(said) != _FIRST + 8
+def is_digest(report: bytes) -> bool:
+    """Return True if a server's report is a state digest, and not a packed `RejectionReport`."""
+    return len(report) != _FIRST_FIELD_BYTES + 8
 
 
-def disputed(one: tuple[int, bytes], other: tuple[int, bytes]) -> int:
+def find_disputed_index(one: tuple[int, bytes], other: tuple[int, bytes]) -> int:
     """Return the index of an entry that only one of two servers rejected, or `NO_INDEX`."""
     if is_digest(one[1]) or is_digest(other[1]):
         return NO_INDEX
     both = sorted((_unpack(one), _unpack(other)), key=lambda each: each.last)
-    answered, refused = both
-    is_known = answered.began < refused.last <= answered.applied
-    return refused.last if is_known and answered.last != refused.last else NO_INDEX
+    accepting, rejecting = both
+    is_known = accepting.began < rejecting.last <= accepting.applied
+    return rejecting.last if is_known and accepting.last != rejecting.last else NO_INDEX
 
 
-def _unpack(said: tuple[int, bytes]) -> Refusals:
-    began, last = int.from_bytes(said[1][:_FIRST]), int.from_bytes(said[1][_FIRST:])
-    return Refusals(began, said[0], last)
+def _unpack(report: tuple[int, bytes]) -> RejectionReport:
+    began, last = (
+        int.from_bytes(report[1][:_FIRST_FIELD_BYTES]),
+        int.from_bytes(report[1][_FIRST_FIELD_BYTES:]),
+    )
+    return RejectionReport(began, report[0], last)

@@ -17,7 +17,7 @@ from raft.types import NO_INDEX, Log
 
 HALT_KEY = b"FSMHaltedAt"
 
-_MOST_SHOWN = 1000  # characters of an exception's repr to include in a message
+_MAX_REPR_LENGTH = 1000  # characters of an exception's repr to include in a message
 
 # An `OSError` halts the node only if its errno indicates a local problem with the disk, free space,
 # memory, file descriptors or permissions. ENOENT is not listed, because a missing file that a
@@ -82,10 +82,11 @@ def _driver_errors(error: BaseException, names: set[str]) -> list[BaseException]
 # ---- errors that report a halt ----
 
 
-def command_failed(log: Log, error: BaseException) -> FSMFailedError:
+def command_halt_error(log: Log, error: BaseException) -> FSMFailedError:
     """Return the error that halts the node when `FSM.apply` hits a fault of the local machine."""
     return FSMFailedError(
-        f"FSM.apply raised {shown(error)} for entry {log.index} of term {log.term}, so this node"
+        f"FSM.apply raised {safe_repr(error)} for entry {log.index} of term {log.term}, so this"
+        " node"
         " stopped before it applied anything later. If this machine is at fault, fix it and restart"
         " the node. If the command is at fault, set Config.fsm_halt_on=() on every node and"
         " restart them: the exception then becomes the command's result, and the nodes continue",
@@ -93,7 +94,7 @@ def command_failed(log: Log, error: BaseException) -> FSMFailedError:
     )
 
 
-def batch_failed(first: Log, last: Log, reason: str) -> FSMFailedError:
+def batch_halt_error(first: Log, last: Log, reason: str) -> FSMFailedError:
     """Return the error that halts the node when `apply_batch` raises or miscounts its results."""
     return FSMFailedError(
         f"FSM.apply_batch {reason} for the entries {first.index} to {last.index}, so this node"
@@ -103,30 +104,31 @@ def batch_failed(first: Log, last: Log, reason: str) -> FSMFailedError:
     )
 
 
-def configuration_failed(log: Log, error: BaseException) -> FSMFailedError:
+def configuration_halt_error(log: Log, error: BaseException) -> FSMFailedError:
     """Return the error that halts the node when `store_configuration` raises."""
     return FSMFailedError(
-        f"FSM.store_configuration raised {shown(error)} for entry {log.index} of term {log.term},"
+        f"FSM.store_configuration raised {safe_repr(error)} for entry {log.index} of term"
+        f" {log.term},"
         " so this node stopped before it applied anything later. It must not raise: fix the method"
         " or this machine, and restart the node",
         log.index,
     )
 
 
-def shown(error: BaseException) -> str:
+def safe_repr(error: BaseException) -> str:
     """Return the exception's repr, truncated, or its type name if `__repr__` itself fails."""
     try:
         text = repr(error)
     except Exception:  # noqa: BLE001 - `__repr__` is user code and may raise
         return type(error).__name__
     # Truncate the text, because a decoding error may contain the entire state.
-    return text if len(text) <= _MOST_SHOWN else f"{text[:_MOST_SHOWN]}..."
+    return text if len(text) <= _MAX_REPR_LENGTH else f"{text[:_MAX_REPR_LENGTH]}..."
 
 
 # ---- the entry at which the node last halted ----
 
 
-def note_halt(
+def record_halt(
     stable: StableStore, write: Callable[[Callable[[], None]], object], error: FSMFailedError
 ) -> FSMFailedError:
     """Record the index of the entry that halts the node, and return the error to raise.

@@ -33,7 +33,7 @@ from raft.types import NO_ENTRY, NO_TERM, EntryID, Log
 _LEADER_LOST = "the leader was lost before the command was committed"
 
 
-class Call:
+class ForwardedCall:
     """A command that is being forwarded to the leader, and the future for its result."""
 
     __slots__ = (
@@ -66,10 +66,10 @@ class Call:
         self.is_numbered = False  # True once the command has a sequence number in a client session.
         self.is_in_doubt = False  # True if an earlier attempt may have taken effect
         # True if the client opens a new session itself when it learns that its session has expired.
-        self.is_told = False
+        self.notify_session_expiry = False
         self.refusal = "no leader is known"  # why the command has not been sent or accepted yet
-        # The call's single token is in `_free` while the command is queued, and in `_taken` while
-        # it is in flight.
+        # The call's single token is in `_free` while the command is queued, and in
+        # `_address_in_use_error` while it is in flight.
         self._free: list[bool] = [True]
         self._taken: list[bool] = []
 
@@ -105,24 +105,24 @@ class ForwardedCalls:
     The FSM thread reports its progress through `applied` and `restored`.
     """
 
-    def __init__(self, retry: Callable[[Call, str, bool], bool]) -> None:
+    def __init__(self, retry: Callable[[ForwardedCall, str, bool], bool]) -> None:
         # `retry(call, reason, in_doubt)` resends a command. It may decline, and return False, if
         # the command may already have taken effect.
         self._retry = retry
-        self._by_id: dict[bytes, Call] = {}
+        self._by_id: dict[bytes, ForwardedCall] = {}
         # Calls by the (term, index) that a leader assigned to them. Two leaders may assign the same
         # index to different commands, and only the committed log shows which one took effect.
-        self._by_entry: dict[tuple[int, int], Call] = {}
+        self._by_entry: dict[tuple[int, int], ForwardedCall] = {}
         # The last entry that the FSM thread has reported. It is updated after the results up to
-        # that entry are delivered, and before `_by_entry` is read. `expect` does the reverse, so at
-        # least one of the two threads sees the other's update.
-        self._seen = NO_ENTRY
+        # that entry are delivered, and before `_by_entry` is read. `record_entry` does the reverse,
+        # so at least one of the two threads sees the other's update.
+        self._last_applied = NO_ENTRY
 
-    def add(self, call: Call) -> None:
+    def add(self, call: ForwardedCall) -> None:
         """Register a call before it is sent, so that its result can be delivered."""
         self._by_id[call.id] = call
 
-    def rename(self, call: Call, call_id: bytes) -> None:
+    def change_id(self, call: ForwardedCall, call_id: bytes) -> None:
         """Change the id of a call.
 
         The caller may give up concurrently. `drop` completes the future before it removes the id,
@@ -134,27 +134,27 @@ class ForwardedCalls:
         if call.future.done():
             self._by_id.pop(call_id, None)
 
-    def drop(self, call: Call) -> None:
+    def drop(self, call: ForwardedCall) -> None:
         """Unregister a call whose caller has given up or already has the result."""
         call.future.fail(OutcomeUnknownError("the caller stopped waiting for the result"))
         self._by_id.pop(call.id, None)
 
-    def has(self, call: Call) -> bool:
+    def is_pending(self, call: ForwardedCall) -> bool:
         """Return True if a caller is still waiting for the call's result."""
         return call.id in self._by_id
 
-    def expect(self, call: Call, index: int, term: int) -> None:
+    def record_entry(self, call: ForwardedCall, index: int, term: int) -> None:
         """Record the index and term of the entry in which the leader appended the command."""
         call.future.set_index(index)
         entry = (term, index)
         self._by_entry[entry] = call
-        seen = self._seen
+        seen = self._last_applied
         if seen.index >= index and self._by_entry.pop(entry, None) is not None:
             # The FSM passed this index before the leader's response arrived. Either a snapshot
             # covers the entry, or a different entry was committed there.
-            self._lose(call)
+            self._retry_or_fail(call)
         elif seen.term > term:
-            self._send_again_before(seen.term)
+            self._resend_before_term(seen.term)
 
     # ---- called on the FSM thread ----
 
@@ -165,19 +165,19 @@ class ForwardedCalls:
                 call = self._by_id.get(log.extensions) if log.extensions else None
                 if call is not None:
                     self._by_entry.pop((log.term, log.index), None)
-                    self._answer(call, log.index, answer)
+                    self._complete(call, log.index, answer)
         last = logs[-1]
-        is_new_term = last.term > self._seen.term
-        self._seen = EntryID(last.term, last.index)
+        is_new_term = last.term > self._last_applied.term
+        self._last_applied = EntryID(last.term, last.index)
         if self._by_entry:
             for log in logs:
                 call = self._by_entry.pop((log.term, log.index), None)
                 if call is not None:
-                    self._lose(call)
+                    self._retry_or_fail(call)
             if is_new_term:
-                self._send_again_before(last.term)
+                self._resend_before_term(last.term)
 
-    def _send_again_before(self, term: int) -> None:
+    def _resend_before_term(self, term: int) -> None:
         """Resend the unapplied commands that were appended in a term earlier than `term`.
 
         The FSM has applied an entry of `term`, and terms never decrease along a log. Entries of
@@ -185,10 +185,10 @@ class ForwardedCalls:
         """
         for entry in [entry for entry in list(self._by_entry) if entry[0] < term]:
             call = self._by_entry.pop(entry, None)
-            if call is not None and self.has(call):
+            if call is not None and self.is_pending(call):
                 self._retry(call, _LEADER_LOST, False)
 
-    def _answer(self, call: Call, index: int, answer: Any) -> None:
+    def _complete(self, call: ForwardedCall, index: int, answer: Any) -> None:
         """Complete a call with its result, translating a session's rejection into an error.
 
         If the call's session has expired and the command certainly had no effect, the command is
@@ -196,14 +196,14 @@ class ForwardedCalls:
         instead, and open a new session.
         """
         if isinstance(answer, Refused):
-            is_lost = answer.is_forgotten and not call.is_in_doubt
-            if is_lost and not call.is_told:
+            is_lost = answer.is_session_unknown and not call.is_in_doubt
+            if is_lost and not call.notify_session_expiry:
                 call.is_numbered = False
                 self._retry(call, answer.reason, False)
                 return
             if is_lost:
                 answer = Raised(SessionForgottenError(answer.reason))
-            elif answer.is_another:
+            elif answer.is_id_conflict:
                 answer = Raised(OperationIDError(f"the operation_id {answer.reason}: use another"))
             else:
                 error = AnswerLostError if answer.is_applied else OutcomeUnknownError
@@ -220,15 +220,15 @@ class ForwardedCalls:
 
         The local FSM never applies those entries, so their results are unknown.
         """
-        self._seen = EntryID(NO_TERM, upto)
+        self._last_applied = EntryID(NO_TERM, upto)
         for entry in [entry for entry in list(self._by_entry) if entry[1] <= upto]:
             call = self._by_entry.pop(entry, None)
             if call is not None:
-                self._lose(call)
+                self._retry_or_fail(call)
 
-    def _lose(self, call: Call) -> None:
+    def _retry_or_fail(self, call: ForwardedCall) -> None:
         why = "a snapshot covers the command on this server, so its result is not known"
-        if self.has(call) and not self._retry(call, why, True):
+        if self.is_pending(call) and not self._retry(call, why, True):
             self._by_id.pop(call.id, None)
             call.future.fail(OutcomeUnknownError(why))
 

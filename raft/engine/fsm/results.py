@@ -7,84 +7,86 @@ from collections.abc import Sequence
 from typing import Any
 
 from raft.encoding.results import Raised
-from raft.engine.context import World
-from raft.engine.fsm.faults import shown
+from raft.engine.context import NodeContext
+from raft.engine.fsm.faults import safe_repr
 from raft.engine.fsm.state_machine import StateMachine
 from raft.engine.inbox_messages import Apply
-from raft.errors import RaftError, origin
+from raft.errors import RaftError, error_location
 from raft.futures import Future
 from raft.observer import FailedCommandObservation
 from raft.runtime import Gate, Throttle
 from raft.types import Log
-from raft.util.lockfree import take_out
+from raft.util.lockfree import drain
 
-_PERIOD = 10.0  # seconds between two log records about failing commands
+_LOG_INTERVAL = 10.0  # seconds between two log records about failing commands
 
 
-class Answers:
+class ResultDispatcher:
     """Delivers the results of commands to their callers.
 
     Used by the constructing thread during startup, and only by the FSM thread afterwards.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: NodeContext) -> None:
         self._emit, self._logger = world.emit, world.logger
-        self._throttle = Throttle(world.runtime, _PERIOD)
+        self._throttle = Throttle(world.runtime, _LOG_INTERVAL)
 
     def deliver(
-        self, logs: Sequence[Log], answers: Sequence[Any], callers: Sequence[Apply | None]
+        self, logs: Sequence[Log], results: Sequence[Any], callers: Sequence[Apply | None]
     ) -> None:
         """Complete each caller's future with its result, and report the commands that raised."""
-        for log, answer, caller in zip(logs, answers, callers, strict=True):
+        for log, answer, caller in zip(logs, results, callers, strict=True):
             if isinstance(answer, Raised):
-                self._report(log, answer.error, is_answered=caller is not None)
+                self._report_exception(log, answer.error, is_answered=caller is not None)
                 if caller is not None:
                     caller.fail(answer.error)
             elif caller is not None:
                 caller.succeed(answer)
 
-    def _report(self, log: Log, error: BaseException, *, is_answered: bool) -> None:
+    def _report_exception(self, log: Log, error: BaseException, *, is_answered: bool) -> None:
         """Report a command's exception to observers, and log it if no local caller receives it.
 
         If only one replica raises the exception, that replica has diverged from the others.
         """
         self._emit(FailedCommandObservation(log.index, log.term, error, is_answered))
-        if not is_answered and self._throttle.admits():
+        if not is_answered and self._throttle.allow():
             self._logger.warning(
                 "command raised an exception, which is harmless if every server does the same"
                 " index=%d error=%s at=%s not_logged_before=%d",
                 log.index,
-                shown(error),
-                origin(error),
-                self._throttle.taken(),
+                safe_repr(error),
+                error_location(error),
+                self._throttle.pop_suppressed_count(),
             )
 
 
-class Questions:
+class QueryQueue:
     """The queue of pending `FSM.query` calls. `news` wakes the FSM thread."""
 
-    def __init__(self, news: Gate, machine: StateMachine) -> None:
-        self._news = news
+    def __init__(self, wakeup: Gate, machine: StateMachine) -> None:
+        self._wakeup = wakeup
         self._machine = machine
         self._waiting: deque[tuple[bytes, Future[Any]]] = deque()
         # Queries for which the FSM returned a future that has not completed yet.
-        self._later: dict[Future[Any], None] = {}
-        self._end: RaftError | None = None  # once set, every new query fails with this error
+        self._deferred: dict[Future[Any], None] = {}
+        self._closed_error: RaftError | None = (
+            None  # once set, every new query fails with this error
+        )
 
-    def ask(self, question: bytes, future: Future[Any]) -> None:
+    def submit(self, question: bytes, future: Future[Any]) -> None:
         """Queue a query for the FSM thread. Safe on any thread, and in a signal handler."""
         self._waiting.append((question, future))
-        if self._end is not None:
-            self.fail(self._end)
-        self._news.open()
+        if self._closed_error is not None:
+            self.fail(self._closed_error)
+        self._wakeup.open()
 
-    def are_there(self) -> bool:
+    def has_pending(self) -> bool:
         """Return True if any query is queued."""
         return bool(self._waiting)
 
-    def answer(self) -> None:
+    def run_pending(self) -> None:
         """Run all queued queries and deliver their results. FSM thread only."""
-        waiting = take_out(self._waiting)[::-1]
+        waiting = drain(self._waiting)[::-1]
         # Pop each query, so that the list does not keep all results alive until the loop ends.
         while waiting:
             question, future = waiting.pop()
@@ -94,39 +96,39 @@ class Questions:
             if isinstance(answer, Raised):
                 future.fail(answer.error)
             elif isinstance(answer, Future):
-                self._follow(future, answer)
+                self._chain_deferred(future, answer)
             else:
                 future.respond(answer)
 
-    def _follow(self, future: Future[Any], later: Future[Any]) -> None:
-        """Complete `future` with the outcome of `later`, a future that the FSM returned.
+    def _chain_deferred(self, future: Future[Any], deferred: Future[Any]) -> None:
+        """Complete `future` with the outcome of `deferred`, a future that the FSM returned.
 
-        If the caller gives up first, complete `later` so that the FSM can discard it.
+        If the caller gives up first, complete `deferred` so that the FSM can discard it.
         """
 
         def answer(_: object) -> None:
-            error = later.exception(0)
+            error = deferred.exception(0)
             if error is None:
-                future.respond(later.result(0))
+                future.respond(deferred.result(0))
             else:
                 future.fail(error)
 
         def forget(_: object) -> None:
-            self._later.pop(future, None)
-            later.respond(None)
+            self._deferred.pop(future, None)
+            deferred.respond(None)
 
-        self._later[future] = None
-        later.add_done_callback(answer)
+        self._deferred[future] = None
+        deferred.add_done_callback(answer)
         future.add_done_callback(forget)
 
     def fail(self, error: RaftError) -> None:
         """Fail all queued queries with `error`."""
-        for _, future in take_out(self._waiting):
+        for _, future in drain(self._waiting):
             future.fail(error)
 
     def close(self, error: RaftError) -> None:
         """Fail all pending queries with `error`, as well as any that arrive later."""
-        self._end = error
+        self._closed_error = error
         self.fail(error)
-        for future in list(self._later):
+        for future in list(self._deferred):
             future.fail(error)

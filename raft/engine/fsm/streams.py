@@ -14,13 +14,13 @@ from raft.types import SnapshotMeta
 BUFFER_BYTES = 64 * 1024  # read-ahead buffer, for an FSM that reads its snapshot in small pieces
 
 # Length of the prefix that identifies a snapshot's format. The first read fetches the whole prefix.
-_BEGIN_BYTES = 80
+_PREFIX_BYTES = 80
 # A reader may get this far ahead of the rate limit, so that small reads do not have to sleep.
 _BURST_SECONDS = 0.05
 # One read returns at most this many seconds' worth of data, so that the receiver sees steady
 # progress.
-_PIECE_SECONDS = 0.25
-_REPORT_SECONDS = 10.0  # interval between the progress records of a restore
+_MAX_READ_SECONDS = 0.25
+_PROGRESS_INTERVAL = 10.0  # interval between the progress records of a restore
 
 
 class CountingReader:
@@ -37,7 +37,7 @@ class CountingReader:
         self._reader = reader
         self._rate = rate
         self._stopped = stopped
-        self._begun = runtime.monotonic()
+        self._started_at = runtime.monotonic()
         self._count = 0
 
     def count(self) -> int:
@@ -53,12 +53,12 @@ class CountingReader:
         if self._stopped.is_set():
             raise SnapshotError("transfer was stopped")
         if self._rate:
-            due = self._begun + self._count / self._rate - _BURST_SECONDS
+            due = self._started_at + self._count / self._rate - _BURST_SECONDS
             wait = due - self._runtime.monotonic()
             if wait > 0:
                 self._stopped.wait(wait)
-            most = max(1, int(self._rate * _PIECE_SECONDS))
-            size = min(size, most) if size >= 0 else most
+            max_size = max(1, int(self._rate * _MAX_READ_SECONDS))
+            size = min(size, max_size) if size >= 0 else max_size
         data = self._reader.read(size)
         self._count += len(data)
         return data
@@ -78,21 +78,21 @@ class RestoreReader(io.BufferedReader):
     def __init__(
         self, runtime: Runtime, reader: SnapshotReader, meta: SnapshotMeta, logger: Logger
     ) -> None:
-        self._inside = reader
-        self._stream = _ReportedStream(runtime, reader, meta, logger)
+        self._wrapped = reader
+        self._stream = _ProgressStream(runtime, reader, meta, logger)
         super().__init__(self._stream, BUFFER_BYTES)
 
     @property
-    def begin(self) -> bytes:
+    def prefix(self) -> bytes:
         """The first bytes of the snapshot, which identify its format. Empty before any read."""
-        return self._stream.begin
+        return self._stream.prefix
 
     def wrapped(self) -> SnapshotReader:
         """Return the underlying stream."""
-        return self._inside
+        return self._wrapped
 
 
-class _ReportedStream(io.RawIOBase):
+class _ProgressStream(io.RawIOBase):
     def __init__(
         self, runtime: Runtime, reader: SnapshotReader, meta: SnapshotMeta, logger: Logger
     ) -> None:
@@ -101,8 +101,8 @@ class _ReportedStream(io.RawIOBase):
         self._reader = reader
         self._meta = meta
         self._count = 0
-        self.begin = b""
-        self._report_at = runtime.monotonic() + _REPORT_SECONDS
+        self.prefix = b""
+        self._report_at = runtime.monotonic() + _PROGRESS_INTERVAL
 
     def readable(self) -> bool:
         return True
@@ -121,25 +121,25 @@ class _ReportedStream(io.RawIOBase):
     def close(self) -> None:
         """Log the final progress and close the underlying stream. Idempotent."""
         if not self.closed:
-            self._report()
+            self._log_progress()
             self._reader.close()
         super().close()
 
     def _read(self, size: int) -> bytes:
         data = self._reader.read(size)
         if not self._count:
-            while 0 < len(data) < min(size, _BEGIN_BYTES):
+            while 0 < len(data) < min(size, _PREFIX_BYTES):
                 if not (more := self._reader.read(size - len(data))):
                     break
                 data += more
-            self.begin = data[:_BEGIN_BYTES]
+            self.prefix = data[:_PREFIX_BYTES]
         self._count += len(data)
         if self._runtime.monotonic() >= self._report_at:
-            self._report()
+            self._log_progress()
         return data
 
-    def _report(self) -> None:
-        self._report_at = self._runtime.monotonic() + _REPORT_SECONDS
+    def _log_progress(self) -> None:
+        self._report_at = self._runtime.monotonic() + _PROGRESS_INTERVAL
         size = self._meta.size
         self._logger.info(
             "snapshot restore progress id=%s read_bytes=%d size=%d percent_complete=%.2f%%",

@@ -13,12 +13,12 @@ from typing import Any, TypeGuard
 from raft.interfaces import BatchingFSM, ComparableFSM, ConfigurationStore, QueryableFSM
 
 # The arguments that each method is called with.
-_REQUIRED: dict[str, tuple[str, ...]] = {
+_REQUIRED_METHODS: dict[str, tuple[str, ...]] = {
     "apply": ("log",),
     "snapshot": (),
     "restore": ("reader",),
 }
-_OPTIONAL = {
+_OPTIONAL_METHODS = {
     "apply_batch": (BatchingFSM, ("logs",)),
     "store_configuration": (ConfigurationStore, ("index", "configuration")),
 }
@@ -26,9 +26,9 @@ _OPTIONAL = {
 
 def check_fsm(fsm: object) -> None:
     """Raise `TypeError` if `fsm` is not a valid state machine. Calls none of its methods."""
-    wanted = dict(_REQUIRED)
-    for name, (ability, arguments) in _OPTIONAL.items():
-        if isinstance(fsm, ability):
+    wanted = dict(_REQUIRED_METHODS)
+    for name, (protocol, arguments) in _OPTIONAL_METHODS.items():
+        if isinstance(fsm, protocol):
             wanted[name] = arguments
     for name, arguments in wanted.items():
         _check_method(fsm, name, arguments)
@@ -36,15 +36,15 @@ def check_fsm(fsm: object) -> None:
 
 def is_queryable(fsm: object) -> TypeGuard[QueryableFSM]:
     """Return True if `fsm` has a `query` method with the expected signature."""
-    return _fits(fsm, "query", ("question",))
+    return _has_method(fsm, "query", ("question",))
 
 
 def is_comparable(fsm: object) -> TypeGuard[ComparableFSM]:
     """Return True if `fsm` has a `digest` method with the expected signature."""
-    return _fits(fsm, "digest", ())
+    return _has_method(fsm, "digest", ())
 
 
-def _fits(fsm: object, name: str, arguments: tuple[str, ...]) -> bool:
+def _has_method(fsm: object, name: str, arguments: tuple[str, ...]) -> bool:
     try:
         _check_method(fsm, name, arguments)
     except TypeError:

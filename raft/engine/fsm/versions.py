@@ -21,17 +21,17 @@ from typing import NamedTuple
 
 from raft.compat.shared_format import VERSION_ENTRY_DATA, describe_shared_version
 from raft.engine.fsm.streams import RestoreReader
-from raft.errors import SnapshotError, too_old
-from raft.interfaces import FSM, FSMSnapshot, PartsFSM, SnapshotSink, VersionedFSM, layers
+from raft.errors import SnapshotError, too_old_error
+from raft.interfaces import FSM, FSMSnapshot, PartsFSM, SnapshotSink, VersionedFSM, fsm_layers
 from raft.messages import RPCHeader
-from raft.sessions import OPERATION_MARK, SNAPSHOT_MARK, ExactlyOnce
+from raft.sessions import OPERATION_PREFIX, SESSION_TABLE_MAGIC, ExactlyOnce
 from raft.types import Log, LogType
 
-_LARGEST = 10**9 - 1
-_RAISED = b"version "  # prefix of a version entry's extensions
-_NUMBERS = re.compile(rb"version (\d{1,9}) (\d{1,9})\n?")
+_MAX_VERSION = 10**9 - 1
+_VERSION_PREFIX = b"version "  # prefix of a version entry's extensions
+_VERSION_PATTERN = re.compile(rb"version (\d{1,9}) (\d{1,9})\n?")
 
-VERSIONS_MARK = SNAPSHOT_MARK + b"\0\0\0\1\xc1"
+VERSION_HEADER_PREFIX = SESSION_TABLE_MAGIC + b"\0\0\0\1\xc1"
 """The prefix of a snapshot that has a version header.
 
 Releases before 0.1.0 reject such a snapshot, because they read it as a corrupt session table.
@@ -45,7 +45,7 @@ class Versions(NamedTuple):
     shared: int = 0  # version of the shared primitives (`PartsFSM`)
     own: int = 0  # version of the user's state machine
 
-    def lacks(self, needed: Versions) -> str:
+    def describe_missing(self, needed: Versions) -> str:
         """Describe the first feature of `needed` that is missing, or return "" if none is."""
         if self.sessions < needed.sessions:
             return "raft.sessions.ExactlyOnce"
@@ -57,131 +57,139 @@ class Versions(NamedTuple):
         """Return the field-wise maximum of `self` and `other`."""
         return Versions(*map(max, self, other))
 
-    def beyond(self, other: Versions) -> Versions:
+    def newer_than(self, other: Versions) -> Versions:
         """Return the fields that are higher than in `other`, with 0 in the remaining fields."""
         return Versions(*(a if a > b else 0 for a, b in zip(self, other, strict=True)))
 
-    def is_past_early_releases(self) -> bool:
+    def breaks_old_releases(self) -> bool:
         """Return True if release 0.0.3 would apply commands differently under these versions."""
         return self.shared > 1 or self.own > 0
 
 
-def known_by(header: RPCHeader, *, if_silent: int = 0) -> Versions:
+def advertised_versions(header: RPCHeader, *, default_shared: int = 0) -> Versions:
     """Return the versions that a server advertises in its message header.
 
     Releases before 0.1.0 and other protocols do not advertise a version of `raft.shared`. They are
-    assumed to support version `if_silent`.
+    assumed to support version `default_shared`.
     """
-    return Versions(not header.lacks_sessions, *(header.versions or (if_silent, 0)))
+    return Versions(not header.lacks_sessions, *(header.versions or (default_shared, 0)))
 
 
-def raising(to: Versions, used: Versions) -> tuple[LogType, bytes, bytes]:
+def make_version_entry(to: Versions, used: Versions) -> tuple[LogType, bytes, bytes]:
     """Return the type, data and extensions of the version entry that activates `to`.
 
     Releases before 0.1.0 skip a barrier. If they would diverge afterwards, it is safer to halt
     them, so the entry is a `raft.shared` command that they do not know. That works only if
     `raft.shared` is in use; otherwise the command would reach the user's state machine.
     """
-    halts_early = to.is_past_early_releases() and to.join(used).shared
+    halts_early = to.breaks_old_releases() and to.join(used).shared
     return LogType.COMMAND if halts_early else LogType.BARRIER, VERSION_ENTRY_DATA, _pack(to)
 
 
-def raised_by(log: Log) -> Versions | None:
+def parse_version_entry(log: Log) -> Versions | None:
     """Return the versions that an entry activates, or None if it is not a version entry."""
     return _unpack(log.extensions) if log.data == VERSION_ENTRY_DATA else None
 
 
 def _pack(versions: Versions) -> bytes:
-    return _RAISED + b"%d %d" % (versions.shared, versions.own)
+    return _VERSION_PREFIX + b"%d %d" % (versions.shared, versions.own)
 
 
 def _unpack(data: bytes) -> Versions | None:
-    found = _NUMBERS.fullmatch(data)
+    found = _VERSION_PATTERN.fullmatch(data)
     return None if found is None else Versions(0, int(found[1]), int(found[2]))
 
 
 def read_versions(reader: BufferedReader) -> Versions:
     """Consume and return a snapshot's version header. Return all zeros if it has none."""
-    if not reader.peek(len(VERSIONS_MARK)).startswith(VERSIONS_MARK):
+    if not reader.peek(len(VERSION_HEADER_PREFIX)).startswith(VERSION_HEADER_PREFIX):
         return Versions()
-    reader.read(len(VERSIONS_MARK))
-    versions = _unpack(reader.readline(len(_pack(Versions(0, _LARGEST, _LARGEST))) + 1))
+    reader.read(len(VERSION_HEADER_PREFIX))
+    versions = _unpack(reader.readline(len(_pack(Versions(0, _MAX_VERSION, _MAX_VERSION))) + 1))
     if versions is None:
         raise SnapshotError("the snapshot is damaged: its version header cannot be read")
     return versions
 
 
-class Program:
+class VersionTracker:
     """The versions that one state machine supports and currently uses.
 
     Only the FSM thread changes them. Any thread may read them.
     """
 
     def __init__(self, fsm: FSM) -> None:
-        inside = list(layers(fsm))
+        inside = list(fsm_layers(fsm))
         self.sessions = fsm if isinstance(fsm, ExactlyOnce) else None
-        self.parts = next((each for each in inside if isinstance(each, PartsFSM)), None)
-        self._own = _versioned(inside)
-        self.knows = Versions(
+        self.shared_fsm = next((each for each in inside if isinstance(each, PartsFSM)), None)
+        self._versioned_fsm = _find_versioned_fsm(inside)
+        self.supported = Versions(
             self.sessions is not None,
-            self.parts.newest if self.parts else 0,
-            0 if self._own is None else self._own.version,
+            self.shared_fsm.newest if self.shared_fsm else 0,
+            0 if self._versioned_fsm is None else self._versioned_fsm.version,
         )
-        self._marks = (_RAISED,) if self.knows.sessions else (_RAISED, OPERATION_MARK)
-        self._raised = Versions()  # activated by version entries or a restored snapshot
-        self.use(self._raised)
+        self._extension_prefixes = (
+            (_VERSION_PREFIX,) if self.supported.sessions else (_VERSION_PREFIX, OPERATION_PREFIX)
+        )
+        self._activated = Versions()  # activated by version entries or a restored snapshot
+        self.use(self._activated)
 
-    def said(self) -> tuple[int, ...]:
+    def header_versions(self) -> tuple[int, ...]:
         """Return the value for `RPCHeader.versions`, which is empty for a plain FSM."""
-        return self.knows[1:] if any(self.knows) else ()
+        return self.supported[1:] if any(self.supported) else ()
 
-    def used(self) -> Versions:
+    def in_use(self) -> Versions:
         """Return the versions that the state uses. A server needs all of them to apply the log."""
         has_sessions = self.sessions is not None and self.sessions.is_used()
-        has_parts = self.parts is not None and self.parts.is_used()
-        return self._raised.join(Versions(has_sessions, has_parts))
+        has_parts = self.shared_fsm is not None and self.shared_fsm.is_used()
+        return self._activated.join(Versions(has_sessions, has_parts))
 
-    def missing_at(self, other: RPCHeader) -> str:
+    def missing_on_peer(self, other: RPCHeader) -> str:
         """Describe a feature in use that a peer's header does not advertise, or return ""."""
-        return known_by(other, if_silent=1).lacks(self.used()) if other.id else ""
+        return (
+            advertised_versions(other, default_shared=1).describe_missing(self.in_use())
+            if other.id
+            else ""
+        )
 
-    def fault_of(self, command: bytes) -> str:
+    def rejection_reason(self, command: bytes) -> str:
         """Return why a `raft.shared` command must not be appended, or "" if it is valid."""
-        return "" if self.parts is None else self.parts.fault_of(command)
+        return "" if self.shared_fsm is None else self.shared_fsm.fault_of(command)
 
     # ---- entries ----
 
-    def known_part(self, logs: Sequence[Log]) -> Sequence[Log]:
+    def next_batch(self, logs: Sequence[Log]) -> Sequence[Log]:
         """Return the prefix of `logs` that can be applied as one batch.
 
         An entry that needs a version check is returned alone, and ends the batch before it. Raises
         `TooOldError` if the first entry requires a feature that this server lacks.
         """
-        for place, log in enumerate(logs):
-            if not log.extensions or not log.extensions.startswith(self._marks):
+        for offset, log in enumerate(logs):
+            if not log.extensions or not log.extensions.startswith(self._extension_prefixes):
                 continue  # the common case: the entry requires no feature
-            needed = raised_by(log) or Versions(log.extensions.startswith(OPERATION_MARK))
+            needed = parse_version_entry(log) or Versions(
+                log.extensions.startswith(OPERATION_PREFIX)
+            )
             if not any(needed):
                 continue  # these extensions belong to the application
-            if place:
-                return logs[:place]
-            if lacking := self.knows.lacks(needed):
-                raise too_old(f"entry {log.index}", lacking)
+            if offset:
+                return logs[:offset]
+            if lacking := self.supported.describe_missing(needed):
+                raise too_old_error(f"entry {log.index}", lacking)
             return logs[:1]
         return logs
 
-    def go_on_by(self, raised: Versions) -> None:
+    def activate(self, raised: Versions) -> None:
         """Activate the versions of a version entry. An entry never lowers a version."""
-        if self._raised.lacks(raised):
-            self.use(self._raised.join(raised))
+        if self._activated.describe_missing(raised):
+            self.use(self._activated.join(raised))
 
     def use(self, versions: Versions) -> None:
         """Switch to `versions`, which must be supported. Errors from `use_version` propagate."""
-        self._raised = versions
-        if self.parts is not None:
-            self.parts.use(max(1, versions.shared))
-        if self._own is not None:
-            self._own.use_version(versions.own)
+        self._activated = versions
+        if self.shared_fsm is not None:
+            self.shared_fsm.use(max(1, versions.shared))
+        if self._versioned_fsm is not None:
+            self._versioned_fsm.use_version(versions.own)
 
     # ---- snapshots ----
 
@@ -193,38 +201,42 @@ class Program:
         underlying stream directly, so nothing is read ahead for it, and the check comes after the
         restore.
         """
-        versions = read_versions(reader) if any(self.knows) else Versions()
+        versions = read_versions(reader) if any(self.supported) else Versions()
         self._check_snapshot(versions)
         self.use(versions)
         try:
             yield
         except Exception:
-            self._check_snapshot(_needed_by(reader.begin, has_failed=True))
+            self._check_snapshot(_required_by_snapshot(reader.prefix, has_failed=True))
             raise
-        self._check_snapshot(_needed_by(reader.begin, has_failed=False))
+        self._check_snapshot(_required_by_snapshot(reader.prefix, has_failed=False))
         self.use(versions)  # again, because `restore` may have replaced the FSM's fields
 
     def _check_snapshot(self, needed: Versions) -> None:
-        if lacking := self.knows.lacks(needed):
-            raise too_old("the snapshot", lacking)
+        if lacking := self.supported.describe_missing(needed):
+            raise too_old_error("the snapshot", lacking)
 
-    def stamp(self, view: FSMSnapshot) -> FSMSnapshot:
+    def add_version_header(self, view: FSMSnapshot) -> FSMSnapshot:
         """Add the version header to a snapshot view, unless releases before 0.1.0 can read it."""
-        return _Stamped(self._raised, view) if self._raised.is_past_early_releases() else view
+        return (
+            _VersionedSnapshot(self._activated, view)
+            if self._activated.breaks_old_releases()
+            else view
+        )
 
 
-def _needed_by(begin: bytes, *, has_failed: bool) -> Versions:
+def _required_by_snapshot(prefix: bytes, *, has_failed: bool) -> Versions:
     """Return the versions that a snapshot requires, from its first bytes, after a restore attempt.
 
     An application's wrapper may hide an `ExactlyOnce` that can read the sessions. Sessions
     therefore count as a requirement only if the restore failed.
     """
-    reader: BufferedReader = BufferedReader(BytesIO(begin))
+    reader: BufferedReader = BufferedReader(BytesIO(prefix))
     versions = read_versions(reader)
-    return versions._replace(sessions=has_failed and reader.read().startswith(SNAPSHOT_MARK))
+    return versions._replace(sessions=has_failed and reader.read().startswith(SESSION_TABLE_MAGIC))
 
 
-def _versioned(machines: list[FSM]) -> VersionedFSM | None:
+def _find_versioned_fsm(machines: list[FSM]) -> VersionedFSM | None:
     """Return the `VersionedFSM` among `machines`, or None.
 
     Raises `TypeError` if there are several, or if its `version` is not a valid number.
@@ -235,15 +247,15 @@ def _versioned(machines: list[FSM]) -> VersionedFSM | None:
         raise TypeError(f"{names} inherit from VersionedFSM: only one of them can have a version")
     for each in found:
         version = getattr(each, "version", None)
-        if type(version) is not int or not 0 <= version <= _LARGEST:
+        if type(version) is not int or not 0 <= version <= _MAX_VERSION:
             raise TypeError(
                 f"{type(each).__name__}.version is {version!r:.100}: a VersionedFSM needs a whole"
-                f" number from 0 to {_LARGEST:,} there, as in `version = 1`"
+                f" number from 0 to {_MAX_VERSION:,} there, as in `version = 1`"
             )
     return found[0] if found else None
 
 
-class _Stamped:
+class _VersionedSnapshot:
     """A snapshot view that writes a version header before the FSM's own data."""
 
     def __init__(self, versions: Versions, view: FSMSnapshot) -> None:
@@ -252,5 +264,5 @@ class _Stamped:
         self.release = view.release
 
     def persist(self, sink: SnapshotSink) -> None:
-        sink.write(VERSIONS_MARK + _pack(self._versions) + b"\n")
+        sink.write(VERSION_HEADER_PREFIX + _pack(self._versions) + b"\n")
         self._view.persist(sink)

@@ -48,7 +48,7 @@ def check_bootstrap(configuration: Configuration) -> None:
     _check_addresses(configuration, check_address)
 
 
-def check_offline(configuration: Configuration, local_id: ServerID) -> None:
+def check_offline_bootstrap(configuration: Configuration, local_id: ServerID) -> None:
     """Validate `configuration` as `check_bootstrap` does, and require it to include `local_id`."""
     check_bootstrap(configuration)
     if configuration.server(local_id) is None:
@@ -59,16 +59,19 @@ def check_offline(configuration: Configuration, local_id: ServerID) -> None:
         )
 
 
-def is_begun_alike(
-    held: Configuration, held_id: str | None, configuration: Configuration, cluster_id: str | None
+def is_already_bootstrapped(
+    stored: Configuration,
+    stored_id: str | None,
+    configuration: Configuration,
+    cluster_id: str | None,
 ) -> bool:
     """Return True if the stored configuration and cluster id match a bootstrap request.
 
     This happens when another server was bootstrapped first and has already replicated its
     configuration. A missing cluster id on either side matches any id.
     """
-    has_id = not cluster_id or held_id is None or held_id == cluster_id
-    return has_id and set(held.servers) == set(configuration.servers)
+    has_id = not cluster_id or stored_id is None or stored_id == cluster_id
+    return has_id and set(stored.servers) == set(configuration.servers)
 
 
 def choose_cluster_id(runtime: Runtime, configuration: Configuration, given: str | None) -> str:
@@ -85,7 +88,7 @@ def choose_cluster_id(runtime: Runtime, configuration: Configuration, given: str
     return hashlib.sha256(encode_configuration(in_order)).hexdigest()[:32]
 
 
-def write_first_state(
+def write_initial_state(
     logs: LogStore,
     stable: StableStore,
     configuration: Configuration,
@@ -104,7 +107,9 @@ def write_first_state(
     hard_state.save(stable)
 
 
-def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | None) -> None:
+def bootstrap_running_node(
+    core: Core, configuration: Configuration, cluster_id: str | None
+) -> None:
     """Bootstrap a running node, which must be uninitialized and a voter in `configuration`.
 
     Do nothing if the node already has this configuration.
@@ -114,10 +119,10 @@ def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | N
         _check_addresses(configuration, core.transport.check_address)
     if not configuration.has_vote(core.local_id):
         raise NotVoterError(f"{core.local_id} is not a voter in {configuration}")
-    if is_begun_alike(core.membership.latest, core.cluster_id, configuration, cluster_id):
+    if is_already_bootstrapped(core.membership.latest, core.cluster_id, configuration, cluster_id):
         return
     chosen = choose_cluster_id(core.runtime, configuration, cluster_id)
-    is_blank = not core.raft_log.last_index() and core.damage.is_whole()
+    is_blank = not core.raft_log.last_index() and core.corruption.is_intact()
     if not is_blank or core.cluster_id not in (None, chosen):
         raise CantBootstrapError(
             "bootstrap only works on new clusters: this node already has state for cluster"
@@ -128,7 +133,7 @@ def bootstrap_here(core: Core, configuration: Configuration, cluster_id: str | N
     hard_state = core.hard_state if core.hard_state.term else HardState(FIRST_TERM)
 
     def action() -> None:
-        write_first_state(core.log_store, core.stable, configuration, chosen, hard_state)
+        write_initial_state(core.log_store, core.stable, configuration, chosen, hard_state)
         core.raft_log.reload()
 
     core.write("bootstrap", action)

@@ -25,7 +25,7 @@ class Stores(NamedTuple):
     snapshots: SnapshotStore
 
 
-class NodeParts(NamedTuple):
+class NodeArguments(NamedTuple):
     """The arguments that a node would have been started with."""
 
     config: Config
@@ -40,7 +40,7 @@ class Interrupted(SystemExit):
     """Ends the user's function. `except Exception` misses it, and threads exit silently."""
 
 
-Handler = Callable[[NodeParts | None], None]
+Handler = Callable[[NodeArguments | None], None]
 """A callback that receives the node's arguments, or None if the user calls `recover_cluster`."""
 
 _handlers: list[Handler] = []
@@ -51,7 +51,7 @@ def is_active() -> bool:
     return bool(_handlers)
 
 
-def interrupt(parts: NodeParts | None) -> NoReturn:
+def interrupt(parts: NodeArguments | None) -> NoReturn:
     """Call the handler while the stores are still open, then abort the user's function."""
     _handlers[-1](parts)
     raise Interrupted

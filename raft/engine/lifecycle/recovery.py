@@ -13,15 +13,24 @@ from collections.abc import Sequence
 from raft.codec import dumps, encode_configuration, loads
 from raft.config import Config
 from raft.encoding.results import Raised
-from raft.engine.disk_loss.incarnations import forget_copy, forget_incarnations, forget_told
+from raft.engine.disk_loss.incarnations import (
+    clear_commit_floor,
+    clear_rollback_flag,
+    forget_incarnations,
+)
 from raft.engine.fsm.state_machine import StateMachine, release_view
-from raft.engine.fsm.versions import Program
-from raft.engine.lifecycle.startup import newest_end, restore_newest, usable_snapshots
-from raft.engine.log.corruption import DAMAGE_KEY, note_replaced, read_damage, replaced_by
+from raft.engine.fsm.versions import VersionTracker
+from raft.engine.lifecycle.startup import newest_snapshot_end, restore_newest, usable_snapshots
+from raft.engine.log.corruption import (
+    CORRUPTION_KEY,
+    read_former_log_end,
+    read_replacing_snapshot,
+    record_replacing_snapshot,
+)
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.snapshotting.writer import persist, write_snapshot
-from raft.engine.state import CLUSTER_ID_KEY, load_cluster_id, note_committed_configuration
-from raft.errors import CantRecoverError, KeyNotFoundError, RaftError, SnapshotError, origin
+from raft.engine.state import CLUSTER_ID_KEY, load_cluster_id, save_committed_configuration
+from raft.errors import CantRecoverError, KeyNotFoundError, RaftError, SnapshotError, error_location
 from raft.interfaces import (
     FSM,
     ConfigurationStore,
@@ -29,7 +38,7 @@ from raft.interfaces import (
     SnapshotSink,
     SnapshotStore,
     StableStore,
-    take_view,
+    take_fsm_snapshot,
 )
 from raft.logs import get_logger
 from raft.runtime import THREADS
@@ -37,8 +46,8 @@ from raft.types import NO_ENTRY, NO_INDEX, Configuration, EntryID, SnapshotMeta
 
 RECOVERY_KEY = b"Recovery"
 
-_REPLAY_COUNT = 1024  # maximum entries read per batch during replay
-_REPLAY_BYTES = 4 * 1024 * 1024
+_REPLAY_BATCH_ENTRIES = 1024  # maximum entries read per batch during replay
+_REPLAY_BATCH_BYTES = 4 * 1024 * 1024
 
 _log = get_logger(__name__)
 
@@ -59,17 +68,21 @@ def recover(
     See `raft.recover_cluster` for the errors that this raises.
     """
     log = RaftLog(THREADS, logs, memory_bytes=0)
-    machine = StateMachine(_OnlyCommands(fsm), snapshots, config.fsm_halt_on, program=Program(fsm))
-    usable = usable_snapshots(snapshots.list(), logs, replaced_by(stable))
-    last, failures = _replay(log, logs, machine, usable, newest_end(usable, snapshots))
+    machine = StateMachine(
+        _CommandOnlyFSM(fsm), snapshots, config.fsm_halt_on, program=VersionTracker(fsm)
+    )
+    usable = usable_snapshots(snapshots.list(), logs, read_replacing_snapshot(stable))
+    last, failures = _replay(log, logs, machine, usable, newest_snapshot_end(usable, snapshots))
     failures.report(strict=strict)
-    gone = replaced_by(stable)
-    if gone > last:
-        _log.warning("continuing without a lost snapshot term=%d index=%d", gone.term, gone.index)
+    replaced = read_replacing_snapshot(stable)
+    if replaced > last:
+        _log.warning(
+            "continuing without a lost snapshot term=%d index=%d", replaced.term, replaced.index
+        )
     if isinstance(fsm, ConfigurationStore):
         # Before the snapshot, which may include it.
         fsm.store_configuration(last.index, configuration)
-    view = machine.program.stamp(take_view(fsm))
+    view = machine.program.add_version_header(take_fsm_snapshot(fsm))
     try:
         # Use the snapshot's own index as the configuration index, so that no configuration entry in
         # the old log can appear newer.
@@ -93,12 +106,12 @@ def recover(
             " that the store retains new snapshots; the log was not changed"
         )
     forget_incarnations(stable)
-    forget_copy(stable)
-    forget_told(stable)
-    note_committed_configuration(stable, NO_INDEX)
-    note_replaced(stable, last)
+    clear_rollback_flag(stable)
+    clear_commit_floor(stable)
+    save_committed_configuration(stable, NO_INDEX)
+    record_replacing_snapshot(stable, last)
     log.drop_all(last)
-    _forget_damage(stable)
+    _clear_corruption_marker(stable)
     _log.info("recovered index=%d term=%d configuration=%s", last.index, last.term, configuration)
 
 
@@ -123,7 +136,7 @@ class _Failures:
         """Log a warning if any command has raised, or raise `CantRecoverError` if `strict`."""
         if self._first is None:
             return
-        first = f"{self._first!r} at {origin(self._first)}"
+        first = f"{self._first!r} at {error_location(self._first)}"
         if strict:
             raise CantRecoverError(
                 f"{self._count} commands of the log raised an exception, the first {first}. Nothing"
@@ -138,7 +151,7 @@ class _Failures:
         )
 
 
-class _OnlyCommands:
+class _CommandOnlyFSM:
     """Wraps an FSM to hide its batch and configuration interfaces during replay.
 
     The old configurations need not be applied, because recovery replaces them.
@@ -162,13 +175,15 @@ def _replay(
     Return the id of the last entry that the state machine now covers, and the failed commands.
     """
     if restore_newest(usable, machine.restore, logs) is not None:
-        log.set_boundary(machine.position)
+        log.set_snapshot_boundary(machine.position)
     log.reload()
-    end = machine.position.index if log.must_drop() else log.durable_index()
+    end = machine.position.index if log.is_superseded_by_snapshot() else log.durable_index()
     failures = _Failures()
     while machine.position.index < end:
-        found = log.entries(machine.position.index + 1, _REPLAY_COUNT, _REPLAY_BYTES)
-        failures.add(machine.apply(machine.program.known_part(found)))
+        entries = log.entries(
+            machine.position.index + 1, _REPLAY_BATCH_ENTRIES, _REPLAY_BATCH_BYTES
+        )
+        failures.add(machine.apply(machine.program.next_batch(entries)))
     last = machine.position
     if last == NO_ENTRY:
         raise CantRecoverError(
@@ -183,12 +198,12 @@ def _replay(
     return last, failures
 
 
-def _forget_damage(stable: StableStore) -> None:
+def _clear_corruption_marker(stable: StableStore) -> None:
     """Clear the corruption marker, since no server is left to resend the lost entries."""
-    upto = read_damage(stable).index
+    upto = read_former_log_end(stable).index
     if upto:
         _log.warning("recovered a damaged log that previously ended at index=%d", upto)
-        stable.set(DAMAGE_KEY, b"0")
+        stable.set(CORRUPTION_KEY, b"0")
 
 
 # ---- the cluster id after recovery ----
@@ -210,12 +225,12 @@ def _change_cluster_id(
     only to other recovered servers. A server with the old id and the new configuration would still
     be accepted by the servers of the old cluster.
     """
-    old = _id_before(stable, last)
+    old = _cluster_id_before_recovery(stable, last)
     stable.set(RECOVERY_KEY, dumps([old, last.term, last.index]))
     stable.set(CLUSTER_ID_KEY, (given or derive_cluster_id(old, configuration)).encode())
 
 
-def _id_before(stable: StableStore, last: EntryID) -> str:
+def _cluster_id_before_recovery(stable: StableStore, last: EntryID) -> str:
     """Return the id that the cluster had before this recovery.
 
     If nothing was appended since the previous recovery, return the id from before that one. A

@@ -12,18 +12,18 @@ from raft.messages import SettingsRequest
 from raft.types import Peer, RaftState, ServerID
 
 
-def change_all(core: Core, changes: Mapping[str, float]) -> dict[ServerID, str]:
+def reload_all_members(core: Core, changes: Mapping[str, float]) -> dict[ServerID, str]:
     """Apply `changes` on all members. Return the error for each peer that did not confirm."""
     if core.state.role is not RaftState.LEADER:
-        raise core.not_leader()
+        raise core.not_leader_error()
     core.settings.change(changes)
     # Update reachable peers first, because the leader already sends heartbeats at the new interval.
     peers = sorted(describe_peers(core), key=lambda peer: peer.failures)
-    refusals = {peer.id: _refusal(core, peer, changes) for peer in peers}
-    return {server_id: reason for server_id, reason in refusals.items() if reason}
+    errors = {peer.id: _send_settings(core, peer, changes) for peer in peers}
+    return {server_id: reason for server_id, reason in errors.items() if reason}
 
 
-def _refusal(core: Core, peer: Peer, changes: Mapping[str, float]) -> str:
+def _send_settings(core: Core, peer: Peer, changes: Mapping[str, float]) -> str:
     """Send `changes` to one peer. Return the error text, or "" if the peer confirmed them."""
     if not isinstance(core.transport, WithSettings):
         return "the transport cannot send settings to other servers"

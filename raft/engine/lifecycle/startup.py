@@ -5,17 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from raft.engine.core import Core
-from raft.engine.disk_loss.incarnations import keep_incarnation
-from raft.engine.fsm.faults import halted_at, note_halt, shown
-from raft.engine.log.corruption import replaced_by
+from raft.engine.disk_loss.incarnations import save_incarnation
+from raft.engine.fsm.faults import halted_at, record_halt, safe_repr
+from raft.engine.log.corruption import read_replacing_snapshot
 from raft.engine.state import (
     HardState,
-    end_restore,
     load_cluster_id,
     load_committed_configuration,
-    restore_under_way,
+    load_unfinished_restore,
+    mark_restore_finished,
 )
-from raft.engine.store_recovery import knows_others, learn_configurations, mend, scan_configurations
+from raft.engine.store_recovery import (
+    has_other_voters,
+    load_configurations,
+    repair_log,
+    scan_configurations,
+)
 from raft.errors import (
     FSMFailedError,
     LogCorruptError,
@@ -54,42 +59,42 @@ def load_state(core: Core) -> None:
         core.raft_log.track_commits()
     core.publish_cluster_id(load_cluster_id(core.stable))
     core.incarnations.load()
-    core.runs.load()
+    core.epochs.load()
     meta, lost = _restore_newest(core)
     if meta is not None:
         last = meta.last
-        core.raft_log.set_boundary(last)
+        core.raft_log.set_snapshot_boundary(last)
         core.state.set_last_snapshot(last)
-        core.compaction.note_size(meta)
+        core.compaction.update_size_limit(meta)
         if meta.unsettled:
             core.pending_restore.meta = meta
         else:
             core.state.set_commit_index(meta.index)  # every entry in this snapshot is committed
-            _replace_restores(core, meta)
-    core.damage.load()
-    core.told.load()
-    core.promise.load()
+            _discard_superseded_restores(core, meta)
+    core.corruption.load()
+    core.commit_floor.load()
+    core.lease_promise.load()
     while True:
         try:
             _load_log(core, meta)
             break
         except LogCorruptError as error:
-            _mend(core, meta, error)
+            _repair_log_at_startup(core, meta, error)
         except LogGapError as error:
-            missing = LogCorruptError(str(error), core.raft_log.boundary().index + 1)
+            missing = LogCorruptError(str(error), core.raft_log.snapshot_boundary().index + 1)
             try:
-                _mend(core, meta, missing)
+                _repair_log_at_startup(core, meta, missing)
             except LogCorruptError:
                 raise _explain_gap(error, lost) from error
     if lost is not None and core.raft_log.durable_index() == NO_INDEX:
-        _fall_back(core, lost)
-    core.damage.clear_if_covered()
-    keep_incarnation(core.stable, core.header.incarnation)
-    core.halted_at = halted_at(core.stable)
+        _handle_lost_snapshot(core, lost)
+    core.corruption.clear_if_repaired()
+    save_incarnation(core.stable, core.header.incarnation)
+    core.halted_index = halted_at(core.stable)
     _apply_committed(core)
     is_alone = not core.membership.latest.has_other_voter(core.local_id)
-    if isinstance(poison := core.fsm.restores.poison, TooOldError) and is_alone:
-        raise TooOldError(f"{poison}. Run the application version that wrote this data")
+    if isinstance(fsm_error := core.fsm.restores.failure, TooOldError) and is_alone:
+        raise TooOldError(f"{fsm_error}. Run the application version that wrote this data")
     core.publish_log()
     core.logger.info(
         "initial configuration index=%d servers=%s",
@@ -98,7 +103,7 @@ def load_state(core: Core) -> None:
     )
 
 
-def _replace_restores(core: Core, meta: SnapshotMeta) -> None:
+def _discard_superseded_restores(core: Core, meta: SnapshotMeta) -> None:
     """Discard uncommitted user restores that the snapshot `meta` supersedes.
 
     This finishes a cleanup that a crash interrupted. If `meta` ends at a lower index than such a
@@ -112,22 +117,22 @@ def _replace_restores(core: Core, meta: SnapshotMeta) -> None:
             if other.index > meta.index and core.log_store.first_index() == other.index + 1:
                 core.logger.warning("discarding uncommitted user restore id=%s", other.id)
                 core.log_store.delete_range(other.index + 1, core.log_store.last_index())
-            core.pending_restore.forget(other)
+            core.pending_restore.discard(other)
 
 
 def _load_log(core: Core, meta: SnapshotMeta | None) -> None:
     """Load the log, vote record and configuration, verifying every entry after the snapshot."""
-    _start_members(core, meta)
+    _reset_membership(core, meta)
     core.raft_log.reload()
-    if core.raft_log.must_drop():
+    if core.raft_log.is_superseded_by_snapshot():
         core.logger.warning("dropping log that the newest snapshot has replaced")
-        core.raft_log.drop_all(core.raft_log.boundary())
+        core.raft_log.drop_all(core.raft_log.snapshot_boundary())
     _load_term(core)
-    scan_configurations(core, core.raft_log.boundary().index + 1)
+    scan_configurations(core, core.raft_log.snapshot_boundary().index + 1)
     core.membership.commit(load_committed_configuration(core.stable))
 
 
-def _start_members(core: Core, meta: SnapshotMeta | None) -> None:
+def _reset_membership(core: Core, meta: SnapshotMeta | None) -> None:
     if meta is not None:
         core.membership.reset(meta.configuration_index, meta.configuration)
     else:
@@ -144,28 +149,28 @@ def _explain_gap(error: LogGapError, lost: EntryID | None) -> LogGapError:
     )
 
 
-def _mend(core: Core, meta: SnapshotMeta | None, error: LogCorruptError) -> None:
+def _repair_log_at_startup(core: Core, meta: SnapshotMeta | None, error: LogCorruptError) -> None:
     """Recover from a corrupt entry at startup, or raise if no other server can resend it."""
-    _start_members(core, meta)
-    learn_configurations(core, NO_INDEX)  # the error may have interrupted the configuration scan
-    mend(core, error, lambda _, action: action())
+    _reset_membership(core, meta)
+    load_configurations(core, NO_INDEX)  # the error may have interrupted the configuration scan
+    repair_log(core, error, lambda _, action: action())
 
 
-def _fall_back(core: Core, lost: EntryID) -> None:
+def _handle_lost_snapshot(core: Core, lost: EntryID) -> None:
     """Continue from an older snapshot when the newest one is lost and the log is empty.
 
     The lost snapshot held acknowledged entries, so the node records them as missing and waits for a
     leader. A non-empty log needs no such handling: it either reaches as far as the lost snapshot,
     or was never replaced by it.
     """
-    if not knows_others(core):
+    if not has_other_voters(core):
         raise SnapshotError(
             f"the snapshot of term {lost.term} at {lost.index} is gone or cannot be restored, and"
             " neither the log nor any known voter has its entries. Check that the snapshot"
             " directory has not moved, and see the earlier log messages. Otherwise rebuild this"
             " node from its peers (`raft help backup`), or restore a backup"
         )
-    core.damage.note(lost)
+    core.corruption.record_former_end(lost)
     core.logger.error("snapshot is lost, waiting for a leader to resend it upto=%d", lost.index)
 
 
@@ -186,7 +191,7 @@ def _apply_committed(core: Core) -> None:
         try:
             core.fsm.apply_upto(upto)
         except FSMFailedError as error:
-            raise note_halt(core.stable, lambda action: action(), error) from error.__cause__
+            raise record_halt(core.stable, lambda action: action(), error) from error.__cause__
         core.apply_committed(upto)
 
 
@@ -196,22 +201,22 @@ def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
     `restored` is None if there is no snapshot. `lost` is the last entry of a newer snapshot that is
     missing or unreadable, or None if there is no such snapshot.
     """
-    under_way = restore_under_way(core.stable)
-    read = not core.config.no_snapshot_restore_on_start or under_way != NO_ENTRY
+    unfinished = load_unfinished_restore(core.stable)
+    read = not core.config.no_snapshot_restore_on_start or unfinished != NO_ENTRY
     # List the snapshots only once, so that a difference between two listings cannot cause a
     # deletion.
     listed = core.snapshots.list()
-    usable = usable_snapshots(listed, core.log_store, replaced_by(core.stable))
+    usable = usable_snapshots(listed, core.log_store, read_replacing_snapshot(core.stable))
     for meta in listed:
         if meta not in usable:
             core.logger.warning("ignoring uncommitted user restore id=%s", meta.id)
-            core.pending_restore.forget(meta)
+            core.pending_restore.discard(meta)
     restored = restore_newest(
         usable, lambda meta: core.fsm.start_from(meta, read=read), core.log_store
     )
-    if core.fsm.restores.poison is None:  # otherwise keep the marker for a newer application
-        end_restore(core.stable, under_way)
-    newest = max(newest_end(usable, core.snapshots), replaced_by(core.stable))
+    if core.fsm.restores.failure is None:  # otherwise keep the marker for a newer application
+        mark_restore_finished(core.stable, unfinished)
+    newest = max(newest_snapshot_end(usable, core.snapshots), read_replacing_snapshot(core.stable))
     is_newest = restored is not None and restored.last >= newest
     return restored, None if is_newest or newest == NO_ENTRY else newest
 
@@ -227,15 +232,15 @@ def usable_snapshots(
     """
     first = logs.first_index()
 
-    def took_hold(meta: SnapshotMeta) -> bool:
+    def replaced_log(meta: SnapshotMeta) -> bool:
         if first != NO_INDEX:
             return meta.index < first
         return replaced is None or meta.last <= replaced
 
-    return [meta for meta in listed if not meta.unsettled or took_hold(meta)]
+    return [meta for meta in listed if not meta.unsettled or replaced_log(meta)]
 
 
-def newest_end(usable: Sequence[SnapshotMeta], snapshots: SnapshotStore) -> EntryID:
+def newest_snapshot_end(usable: Sequence[SnapshotMeta], snapshots: SnapshotStore) -> EntryID:
     """Return the last entry of the newest snapshot, even an unreadable one, or `NO_ENTRY`."""
     ends = [meta.last for meta in usable]
     if isinstance(snapshots, WithLostSnapshots):
@@ -266,7 +271,8 @@ def restore_newest(
     problem = f"none of {len(listed)} snapshots can be restored, the newest is {listed[0].id}"
     if not isinstance(failures[0], (RaftError, OSError)):  # so the FSM failed, not the store
         raise SnapshotError(
-            f"{problem}: the state machine's method restore raised {shown(failures[0])}. Correct"
+            f"{problem}: the state machine's method restore raised {safe_repr(failures[0])}."
+            " Correct"
             " it, or start the version of your program that wrote the snapshot. Delete nothing:"
             " `raft inspect` says whether the snapshot is intact"
         )

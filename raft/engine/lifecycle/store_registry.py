@@ -15,10 +15,10 @@ from raft.errors import StoreLockedError
 from raft.interfaces import WithStoreBelow
 
 # Claims by `id(store)`. Each dict operation is atomic, so no lock is needed.
-_claims: dict[int, Claim] = {}
+_claims: dict[int, StoreClaim] = {}
 
 
-class Claim:
+class StoreClaim:
     """A node's exclusive claim on its stores, held until `release` or until a store is collected.
 
     The constructor raises `StoreLockedError` if another node has claimed one of the stores.
@@ -31,16 +31,16 @@ class Claim:
         # Copying only the keys is atomic, so other threads cannot interfere.
         for key in list(_claims):
             claim = _claims.get(key)
-            if claim is not None and claim.is_void(key):
+            if claim is not None and claim.is_stale(key):
                 _claims.pop(key, None)
         try:
-            for store in map(_innermost, stores):
-                self._take(store)
+            for store in map(_unwrap_store, stores):
+                self._claim_store(store)
         except BaseException:
             self.release()
             raise
 
-    def _take(self, store: object) -> None:
+    def _claim_store(self, store: object) -> None:
         key = id(store)
         try:
             ref = weakref.ref(store)
@@ -58,7 +58,7 @@ class Claim:
                     " shut that node down first, or give each node its own stores"
                 )
 
-    def is_void(self, key: int) -> bool:
+    def is_stale(self, key: int) -> bool:
         """Return True if the store was garbage collected, or the claim predates a fork."""
         ref = self._stores.get(key)
         return ref is None or ref() is None or self._pid != os.getpid()
@@ -71,7 +71,7 @@ class Claim:
         self._stores.clear()
 
 
-def _innermost(store: object) -> object:
+def _unwrap_store(store: object) -> object:
     while isinstance(store, WithStoreBelow):
         store = store.store_below()
     return store

@@ -10,35 +10,35 @@ entry is replaced.
 from __future__ import annotations
 
 from raft.engine.log.raft_log import RaftLog
-from raft.engine.log.writer import Disk
+from raft.engine.log.writer import DiskWriter
 from raft.engine.state import HardState, decode_entry_id, encode_entry_id, read_value
 from raft.interfaces import StableStore
 from raft.logs import Logger
 from raft.types import NO_ENTRY, NO_INDEX, NO_TERM, EntryID
 
-DAMAGE_KEY = b"DamagedUpto"
-REPLACED_KEY = b"LogReplacedBy"
+CORRUPTION_KEY = b"DamagedUpto"
+LOG_REPLACED_KEY = b"LogReplacedBy"
 
 
-def note_replaced(stable: StableStore, snapshot: EntryID) -> None:
+def record_replacing_snapshot(stable: StableStore, snapshot: EntryID) -> None:
     """Record which durable snapshot replaces the log. Call before the log is emptied.
 
     If the snapshot is missing at startup (say, a volume is not mounted or a directory was deleted),
     this record shows that the server has lost data and is not a new one. Runs on the disk thread.
     """
-    stable.set(REPLACED_KEY, encode_entry_id(snapshot))
+    stable.set(LOG_REPLACED_KEY, encode_entry_id(snapshot))
 
 
-def replaced_by(stable: StableStore) -> EntryID:
+def read_replacing_snapshot(stable: StableStore) -> EntryID:
     """Return the last entry of the snapshot that last replaced the whole log, or `NO_ENTRY`."""
-    return read_value(stable, REPLACED_KEY, decode_entry_id, NO_ENTRY)
+    return read_value(stable, LOG_REPLACED_KEY, decode_entry_id, NO_ENTRY)
 
 
-def read_damage(stable: StableStore) -> EntryID:
+def read_former_log_end(stable: StableStore) -> EntryID:
     """Return the saved former end of a corrupt log, or `NO_ENTRY` if the log is intact."""
     none: list[int] = []
     numbers = read_value(
-        stable, DAMAGE_KEY, lambda data: [int(part) for part in data.split()], none
+        stable, CORRUPTION_KEY, lambda data: [int(part) for part in data.split()], none
     )
     index, term, *_ = *numbers, NO_INDEX, NO_TERM
     if index == NO_INDEX:
@@ -47,45 +47,47 @@ def read_damage(stable: StableStore) -> EntryID:
     return EntryID(term or HardState.load(stable).term, index)
 
 
-class Damage:
+class CorruptionTracker:
     """Tracks where this node's log ended before corruption cut it short.
 
-    Main thread only, except for `note`.
+    Main thread only, except for `record_former_end`.
     """
 
-    def __init__(self, disk: Disk, stable: StableStore, raft_log: RaftLog, logger: Logger) -> None:
+    def __init__(
+        self, disk: DiskWriter, stable: StableStore, raft_log: RaftLog, logger: Logger
+    ) -> None:
         self._disk = disk
         self._stable = stable
         self._raft_log = raft_log
         self._logger = logger
-        self.end = NO_ENTRY
+        self.former_end = NO_ENTRY
 
-    def is_whole(self) -> bool:
+    def is_intact(self) -> bool:
         """Return True if corruption has not cost this node any entry that it acknowledged."""
-        return self.end == NO_ENTRY
+        return self.former_end == NO_ENTRY
 
     def load(self) -> None:
         """Load the log's former end from the stable store. Call before the node starts."""
-        self.end = read_damage(self._stable)
+        self.former_end = read_former_log_end(self._stable)
 
-    def note(self, end: EntryID) -> None:
+    def record_former_end(self, end: EntryID) -> None:
         """Durably record that the log once reached `end`.
 
         Must complete before any entry is discarded. Runs on the disk thread, or before the node
         starts.
         """
-        if end > self.end:
-            self._stable.set(DAMAGE_KEY, b"%d %d" % (end.index, end.term))
-            self.end = end
+        if end > self.former_end:
+            self._stable.set(CORRUPTION_KEY, b"%d %d" % (end.index, end.term))
+            self.former_end = end
 
-    def last(self) -> EntryID:
+    def last_entry_for_voting(self) -> EntryID:
         """Return the last entry to compare with a candidate's log when voting (§5.4.1).
 
         This is the later of the log's current end and its end before the corruption.
         """
-        return max(self._raft_log.last(), self.end)
+        return max(self._raft_log.last(), self.former_end)
 
-    def clear_if_covered(self) -> None:
+    def clear_if_repaired(self) -> None:
         """Clear the corruption record if the log has caught up with its former end.
 
         All entries received since the corruption came from leaders, and a leader has every
@@ -93,7 +95,9 @@ class Damage:
         An entry of a later term is also sufficient, however short the log is.
         """
         last = self._raft_log.last()
-        if not self.is_whole() and (last.index >= self.end.index or last.term > self.end.term):
-            self.end = NO_ENTRY
-            self._disk.submit("damage covered", lambda: self._stable.set(DAMAGE_KEY, b"0"))
+        if not self.is_intact() and (
+            last.index >= self.former_end.index or last.term > self.former_end.term
+        ):
+            self.former_end = NO_ENTRY
+            self._disk.submit("damage covered", lambda: self._stable.set(CORRUPTION_KEY, b"0"))
             self._logger.info("corrupt log has been repaired index=%d", last.index)

@@ -42,12 +42,12 @@ from raft.types import (
 
 # Minimum entries deleted per compaction step. With fewer, compaction may never catch up on a slow
 # disk.
-_DELETE_STEP = 256
-_DELETE_STEP_SECONDS = 0.004  # target duration of one compaction step
+_MIN_DELETE_BATCH = 256
+_DELETE_BATCH_TARGET_SECONDS = 0.004  # target duration of one compaction step
 # Maximum entries deleted per compaction step.
-_MOST_DELETE_STEP = 65_536
+_MAX_DELETE_BATCH = 65_536
 # Maximum bytes of intact entries that are rewritten in one transaction to repair a corrupt log.
-_MOST_KEPT = 64 * 1024 * 1024
+_MAX_REWRITE_BYTES = 64 * 1024 * 1024
 _SCAN_BYTES = 4 * 1024 * 1024  # bytes per read when scanning the whole log
 
 
@@ -72,11 +72,11 @@ class RaftLog:
         self._store = store
         # Called before the store's last entry is deleted, with the snapshot that replaces the log.
         self._before_empty = before_empty
-        self._replacing = store if isinstance(store, SuffixReplacingLogStore) else None
-        self._ranged = store if isinstance(store, RangeLogStore) else None
-        self._tracking: CommitTrackingLogStore | None = None
+        self._suffix_replacing_store = store if isinstance(store, SuffixReplacingLogStore) else None
+        self._range_store = store if isinstance(store, RangeLogStore) else None
+        self._commit_tracking_store: CommitTrackingLogStore | None = None
         self._memory_bytes = memory_bytes
-        self._delete_step = _DELETE_STEP
+        self._delete_batch_size = _MIN_DELETE_BATCH
         self._lock = runtime.lock()  # guards the attributes below
         # Cache of the newest entries, including those that are not yet durable.
         self._recent = RecentEntries()
@@ -87,12 +87,12 @@ class RaftLog:
         # The last entry covered by the current snapshot. The log may start right after this entry.
         self._boundary = NO_ENTRY
         # The last entry deleted by compaction. An AppendEntries request may still need its term.
-        self._compacted = NO_ENTRY
+        self._last_compacted = NO_ENTRY
         # True while the disk thread may write the tail. Cleared when the leader steps down.
-        self._tail_open = False
+        self._tail_writable = False
         # Index of the corrupt entry before which the log is cut off, or 0. That entry and all later
         # ones remain in the store.
-        self._spoiled = NO_INDEX
+        self._corrupt_index = NO_INDEX
 
     # ---- commit index tracking ----
 
@@ -103,22 +103,22 @@ class RaftLog:
                 f"restore_committed_logs needs a log store that tracks commits, which"
                 f" {type(self._store).__name__} does not: use another store or disable the setting"
             )
-        self._tracking = self._store
+        self._commit_tracking_store = self._store
 
     def tracked_commit_index(self) -> int:
         """Return the stored commit index, a lower bound on the real one, or 0 if it is unknown."""
-        if self._tracking is None:
+        if self._commit_tracking_store is None:
             return NO_INDEX
-        return min(self._tracking.get_commit_index(), self._durable_index)
+        return min(self._commit_tracking_store.get_commit_index(), self._durable_index)
 
-    def _stage(self, commit_index: int, logs: Sequence[Log]) -> None:
+    def _stage_commit_index(self, commit_index: int, logs: Sequence[Log]) -> None:
         """Include the commit index, capped at the last of `logs`, in the next transaction."""
-        if self._tracking is not None and commit_index:
-            self._tracking.stage_commit_index(min(commit_index, logs[-1].index))
+        if self._commit_tracking_store is not None and commit_index:
+            self._commit_tracking_store.stage_commit_index(min(commit_index, logs[-1].index))
 
     # ---- reading ----
 
-    def boundary(self) -> EntryID:
+    def snapshot_boundary(self) -> EntryID:
         """Return the term and index of the last entry that the newest snapshot covers."""
         return self._boundary
 
@@ -142,14 +142,14 @@ class RaftLog:
         """Return the first index in the store, or 0 if the store is empty."""
         return self._first_index
 
-    def surplus(self) -> int:
+    def bytes_over_cache_limit(self) -> int:
         """Return the cache size minus its limit, in bytes.
 
         The result is positive only if entries that are not yet durable exceed the limit.
         """
         return self._recent.bytes - self._memory_bytes
 
-    def holds(self, index: int) -> bool:
+    def is_cached(self, index: int) -> bool:
         """Return True if the entries from `index` on are cached, so reading them needs no I/O."""
         return self._recent.get(index) is not None
 
@@ -163,7 +163,7 @@ class RaftLog:
         if index == NO_INDEX:
             return NO_TERM
         with self._lock:
-            for known in (self._boundary, self._compacted):
+            for known in (self._boundary, self._last_compacted):
                 if index == known.index:
                     return known.term
             log = self._recent.get(index)
@@ -182,7 +182,7 @@ class RaftLog:
         """
         with self._lock:
             if self._recent.get(first) is not None:
-                return _cut(self._recent.run(first, count), max_bytes)
+                return _limit_to_bytes(self._recent.get_range(first, count), max_bytes)
         return tuple(self._read(first, count, max_bytes))
 
     def _read(self, first: int, count: int, max_bytes: int) -> list[Log]:
@@ -200,11 +200,11 @@ class RaftLog:
         for position, log in enumerate(logs):
             if not log.is_intact():
                 if position == 0:
-                    raise spoiled_entry(log.index)
+                    raise checksum_error(log.index)
                 return logs[:position]
         return logs
 
-    def on_disk(self, first: int) -> Iterator[Log]:
+    def scan_store(self, first: int) -> Iterator[Log]:
         """Yield every stored entry from index `first` on, including corrupt entries.
 
         The store must not be written to during the iteration.
@@ -217,8 +217,8 @@ class RaftLog:
 
     def _read_store(self, first: int, last: int, max_bytes: int) -> list[Log]:
         try:
-            if self._ranged is not None:
-                return self._ranged.get_range(first, last, max_bytes)
+            if self._range_store is not None:
+                return self._range_store.get_range(first, last, max_bytes)
             logs: list[Log] = []
             size = 0
             for index in range(first, last + 1):
@@ -249,7 +249,7 @@ class RaftLog:
                     f"appending entry {logs[0].index} after entry {last_index} would leave"
                     " a hole in the log"
                 )
-            self._tail_open = True
+            self._tail_writable = True
             self._recent.append(logs)
 
     def store_tail(self, commit_index: int = NO_INDEX) -> int:
@@ -259,12 +259,12 @@ class RaftLog:
         than the last entry written.
         """
         with self._lock:
-            if not self._tail_open:
+            if not self._tail_writable:
                 return self._durable_index
             first = max(self._durable_index + 1, self._recent.first)
-            tail = self._recent.run(first, self._recent.last.index).logs
+            tail = self._recent.get_range(first, self._recent.last.index).logs
         if tail:
-            self._stage(commit_index, tail)
+            self._stage_commit_index(commit_index, tail)
             self._store.store_logs(tail)
             with self._lock:
                 self._durable_index = tail[-1].index
@@ -272,13 +272,13 @@ class RaftLog:
                 self._recent.shrink(self._memory_bytes, self._durable_index)
         return self._durable_index
 
-    def drop_tail(self) -> None:
+    def stop_tail_writes(self) -> None:
         """Prevent further writes of pending entries, because the leader has stepped down.
 
         The entries stay in memory until `reload` is called.
         """
         with self._lock:
-            self._tail_open = False
+            self._tail_writable = False
 
     # ---- follower writes, compaction and snapshots (disk thread) ----
 
@@ -292,17 +292,17 @@ class RaftLog:
             raise RaftInternalError(
                 f"storing entry {first} after entry {last_index} would leave a hole in the log"
             )
-        conflict = first <= last_index or self._spoiled != NO_INDEX
-        self._stage(commit_index, logs)
+        conflict = first <= last_index or self._corrupt_index != NO_INDEX
+        self._stage_commit_index(commit_index, logs)
         if not conflict:
             self._store.store_logs(logs)
-        elif self._replacing is not None:
-            self._replacing.replace_suffix(first, logs)
+        elif self._suffix_replacing_store is not None:
+            self._suffix_replacing_store.replace_suffix(first, logs)
         else:
             self._store.delete_range(first, self._store.last_index())
             self._store.store_logs(logs)
         with self._lock:
-            self._spoiled = NO_INDEX
+            self._corrupt_index = NO_INDEX
             if conflict:
                 self._recent.drop_from(first)
             self._recent.append(logs)
@@ -310,7 +310,7 @@ class RaftLog:
             self._first_index = self._first_index or logs[0].index
             self._recent.shrink(self._memory_bytes, self._durable_index)
 
-    def set_boundary(self, snapshot: EntryID) -> None:
+    def set_snapshot_boundary(self, snapshot: EntryID) -> None:
         """Record the last entry of a durable snapshot, unless a newer snapshot is already known.
 
         Must be called before any entry that the snapshot covers is deleted.
@@ -325,59 +325,59 @@ class RaftLog:
         upto = min(upto, self._boundary.index)
         if first == NO_INDEX or first > upto:
             return False
-        last = min(first + self._delete_step - 1, upto)
+        last = min(first + self._delete_batch_size - 1, upto)
         if last >= self._durable_index:
             self._before_empty(self._boundary)
         compacted = NO_ENTRY
         with suppress(RaftError):  # the entry may be corrupt
             compacted = EntryID(self.term_at(last), last)
-        begun = self._runtime.monotonic()
+        started_at = self._runtime.monotonic()
         self._store.delete_range(first, last)
-        self._adapt_delete_step(self._runtime.monotonic() - begun)
+        self._adapt_delete_batch_size(self._runtime.monotonic() - started_at)
         with self._lock:
             self._recent.drop_upto(last)
-            self._compacted = compacted
+            self._last_compacted = compacted
             is_empty = last >= self._durable_index
             self._first_index = NO_INDEX if is_empty else last + 1
         return last < upto
 
-    def end_before(self, spoiled: int) -> None:
+    def cut_off_at_corruption(self, corrupt_index: int) -> None:
         """Treat the log as ending just before the corrupt entry at the given index.
 
         That entry and all later ones stay in the store until the next write replaces them. The
         change takes effect at the next `reload`. Index 0 cancels it.
         """
-        self._spoiled = spoiled
+        self._corrupt_index = corrupt_index
 
-    def kept_behind(self, last: Log | EntryID) -> list[Log]:
+    def salvageable_entries(self, last: Log | EntryID) -> list[Log]:
         """Return the intact stored entries after the corruption that continue a leader's log.
 
         `last` is the last entry received from the leader. The stored entries continue it if the
         store also contains `last` (§5.3), or if the next entry has the same term, which means that
         one leader created both. They are kept because no other server may have them.
         """
-        if self._spoiled == NO_INDEX:
+        if self._corrupt_index == NO_INDEX:
             return []
         kept: list[Log] = []
-        size, goes_on = 0, False
-        for log in self.on_disk(last.index):
+        size, continues = 0, False
+        for log in self.scan_store(last.index):
             size += log.size()
-            goes_on = goes_on or (log.is_intact() and log.term == last.term)
+            continues = continues or (log.is_intact() and log.term == last.term)
             if log.index == last.index:
                 continue
             is_next = log.is_intact() and log.index == last.index + 1 + len(kept)
-            if not (goes_on and is_next) or size > _MOST_KEPT:
+            if not (continues and is_next) or size > _MAX_REWRITE_BYTES:
                 break
             kept.append(log)
         return kept
 
-    def is_spoiled(self, index: int) -> bool:
+    def is_corrupt(self, index: int) -> bool:
         """Return True if the entry at `index` is corrupt, or is missing while later ones exist."""
         if index > self._store.last_index():
             return False
-        return index < self._store.first_index() or not next(self.on_disk(index)).is_intact()
+        return index < self._store.first_index() or not next(self.scan_store(index)).is_intact()
 
-    def last_on_disk(self) -> int:
+    def last_stored_index(self) -> int:
         """Return the last index in the store, including entries after a corrupt one."""
         return self._store.last_index()
 
@@ -390,11 +390,11 @@ class RaftLog:
             self._before_empty(self._boundary)
         self._store.delete_range(self._store.first_index(), last)
 
-    def _adapt_delete_step(self, seconds: float) -> None:
-        if seconds > _DELETE_STEP_SECONDS:
-            self._delete_step = max(_DELETE_STEP, self._delete_step // 2)
-        elif seconds < _DELETE_STEP_SECONDS / 4:
-            self._delete_step = min(_MOST_DELETE_STEP, self._delete_step * 2)
+    def _adapt_delete_batch_size(self, seconds: float) -> None:
+        if seconds > _DELETE_BATCH_TARGET_SECONDS:
+            self._delete_batch_size = max(_MIN_DELETE_BATCH, self._delete_batch_size // 2)
+        elif seconds < _DELETE_BATCH_TARGET_SECONDS / 4:
+            self._delete_batch_size = min(_MAX_DELETE_BATCH, self._delete_batch_size * 2)
 
     def drop_all(self, boundary: EntryID) -> None:
         """Delete the whole log, because a durable snapshot at `boundary` replaces it (Figure 5.3).
@@ -407,9 +407,9 @@ class RaftLog:
         if last:
             self._store.delete_range(first, last)
         with self._lock:
-            self._boundary, self._compacted = boundary, NO_ENTRY
-            self._spoiled = NO_INDEX
-            self._tail_open = False
+            self._boundary, self._last_compacted = boundary, NO_ENTRY
+            self._corrupt_index = NO_INDEX
+            self._tail_writable = False
             self._first_index = NO_INDEX
             self._durable_index = NO_INDEX
             self._recent.reset(NO_ENTRY, self._boundary.index + 1)
@@ -417,14 +417,14 @@ class RaftLog:
     def reload(self) -> None:
         """Reread the log's bounds from the store, and discard entries that are not durable."""
         first, last = self._store.first_index(), self._store.last_index()
-        if self._spoiled != NO_INDEX:
-            last = self._spoiled - 1
+        if self._corrupt_index != NO_INDEX:
+            last = self._corrupt_index - 1
             first, last = (first, last) if first <= last else (NO_INDEX, NO_INDEX)
         last_log = self._store.get_log(last) if last else None
         if last_log is not None and not last_log.is_intact():
-            raise spoiled_entry(last)
+            raise checksum_error(last)
         with self._lock:
-            self._tail_open = False
+            self._tail_writable = False
             self._first_index = first
             self._durable_index = last
             if last_log is None:
@@ -432,7 +432,7 @@ class RaftLog:
             else:
                 self._recent.reset(EntryID(last_log.term, last), last + 1)
 
-    def goes_on_behind(self, index: int) -> bool:
+    def is_contiguous_with(self, index: int) -> bool:
         """Return True if there is no gap between a snapshot at `index` and the start of the log."""
         with self._lock:
             if self._first_index == NO_INDEX:
@@ -447,7 +447,7 @@ class RaftLog:
         with self._lock:
             return self._first_index != NO_INDEX and self._recent.last.index < self._boundary.index
 
-    def must_drop(self) -> bool:
+    def is_superseded_by_snapshot(self) -> bool:
         """Return True if the log must be discarded in favor of the newest snapshot.
 
         Called at startup. The log is kept if it contains the snapshot's last entry with the same
@@ -471,22 +471,22 @@ class RaftLog:
             return True
         log = self._store.get_log(boundary.index)
         if not log.is_intact():
-            raise spoiled_entry(log.index)
+            raise checksum_error(log.index)
         return log.term != boundary.term
 
 
-def is_usable(snapshot: SnapshotMeta, log: RaftLog) -> bool:
+def is_snapshot_usable(snapshot: SnapshotMeta, log: RaftLog) -> bool:
     """Return True if a running node can resume from a stored snapshot.
 
     A snapshot is unusable if there is a gap between it and the log, or if it is an uncommitted user
     restore that another snapshot has replaced.
     """
-    end = log.boundary()
+    end = log.snapshot_boundary()
     is_replaced = snapshot.unsettled and (snapshot.term, snapshot.index) != (end.term, end.index)
-    return not is_replaced and log.goes_on_behind(snapshot.index)
+    return not is_replaced and log.is_contiguous_with(snapshot.index)
 
 
-class _Run(NamedTuple):
+class _EntryRange(NamedTuple):
     """A range of consecutive log entries, with their approximate size in bytes."""
 
     first: int = NO_INDEX
@@ -505,7 +505,7 @@ class RecentEntries:
         self._logs: dict[int, Log] = {}
         # The range that was most recently appended or read. It is kept because the disk thread, the
         # replicators and the FSM usually ask for the same range.
-        self._latest = _Run()
+        self._last_range = _EntryRange()
         self.bytes = 0  # total size of the cached entries; any thread may read it
         self.first = 1  # first cached index, or the next index if the cache is empty
         self.last = NO_ENTRY  # last entry of the log, even if it is not cached
@@ -514,13 +514,13 @@ class RecentEntries:
         """Return the entry at `index`, or None if it is not cached."""
         return self._logs.get(index)
 
-    def run(self, first: int, count: int) -> _Run:
+    def get_range(self, first: int, count: int) -> _EntryRange:
         """Return up to `count` entries from `first`, which must be cached or past the log's end."""
         last = min(first + count - 1, self.last.index)
-        if (first, last) != (self._latest.first, self._latest.last):
+        if (first, last) != (self._last_range.first, self._last_range.last):
             logs = tuple([self._logs[index] for index in range(first, last + 1)])
-            self._latest = _Run(first, last, logs, total_size(logs))
-        return self._latest
+            self._last_range = _EntryRange(first, last, logs, total_size(logs))
+        return self._last_range
 
     def append(self, logs: Sequence[Log]) -> None:
         """Add entries to the end of the cache."""
@@ -530,8 +530,8 @@ class RecentEntries:
         self._logs.update(enumerate(logs, first))
         self.last = EntryID(logs[-1].term, last)
         logs = tuple(logs)
-        self._latest = _Run(first, last, logs, total_size(logs))
-        self.bytes += self._latest.size
+        self._last_range = _EntryRange(first, last, logs, total_size(logs))
+        self.bytes += self._last_range.size
 
     def shrink(self, max_bytes: int, durable_index: int) -> None:
         """Evict the oldest durable entries until the cache fits in `max_bytes`."""
@@ -544,7 +544,7 @@ class RecentEntries:
         for index in range(max(first, self.first), self.last.index + 1):
             self.bytes -= self._logs.pop(index).size()
         self.first = min(self.first, first)
-        self._latest = _Run()
+        self._last_range = _EntryRange()
 
     def drop_upto(self, last: int) -> None:
         """Remove the entries up to and including index `last` from the cache."""
@@ -555,25 +555,25 @@ class RecentEntries:
     def reset(self, last: EntryID, first: int) -> None:
         """Empty the cache. `last` is the log's last entry, and `first` the next index to cache."""
         self._logs.clear()
-        self._latest = _Run()
+        self._last_range = _EntryRange()
         self.bytes = 0
         self.first = first
         self.last = last
 
 
-def spoiled_entry(index: int) -> LogCorruptError:
+def checksum_error(index: int) -> LogCorruptError:
     """Return the error for an entry that does not match its checksum."""
     return LogCorruptError(
         f"entry {index} does not match its checksum: it was corrupted on disk", index
     )
 
 
-def _cut(run: _Run, max_bytes: int) -> tuple[Log, ...]:
+def _limit_to_bytes(entry_range: _EntryRange, max_bytes: int) -> tuple[Log, ...]:
     """Return the longest prefix of entries that fits in `max_bytes`, but at least one entry."""
-    if run.size > max_bytes:
+    if entry_range.size > max_bytes:
         size = 0
-        for position, log in enumerate(run.logs):
+        for position, log in enumerate(entry_range.logs):
             size += log.size()
             if size > max_bytes and position:
-                return run.logs[:position]
-    return run.logs
+                return entry_range.logs[:position]
+    return entry_range.logs

@@ -12,25 +12,25 @@ from raft.types import NO_INDEX
 
 MIB = 1 << 20
 # Maximum number of indexes kept, at one per MiB of log.
-_MOST = 1 << 16
+_MAX_TRACKED_MIB = 1 << 16
 
 
-class Marks:
+class LogSizeIndex:
     """Records the log index at which each further MiB of applied entries was reached.
 
     Covers only the entries applied since startup, which follow the snapshot that was restored.
     """
 
     def __init__(self) -> None:
-        self._ends: deque[int] = deque(maxlen=_MOST)
+        self._mib_end_indexes: deque[int] = deque(maxlen=_MAX_TRACKED_MIB)
         self._bytes = 0
 
     def add(self, size: int, index: int) -> None:
         """Record that another `size` bytes were applied, ending with the entry at `index`."""
         before, self._bytes = self._bytes, self._bytes + size
         if passed := self._bytes // MIB - before // MIB:
-            self._ends.extend([index] * passed)
+            self._mib_end_indexes.extend([index] * passed)
 
-    def before(self, mib: int) -> int:
+    def index_before_last_mib(self, mib: int) -> int:
         """Return the index that about `mib` MiB of entries follow, or 0 if fewer were applied."""
-        return self._ends[-mib] if len(self._ends) >= mib else NO_INDEX
+        return self._mib_end_indexes[-mib] if len(self._mib_end_indexes) >= mib else NO_INDEX

@@ -1,9 +1,9 @@
 """The disk writer, which serializes all writes to the log store and the stable store.
 
-Once the node is running, every write goes through `Disk`, in order, and most run on the disk thread
-(see the write invariants in docs/architecture.md). A write that fails or stalls marks the disk as
-unhealthy. The node then neither votes nor leads until that write has ended and a probe write is
-durable.
+Once the node is running, every write goes through `DiskWriter`, in order, and most run on the disk
+thread (see the write invariants in docs/architecture.md). A write that fails or stalls marks the
+disk as unhealthy. The node then neither votes nor leads until that write has ended and a probe
+write is durable.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from raft.logs import Logger
 from raft.runtime import Runtime
 
 PROBE_KEY = b"DiskProbe"
-_LATELY = 8  # approximate number of recent writes that `Disk.pace` averages over
+_LATENCY_AVERAGE_WINDOW = (
+    8  # approximate number of recent writes that `DiskWriter.average_write_seconds` averages over
+)
 
 T = TypeVar("T")
 
@@ -33,7 +35,7 @@ class Write:
     `begun` is set just before the action runs, and `done` after it has finished or failed.
     """
 
-    __slots__ = ("action", "begun", "done", "error", "heals", "name", "on_done")
+    __slots__ = ("action", "begun", "done", "error", "is_probe", "name", "on_done")
 
     def __init__(
         self, name: str, action: Callable[[], None], on_done: Callable[[Write], None] | None
@@ -42,12 +44,12 @@ class Write:
         self.action = action
         self.on_done = on_done
         self.error: BaseException | None = None
-        self.heals = False  # True for a probe, the only write attempted after a failure
+        self.is_probe = False  # True for a probe, the only write attempted after a failure
         self.begun = False
         self.done = False
 
 
-class Disk:
+class DiskWriter:
     """Runs store writes one at a time, in order, and detects failed or stalled writes.
 
     Any thread may submit a write. Background jobs such as compaction run in small steps: while no
@@ -61,26 +63,28 @@ class Disk:
         self._runtime = runtime
         self._stall_timeout = stall_timeout
         self._logger = logger
-        self._reopenable = unique(s for s in stores if isinstance(s, ReopenableStore))
+        self._reopenable = unique_stores(s for s in stores if isinstance(s, ReopenableStore))
         self._thread: object = None  # the disk thread
         self._lock = runtime.lock()  # guards the attributes below
         self._changed = runtime.condition(self._lock)
         self._writes: deque[Write] = deque()
         self._background: deque[Callable[[], bool]] = deque()
-        self._begun: float | None = None  # start time of the operation in progress, or None
+        self._operation_started_at: float | None = (
+            None  # start time of the operation in progress, or None
+        )
         self._busy = False  # True while a thread is writing or running maintenance
-        self._guests = 0  # number of threads waiting in `do` to write inline
+        self._inline_waiters = 0  # number of threads waiting in `write_inline` to write inline
         # True if the disk thread went to sleep because another thread was writing inline.
-        self._waits_for_guest = False
-        self._upkeep = Upkeep(runtime, stores, logger)
+        self._waiting_for_inline_write = False
+        self._maintenance = StoreMaintenance(runtime, stores, logger)
         self._stopped = False
         # Only the thread that set `_busy` may change the next two attributes.
         # Error of the last failed write, until a probe succeeds.
         self._failure: Exception | None = None
         # Failed writes that had no callback, in order. The next probe retries them.
-        self._owed: list[Callable[[], None]] = []
-        self.pace = 0.0  # moving average of the write duration, in seconds
-        self.is_unfit = False  # True from a failed or stalled write until a probe succeeds
+        self._writes_to_retry: list[Callable[[], None]] = []
+        self.average_write_seconds = 0.0  # moving average of the write duration, in seconds
+        self.is_unhealthy = False  # True from a failed or stalled write until a probe succeeds
 
     def submit(
         self,
@@ -101,7 +105,7 @@ class Disk:
             self._changed.notify()
         return write
 
-    def do(self, name: str, action: Callable[[], None]) -> Write:
+    def write_inline(self, name: str, action: Callable[[], None]) -> Write:
         """Run a write on the calling thread, after all writes that were submitted earlier.
 
         Blocks until the write ends, and reports a failure in the `error` of the result. This saves
@@ -111,10 +115,10 @@ class Disk:
             raise RaftInternalError(f"inline write {name!r} on the disk thread would deadlock")
         write = Write(name, action, lambda _: None)
         with self._lock:
-            self._guests += 1
-            while (self._busy or self._writes or self._upkeep.is_due()) and not self._stopped:
+            self._inline_waiters += 1
+            while (self._busy or self._writes or self._maintenance.is_due()) and not self._stopped:
                 self._changed.wait()
-            self._guests -= 1
+            self._inline_waiters -= 1
             if self._stopped:
                 # The disk thread waits for inline writers before it exits.
                 self._changed.notify_all()
@@ -122,15 +126,22 @@ class Disk:
                 return write
             self._busy = True
         self._perform(write)
-        self._leave(write)
+        self._release(write)
         return write
 
-    def _leave(self, write: Write | None = None) -> None:
+    def _release(self, write: Write | None = None) -> None:
         """Release the disk to the next writer, and schedule maintenance if `write` is given."""
         with self._lock:
             self._busy = False
-            is_news = write is not None and self._upkeep.plan(has_failed=write.error is not None)
-            if is_news or self._guests or self._waits_for_guest or self._has_work():
+            rescheduled = write is not None and self._maintenance.schedule(
+                has_failed=write.error is not None
+            )
+            if (
+                rescheduled
+                or self._inline_waiters
+                or self._waiting_for_inline_write
+                or self._has_work()
+            ):
                 self._changed.notify_all()
 
     def _has_work(self) -> bool:
@@ -138,9 +149,9 @@ class Disk:
 
         Threads waiting to write inline take priority over background jobs and shutdown.
         """
-        if self._writes or self._upkeep.is_due():
+        if self._writes or self._maintenance.is_due():
             return True
-        return not self._guests and bool(self._background or self._stopped)
+        return not self._inline_waiters and bool(self._background or self._stopped)
 
     def submit_background(self, step: Callable[[], bool]) -> None:
         """Queue a background job. `step` is called between writes until it returns False."""
@@ -148,19 +159,19 @@ class Disk:
             self._background.append(step)
             self._changed.notify()
 
-    def is_fit(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return True if the disk is healthy enough for this node to vote, campaign and lead."""
-        return not self.is_unfit and not self.is_stalled()
+        return not self.is_unhealthy and not self.is_stalled()
 
     def is_stalled(self) -> bool:
         """Return True if the current write has been running longer than `disk_stall_timeout`."""
-        begun = self._begun
+        begun = self._operation_started_at
         return begun is not None and self._runtime.monotonic() - begun > self._stall_timeout
 
     @property
     def is_full(self) -> bool:
         """True if the disk is too full for client entries. Essential writes use reserved space."""
-        return self._upkeep.is_full
+        return self._maintenance.is_full
 
     def probe(self, stable: StableStore, on_done: Callable[[Write], None]) -> Write:
         """Queue a probe write, which marks the disk as healthy again if it succeeds.
@@ -173,19 +184,19 @@ class Disk:
             # the disk. Reopen the files so that the stores do not rely on that state.
             for store in self._reopenable:
                 store.reopen()
-            for repeat in self._owed:
+            for repeat in self._writes_to_retry:
                 repeat()
-            self._owed.clear()
+            self._writes_to_retry.clear()
             stable.set(PROBE_KEY, b"%d" % self._runtime.wall_time_ns())
 
         def finished(write: Write) -> None:
             if write.error is None:
                 self._failure = None
-                self.is_unfit = False
+                self.is_unhealthy = False
             on_done(write)
 
         write = Write("probe", action, finished)
-        write.heals = True
+        write.is_probe = True
         return self._enqueue(write)
 
     def stop(self) -> None:
@@ -201,11 +212,11 @@ class Disk:
             write: Write | None = None
             with self._lock:
                 while self._busy or not self._has_work():
-                    self._waits_for_guest = self._busy
-                    self._changed.wait(None if self._busy else self._upkeep.remaining())
+                    self._waiting_for_inline_write = self._busy
+                    self._changed.wait(None if self._busy else self._maintenance.remaining())
                 # Maintenance goes first, or a steady stream of writes would starve it.
-                is_upkeep = self._upkeep.is_due() and not self._stopped
-                if self._writes and not is_upkeep:
+                maintenance_due = self._maintenance.is_due() and not self._stopped
+                if self._writes and not maintenance_due:
                     write = self._writes.popleft()
                 elif self._stopped:
                     return
@@ -218,44 +229,46 @@ class Disk:
                 self._do_background_step()
             else:
                 self._maintain()
-            self._leave(write)
+            self._release(write)
 
     def _perform(self, write: Write) -> None:
         failed: Exception | None = None
-        self._begun = began = self._runtime.monotonic()
+        self._operation_started_at = began = self._runtime.monotonic()
         write.begun = True
-        if self._failure is None or write.heals:
+        if self._failure is None or write.is_probe:
             try:
                 write.action()
             except Exception as error:  # noqa: BLE001 - a store may raise anything
                 write.error = self._failure = failed = error
-                self.is_unfit = True
+                self.is_unhealthy = True
         else:
             # Skip the writes queued after a failed one: they must not become durable without it.
             write.error = StorageFailedError(
                 f"write skipped because an earlier write failed: {self._failure}"
             )
-        self.pace += (self._runtime.monotonic() - began - self.pace) / _LATELY
-        self._ended(write.name)
+        self.average_write_seconds += (
+            self._runtime.monotonic() - began - self.average_write_seconds
+        ) / _LATENCY_AVERAGE_WINDOW
+        self._finish_operation(write.name)
         write.done = True
         if write.on_done is not None:
             write.on_done(write)
         elif write.error is not None:
-            self._owed.append(write.action)
+            self._writes_to_retry.append(write.action)
         if failed is not None:
             self._logger.error("write failed name=%s", write.name, exc_info=failed)
 
     def _do_background_step(self) -> None:
         step = self._background[0]  # safe without the lock: only this thread removes jobs
-        self._begun = self._runtime.monotonic()
+        self._operation_started_at = self._runtime.monotonic()
         try:
             more = step()
         # A third-party store may raise anything. The remaining work is retried later.
         except Exception:
-            self.is_unfit = True
+            self.is_unhealthy = True
             more = False
             self._logger.exception("background write failed")
-        self._ended("background")
+        self._finish_operation("background")
         with self._lock:
             if more:
                 self._background.rotate(-1)
@@ -264,56 +277,56 @@ class Disk:
         self._maintain()
 
     def _maintain(self) -> None:
-        self._begun = self._runtime.monotonic()
-        self._upkeep.perform(maintains=self._failure is None)
-        self._ended("maintenance")
+        self._operation_started_at = self._runtime.monotonic()
+        self._maintenance.perform(maintains=self._failure is None)
+        self._finish_operation("maintenance")
 
-    def look_for_room(self) -> None:
+    def schedule_space_check(self) -> None:
         """Schedule a check for free disk space, without writing anything."""
         self.submit_background(lambda: False)
 
-    def _ended(self, name: str) -> None:
+    def _finish_operation(self, name: str) -> None:
         """Stop timing the current operation, and mark the disk as unhealthy if it stalled."""
-        if self.is_stalled() and self._begun is not None:
-            self.is_unfit = True
-            seconds = self._runtime.monotonic() - self._begun
-            self._begun = None
+        if self.is_stalled() and self._operation_started_at is not None:
+            self.is_unhealthy = True
+            seconds = self._runtime.monotonic() - self._operation_started_at
+            self._operation_started_at = None
             self._logger.error(
                 "write exceeded disk_stall_timeout name=%s seconds=%.3f", name, seconds
             )
-        self._begun = None
+        self._operation_started_at = None
 
 
-class Upkeep:
-    """Schedules and runs store maintenance and free-space checks for `Disk`."""
+class StoreMaintenance:
+    """Schedules and runs store maintenance and free-space checks for `DiskWriter`."""
 
     def __init__(self, runtime: Runtime, stores: Sequence[object], logger: Logger) -> None:
         self._runtime = runtime
         self._logger = logger
-        self._maintained = unique(s for s in stores if isinstance(s, MaintainedStore))
-        self._reserving = unique(s for s in stores if isinstance(s, ReservingStore))
+        self._maintained_stores = unique_stores(s for s in stores if isinstance(s, MaintainedStore))
+        self._reserving_stores = unique_stores(s for s in stores if isinstance(s, ReservingStore))
         # When maintenance is next due, or None if nothing was written since it last ran.
-        self._at: float | None = None
+        self._due_at: float | None = None
         # True if the disk is too full for client entries. Essential writes use reserved space.
         self.is_full = False
 
-    def plan(self, *, has_failed: bool) -> bool:
+    def schedule(self, *, has_failed: bool) -> bool:
         """Schedule maintenance after a write, and return True if the schedule changed.
 
         After a failed write, maintenance is due immediately.
         """
-        if self._at is not None and not has_failed:
+        if self._due_at is not None and not has_failed:
             return False
-        self._at = self._runtime.monotonic() + (0.0 if has_failed else _MAINTENANCE_DELAY)
+        self._due_at = self._runtime.monotonic() + (0.0 if has_failed else _MAINTENANCE_DELAY)
         return True
 
     def is_due(self) -> bool:
         """Return True if maintenance is due, in which case it runs before any further write."""
-        return self._at is not None and self._runtime.monotonic() >= self._at
+        return self._due_at is not None and self._runtime.monotonic() >= self._due_at
 
     def remaining(self) -> float | None:
         """Return the seconds until maintenance is due, or None if it is not scheduled."""
-        return None if self._at is None else max(0.0, self._at - self._runtime.monotonic())
+        return None if self._due_at is None else max(0.0, self._due_at - self._runtime.monotonic())
 
     def perform(self, *, maintains: bool) -> None:
         """Run maintenance on the stores, and check whether their disk is full.
@@ -321,24 +334,24 @@ class Upkeep:
         With `maintains=False`, only check the free space. A store whose write has failed must not
         be written to.
         """
-        self._at = None
-        for store in self._maintained if maintains else ():
+        self._due_at = None
+        for store in self._maintained_stores if maintains else ():
             try:
                 store.maintain()
             # A third-party store may raise anything. A lasting fault will also fail the next write.
             except Exception:
                 self._logger.exception("store maintenance failed")
         try:
-            self.is_full = any(store.is_full() for store in self._reserving)
+            self.is_full = any(store.is_full() for store in self._reserving_stores)
         # A third-party store may raise anything. A lasting fault will also fail the next write.
         except Exception:
             self._logger.exception("failed to check free disk space")
 
 
-def unique(stores: Iterable[T]) -> list[T]:
+def unique_stores(stores: Iterable[T]) -> list[T]:
     """Return the stores without duplicates. The log and stable store are often the same object."""
-    found: list[T] = []
+    distinct: list[T] = []
     for store in stores:
-        if all(store is not other for other in found):
-            found.append(store)
-    return found
+        if all(store is not other for other in distinct):
+            distinct.append(store)
+    return distinct

@@ -133,7 +133,7 @@ class Membership:
         """Return the index of the entry that last made a server a voter, or 0 if compacted."""
         return self._voting_since.get(server_id, NO_INDEX)
 
-    def _take(self, index: int, configuration: Configuration) -> None:
+    def _set_latest(self, index: int, configuration: Configuration) -> None:
         for server in configuration.voters():
             if not self.latest.has_vote(server.id):
                 self._voting_since[server.id] = index
@@ -151,7 +151,7 @@ class Membership:
         """
         return self.latest.has_vote(server_id) or self.committed.has_vote(server_id)
 
-    def leaders(self) -> tuple[ServerID, ...]:
+    def eligible_leaders(self) -> tuple[ServerID, ...]:
         """Return the IDs of all servers that are eligible to become leader."""
         voters = (*self.latest.voters(), *self.committed.voters())
         return tuple(dict.fromkeys([server.id for server in voters]))
@@ -163,11 +163,11 @@ class Membership:
         committed.
         """
         self.committed, self.committed_index = self.latest, self.latest_index
-        self._take(index, configuration)
+        self._set_latest(index, configuration)
 
-    def append_own(self, index: int, configuration: Configuration) -> None:
+    def append_as_leader(self, index: int, configuration: Configuration) -> None:
         """Adopt a configuration that this node has appended as leader."""
-        self._take(index, configuration)
+        self._set_latest(index, configuration)
 
     def commit(self, commit_index: int) -> bool:
         """Apply a new commit index. Return True if it commits the latest configuration."""

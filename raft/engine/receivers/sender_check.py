@@ -16,49 +16,50 @@ from raft.errors import NotAppliedError, RemoteError
 from raft.messages import RPC, AppendEntriesRequest, InstallSnapshotRequest
 from raft.types import EMPTY_CONFIGURATION, ServerID
 
-PATIENCE = 10  # heartbeat timeouts without a leader before non-members are trusted
+LEADERLESS_TRUST_TIMEOUTS = 10  # heartbeat timeouts without a leader before non-members are trusted
 
 
-def is_known(core: Core, server_id: ServerID) -> bool:
+def is_known_voter(core: Core, server_id: ServerID) -> bool:
     """Return True if the server may lead in a known configuration, or none is known yet."""
     members = core.membership
     return members.latest == EMPTY_CONFIGURATION or members.may_lead(server_id)
 
 
-def is_believed(core: Core, server_id: ServerID) -> bool:
+def is_trusted_sender(core: Core, server_id: ServerID) -> bool:
     """Return True if this node currently accepts the server as a candidate or leader."""
-    patience = PATIENCE * core.config.heartbeat_timeout
-    return is_known(core, server_id) or core.state.leaderless_seconds() > patience
+    timeout = LEADERLESS_TRUST_TIMEOUTS * core.config.heartbeat_timeout
+    return is_known_voter(core, server_id) or core.state.leaderless_seconds() > timeout
 
 
 def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
     """Raise `RemoteError` if this node does not accept the request's sender as a leader."""
     sender = request.header.id
-    if core.incarnations.is_disowned(sender):
+    if core.incarnations.is_distrusted(sender):
         raise RemoteError(
             f"the log of {sender} conflicts with entries committed on {core.local_id}: rebuild the"
             " server that the others contradict (`raft help backup`)"
         )
     if request.term == core.state.term and sender == core.state.leader()[1]:
         return  # keep following the current leader, even if its removal has since been committed
-    if not is_believed(core, sender or _id_at(core, request.header.address)):
+    if not is_trusted_sender(core, sender or _voter_id_by_address(core, request.header.address)):
         raise RemoteError(
             f"{sender or request.header.address} is not a voter that {core.local_id} knows, which"
-            f" follows non-members only after {PATIENCE} heartbeat timeouts without a leader"
+            f" follows non-members only after {LEADERLESS_TRUST_TIMEOUTS} heartbeat timeouts"
+            " without a leader"
         )
 
 
-def receive_errand(core: Core, rpc: RPC, sender: ServerID) -> None:
+def receive_admin_request(core: Core, rpc: RPC, sender: ServerID) -> None:
     """Pass a peer's admin request to its handler, along with whether the sender is a voter.
 
     A voter can be trusted with such requests, because it could lead and carry them out itself.
     """
-    if core.take_errand is None:
+    if core.admin_request_handler is None:
         raise NotAppliedError(f"{core.local_id} serves no clients")
-    core.take_errand(rpc, core.membership.latest.has_vote(sender))
+    core.admin_request_handler(rpc, core.membership.latest.has_vote(sender))
 
 
-def _id_at(core: Core, address: str) -> ServerID:
+def _voter_id_by_address(core: Core, address: str) -> ServerID:
     """Return the id of the voter at `address`, or "". Older hashicorp/raft versions send no id."""
     members = core.membership
     voters = (*members.committed.voters(), *members.latest.voters())

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple, cast
 
-from raft.engine.replication.heartbeat import Links
+from raft.engine.replication.heartbeat import ReplicationContext
 from raft.errors import PipelineNotSupportedError, TransportError
 from raft.interfaces import AppendPipeline, PromptPipeline, WithProgress
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from raft.types import NO_INDEX, Server
 
 # The window allows one in-flight request per this many seconds of round-trip time.
-_SPACING = 0.005
-_MOST = 128  # limit on the window's growth on high-latency links, in requests
+_ROUND_TRIP_PER_REQUEST = 0.005
+_MAX_WINDOW_SIZE = 128  # limit on the window's growth on high-latency links, in requests
 
 
 class Progress:
@@ -24,25 +24,27 @@ class Progress:
 
     def __init__(self, next_index: int) -> None:
         # Index of the next entry to send. It advances as entries are sent, and is moved back by
-        # `resume` and `refused`.
+        # `rewind_to_match` and `record_rejection`.
         self.next_index = next_index
         # Highest index that the peer has acknowledged as durable. It decreases only if the peer
         # later rejects those entries, for example after its disk was wiped.
         self.match_index = NO_INDEX
-        self.told_commit = NO_INDEX  # highest commit index in a request that the peer accepted
+        self.known_commit_index = (
+            NO_INDEX  # highest commit index in a request that the peer accepted
+        )
         # How often the peer has rejected entries that it had acknowledged. The leader backs off
         # longer each time before it resends the log.
-        self.denials = 0
+        self.data_loss_count = 0
         self._back_step = 1  # entries to step back on the next rejection; doubles each time
 
-    def accepted(self, last_index: int, leader_commit: int = NO_INDEX) -> None:
+    def record_success(self, last_index: int, leader_commit: int = NO_INDEX) -> None:
         """Record that the peer's log matches up to `last_index` and it has seen `leader_commit`."""
         self.match_index = max(self.match_index, last_index)
         self.next_index = max(self.next_index, self.match_index + 1)
-        self.told_commit = max(self.told_commit, leader_commit)
+        self.known_commit_index = max(self.known_commit_index, leader_commit)
         self._back_step = 1
 
-    def refused(self, last_log: int) -> bool:
+    def record_rejection(self, last_log: int) -> bool:
         """Move `next_index` back after a rejection, using the peer's hint or doubling steps.
 
         `next_index` stays above the match index. Return True if the peer rejected entries that it
@@ -50,36 +52,36 @@ class Progress:
         """
         back = min(self.next_index - self._back_step, last_log + 1)
         self._back_step *= 2
-        denies = self.next_index <= self.match_index + 1
-        if denies:
+        lost_data = self.next_index <= self.match_index + 1
+        if lost_data:
             self.match_index = NO_INDEX
-            self.denials += 1
+            self.data_loss_count += 1
         self.next_index = max(back, self.match_index + 1)
-        return denies
+        return lost_data
 
     def knows_committed(self, index: int) -> bool:
         """Return True if the peer has the entry at `index` and knows that it is committed."""
-        return self.told_commit >= index <= self.match_index
+        return self.known_commit_index >= index <= self.match_index
 
-    def resume(self) -> None:
+    def rewind_to_match(self) -> None:
         """Rewind `next_index` so that all unacknowledged entries are sent again."""
         self.next_index = self.match_index + 1
 
-    def restart_at(self, snapshot_index: int) -> None:
+    def resume_after_snapshot(self, snapshot_index: int) -> None:
         """Continue replication after the snapshot that the peer has installed."""
         self.next_index = snapshot_index + 1
         self._back_step = 1
 
 
-class Sent(NamedTuple):
+class InflightRequest(NamedTuple):
     """An in-flight AppendEntries request, with the last index that it covers and its send time."""
 
-    last: int
-    at: float
+    last_index: int
+    sent_at: float
     request: AppendEntriesRequest
 
 
-class Window:
+class InflightWindow:
     """The in-flight requests on one pipeline. Guarded by the lock of its `PeerReplicator`.
 
     Only one thread sends at a time. `is_sending` is True from when a thread claims the next request
@@ -89,63 +91,69 @@ class Window:
 
     def __init__(self, pipeline: AppendPipeline, size: int, now: float) -> None:
         self.pipeline = pipeline
-        self.unanswered: deque[Sent] = deque()
+        self.inflight: deque[InflightRequest] = deque()
         self.is_sending = False
         self.sent_at = now  # when a thread last claimed a request to send
-        self._least = self._size = size  # minimum and current limit on in-flight requests
+        self._min_size = self._size = size  # minimum and current limit on in-flight requests
         # Cached because `isinstance` is slow for protocols.
-        self._is_prompt = isinstance(pipeline, PromptPipeline)
-        self.acknowledged = pipeline.acknowledged if isinstance(pipeline, WithProgress) else int
+        self._supports_nonblocking_send = isinstance(pipeline, PromptPipeline)
+        self.acknowledged_bytes = (
+            pipeline.acknowledged if isinstance(pipeline, WithProgress) else int
+        )
 
     def has_room(self) -> bool:
         """Return True if no thread is sending and the window has room for another request."""
-        return not self.is_sending and len(self.unanswered) < self._size
+        return not self.is_sending and len(self.inflight) < self._size
 
-    def answered(self, round_trip: float) -> Sent:
+    def complete_oldest(self, round_trip: float) -> InflightRequest:
         """Remove and return the oldest in-flight request, and adapt the window to the latency.
 
         A distant peer gets a larger window. A nearby peer gets a small one, so that waiting entries
         are batched into a single write to its disk. `round_trip` is measured by heartbeats, and so
         excludes disk time.
         """
-        if self._least > 1:
-            self._size = max(self._least, min(int(round_trip / _SPACING), _MOST))
-        return self.unanswered.popleft()
+        if self._min_size > 1:
+            self._size = max(
+                self._min_size, min(int(round_trip / _ROUND_TRIP_PER_REQUEST), _MAX_WINDOW_SIZE)
+            )
+        return self.inflight.popleft()
 
-    def patience(self, now: float, limit: float) -> float:
+    def time_until_timeout(self, now: float, limit: float) -> float:
         """Return the seconds until the oldest request times out, or `limit` if none is in flight.
 
         Called without the lock while other threads send, so it reads the deque exactly once and
         does not iterate over it.
         """
         try:
-            return max(0.0, self.unanswered[0].at + limit - now)
+            return max(0.0, self.inflight[0].sent_at + limit - now)
         except IndexError:
             return limit
 
-    def takes_at_once(self, request: AppendEntriesRequest) -> bool:
+    def can_send_without_blocking(self, request: AppendEntriesRequest) -> bool:
         """Return True if `request` can be sent without blocking.
 
         Called by the sending thread, without the lock.
         """
-        return self._is_prompt and cast(PromptPipeline, self.pipeline).has_room(request.size())
+        return self._supports_nonblocking_send and cast(PromptPipeline, self.pipeline).has_room(
+            request.size()
+        )
 
 
-def open_pipeline(links: Links, server: Server) -> AppendPipeline:
+def open_pipeline(context: ReplicationContext, server: Server) -> AppendPipeline:
     """Open a pipeline to `server`, or emulate one if the transport does not support pipelines."""
     try:
-        return links.transport.append_entries_pipeline(server.id, server.address)
+        return context.transport.append_entries_pipeline(server.id, server.address)
     except PipelineNotSupportedError:
-        return _CallPipeline(links, server)
+        return _EmulatedPipeline(context, server)
 
 
-class _CallPipeline:
+class _EmulatedPipeline:
     """Emulates a pipeline with one blocking RPC at a time, for transports without pipelining."""
 
-    def __init__(self, links: Links, server: Server) -> None:
-        self._links = links
+    def __init__(self, context: ReplicationContext, server: Server) -> None:
+        self._context = context
         self._server = server
-        self._changed = links.runtime.condition()  # guards _requests and _closed
+        self._changed = context.runtime.condition()  # guards _requests and _closed
         self._requests: deque[AppendEntriesRequest] = deque()
         self._closed = False
 
@@ -164,7 +172,7 @@ class _CallPipeline:
                 raise TransportError("closed")
             request = self._requests.popleft()
         server = self._server
-        return self._links.transport.append_entries(server.id, server.address, request, timeout)
+        return self._context.transport.append_entries(server.id, server.address, request, timeout)
 
     def close(self) -> None:
         """Close the pipeline, so that no further request is sent."""

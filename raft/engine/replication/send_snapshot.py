@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raft.engine.fsm.streams import CountingReader
-from raft.engine.inbox_messages import SnapshotWanted
-from raft.engine.log.raft_log import is_usable
-from raft.engine.replication.heartbeat import Links
+from raft.engine.inbox_messages import SnapshotNeeded
+from raft.engine.log.raft_log import is_snapshot_usable
+from raft.engine.replication.heartbeat import ReplicationContext
 from raft.errors import RaftError, SnapshotError
 from raft.messages import InstallSnapshotRequest, InstallSnapshotResponse, SnapshotReader
 from raft.metrics import count
@@ -19,11 +19,11 @@ class SupersededError(Exception):
     """The log or the snapshot has an entry of a later term, so this leadership has ended."""
 
 
-class Transfer(NamedTuple):
+class SnapshotTransfer(NamedTuple):
     """A snapshot transfer in progress."""
 
-    since: float
-    end: int = NO_INDEX  # index of the last entry that the snapshot covers
+    started_at: float
+    last_index: int = NO_INDEX  # index of the last entry that the snapshot covers
     size: int = 0
     reader: CountingReader | None = None  # None until the snapshot has been opened
 
@@ -35,9 +35,9 @@ class Transfer(NamedTuple):
 class SnapshotSender:
     """Sends snapshots to one peer on its replication thread. Any thread may read `transfer`."""
 
-    def __init__(self, links: Links) -> None:
-        self._links = links
-        self.transfer: Transfer | None = None
+    def __init__(self, context: ReplicationContext) -> None:
+        self._context = context
+        self.transfer: SnapshotTransfer | None = None
 
     def send(self, server: Server, stopped: Event) -> tuple[SnapshotMeta, InstallSnapshotResponse]:
         """Send the newest snapshot, and return its metadata and the peer's response.
@@ -45,29 +45,29 @@ class SnapshotSender:
         Blocks for the whole transfer, which is limited to `snapshot_send_rate`. Setting `stopped`
         aborts it.
         """
-        self.transfer = Transfer(self._links.runtime.monotonic())
+        self.transfer = SnapshotTransfer(self._context.runtime.monotonic())
         try:
-            return self._send(server, stopped, self.transfer.since)
+            return self._send(server, stopped, self.transfer.started_at)
         except (RaftError, OSError):
-            count(self._links.metrics, "raft.replication.failedSnapshots", peer_id=server.id)
+            count(self._context.metrics, "raft.replication.failedSnapshots", peer_id=server.id)
             raise
         finally:
             self.transfer = None
 
     def _send(
-        self, server: Server, stopped: Event, since: float
+        self, server: Server, stopped: Event, started_at: float
     ) -> tuple[SnapshotMeta, InstallSnapshotResponse]:
-        links = self._links
-        meta, source = _open_newest_snapshot(links)
+        context = self._context
+        meta, source = _open_newest_snapshot(context)
         reader = CountingReader(
-            links.runtime, source, rate=links.config.snapshot_send_rate, stopped=stopped
+            context.runtime, source, rate=context.config.snapshot_send_rate, stopped=stopped
         )
         try:
-            if meta.term > links.term:
+            if meta.term > context.term:
                 raise SupersededError
             request = InstallSnapshotRequest(
-                links.header,
-                links.term,
+                context.header,
+                context.term,
                 meta.index,
                 meta.term,
                 meta.configuration,
@@ -75,32 +75,38 @@ class SnapshotSender:
                 meta.size,
                 unsettled=meta.unsettled,
             )
-            links.logger.info(
+            context.logger.info(
                 "sending snapshot id=%s peer=%s size=%d", meta.id, server.id, meta.size
             )
-            count(links.metrics, "raft.replication.snapshots", peer_id=server.id)
-            self.transfer = Transfer(since, meta.index, meta.size, reader)
-            began = links.runtime.monotonic()
-            answer = links.transport.install_snapshot(server.id, server.address, request, reader)
-            if links.metrics is not None:
-                links.metrics.peer_since("raft.replication.installSnapshot", began, server.id)
-            return meta, answer
+            count(context.metrics, "raft.replication.snapshots", peer_id=server.id)
+            self.transfer = SnapshotTransfer(started_at, meta.index, meta.size, reader)
+            began = context.runtime.monotonic()
+            response = context.transport.install_snapshot(
+                server.id, server.address, request, reader
+            )
+            if context.metrics is not None:
+                context.metrics.measure_peer_since(
+                    "raft.replication.installSnapshot", began, server.id
+                )
+            return meta, response
         finally:
             reader.close()
 
 
-def _open_newest_snapshot(links: Links) -> tuple[SnapshotMeta, SnapshotReader]:
+def _open_newest_snapshot(context: ReplicationContext) -> tuple[SnapshotMeta, SnapshotReader]:
     """Open the newest readable snapshot that this node has itself adopted.
 
     A snapshot that is stored but not yet adopted is skipped, because this node may still reject it.
     If none can be opened, request a new snapshot and raise `SnapshotError`.
     """
-    for meta in links.snapshots.list():
-        if meta.index > links.log.boundary().index or not is_usable(meta, links.log):
+    for meta in context.snapshots.list():
+        if meta.index > context.log.snapshot_boundary().index or not is_snapshot_usable(
+            meta, context.log
+        ):
             continue
         try:
-            return links.snapshots.open(meta.id)
+            return context.snapshots.open(meta.id)
         except (SnapshotError, OSError) as error:
-            links.logger.error("snapshot cannot be read id=%s error=%s", meta.id, error)
-    links.post(SnapshotWanted(links.term))
+            context.logger.error("snapshot cannot be read id=%s error=%s", meta.id, error)
+    context.post(SnapshotNeeded(context.term))
     raise SnapshotError("the log was compacted, but no readable snapshot is available to send")

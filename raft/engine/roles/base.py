@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from raft.engine.core import Core, Pause, StoppingError
-from raft.engine.diagnostics.explain import tell_state
+from raft.engine.core import Core, ProcessPause, StoppingError
+from raft.engine.diagnostics.explain import update_advertised_health
 from raft.engine.inbox_messages import (
     Bootstrap,
     ClientMessage,
     ConfigReloaded,
-    DigestTaken,
-    FSMPoisoned,
+    DigestComputed,
+    FSMRestoreFailed,
     LogCorrupted,
     Message,
     ReadConfirmed,
@@ -21,7 +21,7 @@ from raft.engine.inbox_messages import (
     SnapshotTaken,
     TailWriteFailed,
 )
-from raft.engine.lifecycle.bootstrap import bootstrap_here
+from raft.engine.lifecycle.bootstrap import bootstrap_running_node
 from raft.engine.receivers.append_entries import receive_append_entries
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
 from raft.engine.receivers.request_vote import (
@@ -29,8 +29,8 @@ from raft.engine.receivers.request_vote import (
     receive_request_vote,
     receive_timeout_now,
 )
-from raft.engine.receivers.sender_check import check_leader, receive_errand
-from raft.engine.store_recovery import Remedy, remedy_for
+from raft.engine.receivers.sender_check import check_leader, receive_admin_request
+from raft.engine.store_recovery import CorruptionRemedy, remedy_for
 from raft.engine.validation import check_request
 from raft.errors import (
     LogCorruptError,
@@ -84,10 +84,10 @@ class Role:
             Bootstrap: self.on_bootstrap,
             SnapshotTaken: self.on_snapshot_taken,
             SnapshotReceived: snapshots.finish,
-            FSMPoisoned: self.on_fsm_poisoned,
+            FSMRestoreFailed: self.on_fsm_failed,
             TailWriteFailed: self.on_tail_write_failed,
             LogCorrupted: self.on_log_corrupted,
-            DigestTaken: self.on_digest_taken,
+            DigestComputed: self.on_digest_taken,
             RestoreStored: self.on_restore_stored,
             ConfigReloaded: self.on_reload,
             ReadConfirmed: self.on_read_confirmed,
@@ -98,26 +98,26 @@ class Role:
         core = self.core
         take = core.inbox.take
         if core.saturation is not None:
-            take = core.saturation.asleep_in(take)
-        core.inbox.serve = self.serve
+            take = core.saturation.wrap_idle_wait(take)
+        core.inbox.inline_handler = self.handle_inline
         try:
             self.enter()
             while self.core.state.role is self.role and not self.core.inbox.closed:
                 message = take(until=self.deadline)
                 if message is not None:
                     self.handle(message)
-                elif self.is_due():
+                elif self.is_deadline_expired():
                     self.on_deadline()
         finally:
             self.leave()
 
-    def serve(self, message: Message) -> None:
+    def handle_inline(self, message: Message) -> None:
         """Handle a message inline, on the thread that delivered it.
 
         The caller holds the role lock. Wake the main thread if the role has changed or the deadline
         has moved earlier.
         """
-        core, planned = self.core, self.deadline
+        core, previous_deadline = self.core, self.deadline
         if core.saturation is not None:
             core.saturation.working()
         try:
@@ -129,16 +129,18 @@ class Role:
         finally:
             if core.saturation is not None:
                 core.saturation.sleeping()
-        is_earlier = self.deadline is not None and (planned is None or self.deadline < planned)
+        is_earlier = self.deadline is not None and (
+            previous_deadline is None or self.deadline < previous_deadline
+        )
         if is_earlier or core.state.role is not self.role:
             core.inbox.poke()
 
     def on_bootstrap(self, message: Bootstrap) -> None:
         """Store the cluster's initial configuration on this node, unless it is already stored."""
-        bootstrap_here(self.core, message.configuration, message.cluster_id)
+        bootstrap_running_node(self.core, message.configuration, message.cluster_id)
         message.future.respond(None)
 
-    def is_due(self) -> bool:
+    def is_deadline_expired(self) -> bool:
         """Return True if the role's deadline has passed."""
         return self.deadline is not None and self.core.runtime.monotonic() >= self.deadline
 
@@ -149,7 +151,7 @@ class Role:
         re-raised.
         """
         try:
-            self.handlers.get(type(message), self.core.refuse)(message)
+            self.handlers.get(type(message), self.core.reject_not_leader)(message)
         except RaftError as error:
             if isinstance(message, SnapshotReceived):
                 message.rpc.respond(None, error)
@@ -161,9 +163,9 @@ class Role:
                 raise
             if isinstance(error, LogCorruptError):
                 self.on_log_corrupted(LogCorrupted(error))
-            is_loud = not isinstance(message, RPC) or self.core.complaints.admits()
-            say = self.core.logger.warning if is_loud else self.core.logger.debug
-            say("request failed error=%s", error)
+            should_warn = not isinstance(message, RPC) or self.core.rpc_log_throttle.allow()
+            log = self.core.logger.warning if should_warn else self.core.logger.debug
+            log("request failed error=%s", error)
         except Exception as error:
             # The node is about to halt. This request has already left the inbox, so shutdown would
             # not fail its future.
@@ -206,17 +208,17 @@ class Role:
         elif isinstance(request, SettingsRequest):
             self.on_settings(rpc, request)
         elif isinstance(request, ErrandRequest):
-            receive_errand(self.core, rpc, request.header.id)
+            receive_admin_request(self.core, rpc, request.header.id)
         else:
             receive_timeout_now(self.core, rpc, request)
 
     def on_forward(self, rpc: RPC, request: ForwardRequest) -> None:
         """Reject forwarded commands, because this node is not the leader."""
-        rpc.respond(ForwardResponse(*self._not_leading()))
+        rpc.respond(ForwardResponse(*self._not_leader_fields()))
 
     def on_read_index(self, rpc: RPC, request: ReadIndexRequest) -> None:
         """Reject a read index request, because this node is not the leader."""
-        rpc.respond(ReadIndexResponse(*self._not_leading()))
+        rpc.respond(ReadIndexResponse(*self._not_leader_fields()))
 
     def on_settings(self, rpc: RPC, request: SettingsRequest) -> None:
         """Apply a cluster-wide settings change. Only the current leader may send one."""
@@ -226,7 +228,7 @@ class Role:
         core.settings.change(dict(request.settings), may_wait=False)
         rpc.respond(SettingsResponse(core.header))
 
-    def _not_leading(self) -> tuple[RPCHeader, int, int, str]:
+    def _not_leader_fields(self) -> tuple[RPCHeader, int, int, str]:
         core = self.core
         return core.header, core.state.term, NO_INDEX, f"{core.local_id} does not lead"
 
@@ -257,27 +259,27 @@ class Role:
         core = self.core
         for future in message.futures:
             if core.pending_restore.meta is None:
-                core.fsm.answer_when_applied(message.index, future)
+                core.fsm.notify_when_applied(message.index, future)
             else:
                 future.fail(RestoreInProgressError("a snapshot restored here is not committed yet"))
 
     def on_snapshot_taken(self, message: SnapshotTaken) -> None:
         """Compact the log after this node has taken a snapshot."""
-        self.core.snapshot_taken(message.meta)
+        self.core.on_snapshot_taken(message.meta)
 
     def on_restore_stored(self, message: RestoreStored) -> None:
         """Discard the snapshot of a user restore whose leader stepped down while copying it."""
         if message.meta is not None:
-            self.core.pending_restore.forget(message.meta)
+            self.core.pending_restore.discard(message.meta)
 
-    def on_fsm_poisoned(self, message: FSMPoisoned) -> None:
+    def on_fsm_failed(self, message: FSMRestoreFailed) -> None:
         """Report that the FSM has failed or is too old for the log, so that the node cannot lead.
 
         A sole voter whose FSM is too old halts, because no other server could lead in its place.
         """
         core, error = self.core, message.error
         core.logger.error("state machine cannot apply entries error=%s", error)
-        tell_state(core)
+        update_advertised_health(core)
         has_others = core.membership.latest.has_other_voter(core.local_id) or core.state.leader()[1]
         if isinstance(error, TooOldError) and not has_others:
             core.threads.on_crash("fsm", error)
@@ -288,7 +290,7 @@ class Role:
         A failed write may leave entries that look durable but are not, and only durable entries may
         be acknowledged.
         """
-        self.core.set_fault(message.error)
+        self.core.set_storage_error(message.error)
 
     def on_log_corrupted(self, message: LogCorrupted) -> None:
         """Recover from a corrupt log entry: compact it away, take a snapshot, or fetch it again.
@@ -298,31 +300,31 @@ class Role:
         the entry.
         """
         core, error = self.core, message.error
-        found = remedy_for(core, error.index)
-        core.logger.error("log is damaged error=%s remedy=%s", error, found.name)
-        if found is Remedy.DROP:
+        remedy = remedy_for(core, error.index)
+        core.logger.error("log is damaged error=%s remedy=%s", error, remedy.name)
+        if remedy is CorruptionRemedy.DROP:
             core.disk.submit_background(lambda: core.raft_log.compact_step(error.index))
-        elif found is Remedy.SNAPSHOT:
+        elif remedy is CorruptionRemedy.SNAPSHOT:
             core.snapshotter.take_now(lambda _: None)
-        elif found is Remedy.FETCH:
-            core.set_fault(error)
+        elif remedy is CorruptionRemedy.FETCH:
+            core.set_storage_error(error)
         else:
             raise RaftInternalError(f"{error}, and no other voter has it: restore a backup")
 
     def on_reload(self, message: ConfigReloaded) -> None:
         """Update the health that this node advertises after its settings were reloaded."""
-        tell_state(self.core)
+        update_advertised_health(self.core)
 
-    def report_stall(self, seconds: float) -> None:
+    def report_process_pause(self, seconds: float) -> None:
         """Record and log that this process was paused for `seconds`, with the likely cause."""
         core = self.core
         if core.snapshotter.was_persisting(core.runtime.monotonic() - seconds):
             cause = "FSMSnapshot.persist held the interpreter, see `raft help state-machines`"
         else:
             cause = "the interpreter was held, or the machine paused or is overloaded"
-        core.last_pause = Pause(core.runtime.monotonic(), seconds, cause)
+        core.last_pause = ProcessPause(core.runtime.monotonic(), seconds, cause)
         core.logger.warning("process was stalled seconds=%.3f likely_cause=%s", seconds, cause)
 
-    def on_digest_taken(self, message: DigestTaken) -> None:
+    def on_digest_taken(self, message: DigestComputed) -> None:
         """Advertise the FSM's digest in every message header, so that the leader can compare it."""
         self.core.advertise_digest(message.index, message.digest)

@@ -9,15 +9,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from raft.engine.core import Core
-from raft.engine.disk_loss.incarnations import Verdict
-from raft.engine.disk_loss.rollback_check import hear_of_itself
-from raft.engine.disk_loss.startup_probe import NO_ROUND, Others
-from raft.engine.election_history import HAS_FORGOTTEN
+from raft.engine.disk_loss.incarnations import IncarnationVerdict
+from raft.engine.disk_loss.rollback_check import check_for_rollback
+from raft.engine.disk_loss.startup_probe import NO_ROUND, StartupProbe
+from raft.engine.election_history import DISK_LOSS_REASON
 from raft.engine.inbox_messages import ConfigReloaded, VoteReceived
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.engine.roles.base import Role
-from raft.engine.roles.vote_sender import Ballot
+from raft.engine.roles.vote_sender import VoteSender
 from raft.engine.state import HardState
 from raft.errors import (
     StorageFailedError,
@@ -35,15 +35,15 @@ _NONCE_BYTES = 4
 class Tally:
     """The votes received in one election or pre-vote round."""
 
-    needed: int
+    quorum: int
     granted: set[ServerID] = field(default_factory=set)
     # Voters that granted their vote from a rolled-back data directory, with their incarnations.
-    copies: dict[ServerID, str] = field(default_factory=dict)
+    rolled_back_voters: dict[ServerID, str] = field(default_factory=dict)
 
     def add(self, server_id: ServerID) -> bool:
         """Count a server's vote, at most once. Return True if the votes form a majority."""
         self.granted.add(server_id)
-        return len(self.granted) >= self.needed
+        return len(self.granted) >= self.quorum
 
     def is_unanimous(self, voters: Iterable[Server]) -> bool:
         """Return True if every voter has granted its vote, including rolled-back voters.
@@ -52,7 +52,9 @@ class Tally:
         machines were restored from backups of different ages. Voters with an emptied disk are not
         counted this way: two of them could elect a lagging server and lose committed writes.
         """
-        return all(voter.id in self.granted or voter.id in self.copies for voter in voters)
+        return all(
+            voter.id in self.granted or voter.id in self.rolled_back_voters for voter in voters
+        )
 
 
 class Candidate(Role):
@@ -65,9 +67,11 @@ class Candidate(Role):
         self.round = NO_ROUND
         self.is_pre_vote = False
         self.campaign_term = 0
-        self.tally = Tally(needed=0)
-        self.reasons: dict[ServerID, str] = {}  # why each peer withheld its vote this round
-        self.others = Others(core)
+        self.tally = Tally(quorum=0)
+        self.rejection_reasons: dict[
+            ServerID, str
+        ] = {}  # why each peer withheld its vote this round
+        self.startup_probe = StartupProbe(core)
         self.handlers[VoteReceived] = self.on_vote
 
     def enter(self) -> None:
@@ -77,16 +81,16 @@ class Candidate(Role):
     def leave(self) -> None:
         """Clear the leadership transfer flag and the list of unreachable peers."""
         self.core.elections.end_transfer_candidacy()
-        self.core.elections.unheard = ()
+        self.core.elections.unprobed_servers = ()
 
     def on_deadline(self) -> None:
         """Record that the current round timed out without a winner, and start the next one."""
         if self.round != NO_ROUND:
-            self.core.elections.lost(
+            self.core.elections.record_lost_round(
                 self.core.membership.latest,
                 self.tally.granted,
-                self.reasons,
-                is_warned_of=self._has_vote(),
+                self.rejection_reasons,
+                warn=self._has_vote(),
             )
         self.core.elections.end_transfer_candidacy()
         self._start_round()
@@ -94,9 +98,9 @@ class Candidate(Role):
     def on_reload(self, message: ConfigReloaded) -> None:
         """Restart the current round's timer with the reloaded election timeout."""
         super().on_reload(message)
-        self._arm()
+        self._reset_election_timer()
 
-    def _arm(self) -> float:
+    def _reset_election_timer(self) -> float:
         """Set the round's deadline to a randomized election timeout, and return that in seconds."""
         timeout = random_timeout(self.core.runtime, self.core.config.election_timeout)
         self.deadline = self.core.runtime.monotonic() + timeout
@@ -107,16 +111,16 @@ class Candidate(Role):
         if reason_not_to_lead(core) or not core.membership.may_lead(core.local_id):
             core.become(RaftState.FOLLOWER)
             return
-        if self.others.ask():
-            self.deadline = self.others.ask_again_at()
+        if self.startup_probe.send_probes():
+            self.deadline = self.startup_probe.next_probe_at()
             return
         count(core.metrics, "raft.state.candidate")
         # A server whose own removal may already be committed uses pre-vote even if it is disabled.
         # Otherwise it would keep raising its term in elections that it cannot win.
-        wants_to_ask = not core.config.pre_vote_disabled or not self._has_vote()
-        may_ask = isinstance(core.transport, WithPreVote) and wants_to_ask
-        if may_ask and not core.elections.transfer_candidacy:
-            self._ask(is_pre_vote=True)
+        wants_pre_vote = not core.config.pre_vote_disabled or not self._has_vote()
+        use_pre_vote = isinstance(core.transport, WithPreVote) and wants_pre_vote
+        if use_pre_vote and not core.elections.transfer_candidacy:
+            self._request_votes(is_pre_vote=True)
         else:
             self._start_election()
 
@@ -130,9 +134,9 @@ class Candidate(Role):
             core.logger.error("cannot campaign error=%s", error)
             core.become(RaftState.FOLLOWER)
             return
-        self._ask(is_pre_vote=False)
+        self._request_votes(is_pre_vote=False)
 
-    def _ask(self, *, is_pre_vote: bool) -> None:
+    def _request_votes(self, *, is_pre_vote: bool) -> None:
         """Start a round: send requests to all other voters, and count this node's vote if any.
 
         The voters come from the latest configuration, whether or not it is committed (thesis 4.1).
@@ -144,14 +148,14 @@ class Candidate(Role):
         self.is_pre_vote = is_pre_vote
         self.campaign_term = core.hard_state.term + (1 if is_pre_vote else 0)
         self.tally = Tally(core.membership.latest.quorum())
-        self.reasons = {}
-        timeout = self._arm()
+        self.rejection_reasons = {}
+        timeout = self._reset_election_timer()
         last, members = core.raft_log.last(), core.membership.latest_index
         nonce = int.from_bytes(core.runtime.random_bytes(_NONCE_BYTES), "big")
         for server in core.membership.latest.voters():
             if server.id == core.local_id:
                 continue
-            known = core.incarnations.known_of(server.id)
+            known = core.incarnations.records_for_rollback_check(server.id)
             if is_pre_vote:
                 request: RequestPreVoteRequest | RequestVoteRequest = RequestPreVoteRequest(
                     core.header, self.campaign_term, last.index, last.term, members, known
@@ -167,9 +171,9 @@ class Candidate(Role):
                     known,
                     nonce,
                 )
-            Ballot(core, self.round, server, request, Deadline(core.runtime, timeout)).send()
+            VoteSender(core, self.round, server, request, Deadline(core.runtime, timeout)).send()
         if self._has_vote():
-            self._count(core.local_id)
+            self._count_vote(core.local_id)
 
     def _has_vote(self) -> bool:
         return self.core.membership.latest.has_vote(self.core.local_id)
@@ -182,37 +186,39 @@ class Candidate(Role):
         pre-vote, which decides nothing. A rolled-back voter counts only in a unanimous election,
         after which it is trusted again.
         """
-        core, noted = self.core, self.core.incarnations
+        core, incarnations = self.core, self.core.incarnations
         if vote.round == NO_ROUND:
-            if self.others.hear(vote):
+            if self.startup_probe.handle_response(vote):
                 self._start_round()
             return
         if vote.round != self.round:
             return
-        hear_of_itself(core, vote.known)
-        verdict = noted.verdict(vote.server_id, vote.incarnation)
-        if verdict is Verdict.ANOTHER:
-            noted.report(vote.server_id, vote.incarnation)
-            self.reasons[vote.server_id] = HAS_FORGOTTEN
-            if not vote.is_copy or noted.is_disowned(vote.server_id):
+        check_for_rollback(core, vote.incarnation_records)
+        verdict = incarnations.verdict(vote.server_id, vote.incarnation)
+        if verdict is IncarnationVerdict.ANOTHER:
+            incarnations.report_excluded_voter(vote.server_id, vote.incarnation)
+            self.rejection_reasons[vote.server_id] = DISK_LOSS_REASON
+            if not vote.is_rolled_back or incarnations.is_distrusted(vote.server_id):
                 return
         if vote.term > self.campaign_term:
             core.logger.info("newer term discovered, falling back to follower newer=%d", vote.term)
             core.become_follower(vote.term)
         elif not vote.granted:
-            self.reasons[vote.server_id] = vote.reason or "refused"
-        elif vote.is_copy and verdict is not Verdict.KNOWN:
-            self.tally.copies[vote.server_id] = vote.incarnation
-            self._decide(has_majority=False)
+            self.rejection_reasons[vote.server_id] = vote.reason or "refused"
+        elif vote.is_rolled_back and verdict is not IncarnationVerdict.KNOWN:
+            self.tally.rolled_back_voters[vote.server_id] = vote.incarnation
+            self._advance_if_won(has_majority=False)
         else:
-            if verdict is Verdict.NEW and not vote.pre_vote:
-                core.write("incarnation", noted.plan(vote.server_id, vote.incarnation))
-            self._count(vote.server_id)
+            if verdict is IncarnationVerdict.NEW and not vote.pre_vote:
+                core.write(
+                    "incarnation", incarnations.prepare_record(vote.server_id, vote.incarnation)
+                )
+            self._count_vote(vote.server_id)
 
-    def _count(self, server_id: ServerID) -> None:
-        self._decide(has_majority=self.tally.add(server_id))
+    def _count_vote(self, server_id: ServerID) -> None:
+        self._advance_if_won(has_majority=self.tally.add(server_id))
 
-    def _decide(self, *, has_majority: bool) -> None:
+    def _advance_if_won(self, *, has_majority: bool) -> None:
         core = self.core
         if not has_majority and not self.tally.is_unanimous(core.membership.latest.voters()):
             return
@@ -223,8 +229,10 @@ class Candidate(Role):
             core.logger.info("pre-vote successful, starting election")
             self._start_election()
         else:
-            for copy, incarnation in () if has_majority else self.tally.copies.items():
-                core.write("incarnation", core.incarnations.plan(copy, incarnation))
+            for voter_id, incarnation in (
+                () if has_majority else self.tally.rolled_back_voters.items()
+            ):
+                core.write("incarnation", core.incarnations.prepare_record(voter_id, incarnation))
             core.logger.info("election won votes=%d", len(self.tally.granted))
             core.become(RaftState.LEADER)
             core.set_leader(core.local_id, core.header.address)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raft.engine.core import Core
-from raft.engine.diagnostics.explain import tell_state
+from raft.engine.diagnostics.explain import update_advertised_health
 from raft.engine.inbox_messages import Bootstrap, ConfigReloaded, Message, NewerTermSeen
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
 from raft.engine.receivers.request_vote import reason_not_to_lead
@@ -14,9 +14,9 @@ from raft.runtime import backoff, random_timeout, was_stalled
 from raft.types import NO_INDEX, RaftState
 
 # Seconds before the first probe write to a failed disk. The delay doubles after each failed probe.
-_FIRST_PROBE = 0.1
+_INITIAL_DISK_PROBE_DELAY = 0.1
 # The maximum delay between two probe writes to a failed disk, in seconds.
-_LONGEST_PROBE = 5.0
+_MAX_DISK_PROBE_DELAY = 5.0
 
 
 class Follower(Role):
@@ -30,88 +30,90 @@ class Follower(Role):
         # A pause of this process may postpone an election only once per leader contact. These two
         # fields record whether that has happened, and the time of the last contact before the pause
         # (None if there was no contact).
-        self._has_excused_stall = False
-        self._contact_before_stall: float | None = None
+        self._postponed_for_pause = False
+        self._contact_before_pause: float | None = None
         self._campaign_at = 0.0
         self._probe_at: float | None = None  # time of the next disk probe; None if healthy
-        self._probes = 0  # consecutive probes after which the disk was still unhealthy
+        self._failed_probes = 0  # consecutive probes after which the disk was still unhealthy
         self._warned = False  # the reason for not campaigning is logged once per instance
 
     def enter(self) -> None:
         """Start the election timer."""
         count(self.core.metrics, "raft.state.follower")
-        self._arm(self.core.runtime.monotonic())
-        self._hurry_if_alone()
+        self._reset_election_timer(self.core.runtime.monotonic())
+        self._campaign_now_if_sole_voter()
 
-    def _hurry_if_alone(self) -> None:
+    def _campaign_now_if_sole_voter(self) -> None:
         """Skip the election timeout if this node is the only server that may lead.
 
         There is then no other leader to wait for or to disrupt. This applies only to the first
         election after startup, so that a leader that keeps failing does not retry in a tight loop.
         """
-        if self._is_alone() and self.core.elections.rounds == 0:
+        if self._is_sole_voter() and self.core.elections.rounds == 0:
             self._campaign_at = self.core.runtime.monotonic()
-            self._plan()
+            self._update_deadline()
 
-    def _is_alone(self) -> bool:
-        return self.core.membership.leaders() == (self.core.local_id,)
+    def _is_sole_voter(self) -> bool:
+        return self.core.membership.eligible_leaders() == (self.core.local_id,)
 
-    def _arm(self, since: float) -> None:
+    def _reset_election_timer(self, since: float) -> None:
         timeout = self.core.config.heartbeat_timeout
         self._campaign_at = since + random_timeout(self.core.runtime, timeout)
-        self._plan()
+        self._update_deadline()
 
-    def _plan(self) -> None:
+    def _update_deadline(self) -> None:
         """Set `deadline` to the election timeout or the next disk probe, whichever is earlier.
 
         An unhealthy disk is probed with exponential backoff, whether or not a leader is known,
         because this node cannot acknowledge anything until the disk recovers.
         """
-        if self.core.fault is None and self.core.disk.is_fit():
-            self._probe_at, self._probes = None, 0
+        if self.core.storage_error is None and self.core.disk.is_healthy():
+            self._probe_at, self._failed_probes = None, 0
         elif self._probe_at is None:
-            pause = backoff(_FIRST_PROBE, self._probes + 1, _LONGEST_PROBE)
-            self._probe_at = self.core.runtime.monotonic() + pause
+            delay = backoff(
+                _INITIAL_DISK_PROBE_DELAY, self._failed_probes + 1, _MAX_DISK_PROBE_DELAY
+            )
+            self._probe_at = self.core.runtime.monotonic() + delay
         self.deadline = min(self._campaign_at, self._probe_at or self._campaign_at)
 
     def handle(self, message: Message) -> None:
         """Handle a message, then schedule a disk probe if the disk has failed meanwhile."""
         super().handle(message)
-        self._plan()
+        self._update_deadline()
 
     def on_deadline(self) -> None:
         """Probe an unhealthy disk, and start an election if the leader has been silent too long."""
         core = self.core
-        core.compaction.make_room(core.leadership)
-        if core.state.leader()[1] and core.fault is None and core.disk.is_fit():
-            core.runs.keep_up(core.state.term, core.state.commit_index)
-        tell_state(core)
+        core.compaction.free_disk_space(core.leadership)
+        if core.state.leader()[1] and core.storage_error is None and core.disk.is_healthy():
+            core.epochs.advance_if_due(core.state.term, core.state.commit_index)
+        update_advertised_health(core)
         now = core.runtime.monotonic()
         late = now - (self.deadline or now)
         if self._probe_at is not None and now >= self._probe_at:
-            self._probe_at, self._probes = None, self._probes + 1
+            self._probe_at, self._failed_probes = None, self._failed_probes + 1
             recover_disk(core)
             now = core.runtime.monotonic()
         if now < self._campaign_at:
-            self._plan()
+            self._update_deadline()
             return
         contact = core.state.last_contact
         if contact is not None and now < contact + core.config.heartbeat_timeout:
-            self._arm(contact)
+            self._reset_election_timer(contact)
             return
-        self._arm(now)
-        is_excused = self._has_excused_stall and self._contact_before_stall == contact
-        if was_stalled(late, core.config.leader_lease_timeout) and not is_excused:
+        self._reset_election_timer(now)
+        already_postponed = self._postponed_for_pause and self._contact_before_pause == contact
+        if was_stalled(late, core.config.leader_lease_timeout) and not already_postponed:
             # This process was paused (by a held GIL or a suspended machine), so messages from the
             # leader may still be unread. Postpone the election, but only once per leader contact.
-            self._has_excused_stall, self._contact_before_stall = True, contact
-            self.report_stall(late)
+            self._postponed_for_pause, self._contact_before_pause = True, contact
+            self.report_process_pause(late)
             return
         if (leader := core.state.leader()[1]) and contact is not None:
-            core.state.note(f"{leader} was not heard for {now - contact:.1f} s")
+            core.state.record_event(f"{leader} was not heard for {now - contact:.1f} s")
         core.set_leader("", "")
         if self._may_campaign():
-            if self._is_alone():
+            if self._is_sole_voter():
                 core.logger.info("the only voter, starting election")
             else:
                 core.logger.warning("heartbeat timeout reached, starting election")
@@ -120,24 +122,32 @@ class Follower(Role):
     def _may_campaign(self) -> bool:
         core, members = self.core, self.core.membership
         if members.latest_index == NO_INDEX:
-            return self._warn(
+            return self._decline_election(
                 "no cluster yet: waiting to be bootstrapped, or to be added by a leader"
             )
         may_lead = members.may_lead(core.local_id)
         if not may_lead and members.is_stable():
-            return self._warn("not a voter in the committed configuration, aborting election")
+            return self._decline_election(
+                "not a voter in the committed configuration, aborting election"
+            )
         count(core.metrics, "raft.transition.heartbeat_timeout")
         if not may_lead:
-            return self._warn("heartbeat timeout reached, not a voter in the latest configuration")
+            return self._decline_election(
+                "heartbeat timeout reached, not a voter in the latest configuration"
+            )
         if reason := reason_not_to_lead(core):
-            return self._warn(f"{reason}, aborting election")
-        if core.promise.binds_against(core.local_id):
-            return self._warn("lease promise to the leader has not expired, aborting election")
-        if core.runtime.monotonic() < core.elections.rest_until:
-            return self._warn("backing off after a commit stall as leader, aborting election")
+            return self._decline_election(f"{reason}, aborting election")
+        if core.lease_promise.forbids_vote_for(core.local_id):
+            return self._decline_election(
+                "lease promise to the leader has not expired, aborting election"
+            )
+        if core.runtime.monotonic() < core.elections.no_campaign_until:
+            return self._decline_election(
+                "backing off after a commit stall as leader, aborting election"
+            )
         return True
 
-    def _warn(self, reason: str) -> bool:
+    def _decline_election(self, reason: str) -> bool:
         if not self._warned:
             self._warned = True
             self.core.logger.warning(reason)
@@ -147,9 +157,9 @@ class Follower(Role):
         """Restart the election timer with the reloaded timeout, counted from the last contact."""
         super().on_reload(message)
         now = self.core.runtime.monotonic()
-        self._arm(self.core.state.last_contact or now)
+        self._reset_election_timer(self.core.state.last_contact or now)
         self._campaign_at = max(now, self._campaign_at)
-        self._plan()
+        self._update_deadline()
 
     def on_bootstrap(self, message: Bootstrap) -> None:
         """Bootstrap the cluster, and campaign at once if it is new, since it has no leader yet."""
@@ -157,7 +167,7 @@ class Follower(Role):
         super().on_bootstrap(message)
         if is_new:
             self._campaign_at = self.core.runtime.monotonic()
-            self._plan()
+            self._update_deadline()
 
     def on_newer_term(self, message: NewerTermSeen) -> None:
         """Adopt a newer term that this node saw in a response while it was the leader (§5.1).
@@ -165,8 +175,8 @@ class Follower(Role):
         Otherwise a non-voter in that term would depose one leader after another, until their terms
         caught up with its own.
         """
-        if message.seen > self.core.state.term:
-            self.core.become_follower(message.seen)
+        if message.newer_term > self.core.state.term:
+            self.core.become_follower(message.newer_term)
 
 
 def run_follower(core: Core, snapshots: SnapshotReceiver) -> None:

@@ -6,24 +6,24 @@ import math
 from functools import partial
 from typing import Any
 
-from raft.engine.batching import make_crowd
+from raft.engine.batching import make_request_batcher
 from raft.engine.core import Core
-from raft.engine.fsm.restores import describe_poison
+from raft.engine.fsm.restores import describe_fsm_failure
 from raft.engine.inbox_messages import (
     Apply,
-    BeatAnswered,
     ChangeConfiguration,
     CommitAdvanced,
     ConfigReloaded,
-    ForLeader,
-    FSMPoisoned,
+    FSMRestoreFailed,
+    HeartbeatAcknowledged,
+    LeaderCallback,
     LogCorrupted,
     Message,
     NewerTermSeen,
-    PeerMet,
+    PeerIncarnationSeen,
     ReadBarrier,
     RestoreStored,
-    SnapshotWanted,
+    SnapshotNeeded,
     TailWriteFailed,
     TransferLeadership,
     UserRestore,
@@ -31,23 +31,33 @@ from raft.engine.inbox_messages import (
 )
 from raft.engine.log.writer import Write
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
-from raft.engine.receivers.sender_check import is_believed
+from raft.engine.receivers.sender_check import is_trusted_sender
 from raft.engine.replication.commitment import Commitment
 from raft.engine.roles.base import Handler, Role
-from raft.engine.roles.leadership.commit_stall import CommitWatch
+from raft.engine.roles.leadership.commit_stall import CommitStallDetector
 from raft.engine.roles.leadership.forwarded_commands import (
-    forwarded_applies,
-    forwarded_refusal,
-    let_go_of_forwarded,
+    admit_forwarded_commands,
+    complete_forwarded_commands,
+    to_apply_requests,
 )
 from raft.engine.roles.leadership.frozen_clock import FrozenClock
-from raft.engine.roles.leadership.handover import FullDisk, LostSnapshot, Preference, SetClock
-from raft.engine.roles.leadership.inflight import InFlight, callers
-from raft.engine.roles.leadership.lease import Lease, Reads, Verifications, report_contacts
-from raft.engine.roles.leadership.membership_changes import Changes
-from raft.engine.roles.leadership.peers import Peers, make_links
-from raft.engine.roles.leadership.timers import Due
-from raft.engine.roles.leadership.transfer import Transfers
+from raft.engine.roles.leadership.handover import (
+    ClockJumpHandover,
+    HealthHandover,
+    LostSnapshotRecovery,
+    PriorityHandover,
+)
+from raft.engine.roles.leadership.inflight import InFlight, count_local_requests
+from raft.engine.roles.leadership.lease import (
+    LeaderLease,
+    ReadQueue,
+    Verifications,
+    report_contacts,
+)
+from raft.engine.roles.leadership.membership_changes import MembershipChanges
+from raft.engine.roles.leadership.peers import Peers, make_replication_context
+from raft.engine.roles.leadership.timers import LeaderTimers
+from raft.engine.roles.leadership.transfer import LeadershipTransfers
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.engine.roles.leadership.user_restore import UserRestores
 from raft.engine.store_recovery import wait_for_writes
@@ -75,7 +85,7 @@ from raft.messages import (
     RPCHeader,
 )
 from raft.metrics import count
-from raft.types import NO_INDEX, LogType, Peer, RaftState, ServerID, log_checksum, log_of
+from raft.types import NO_INDEX, LogType, Peer, RaftState, ServerID, log_checksum, log_from_fields
 
 
 class Leader(Role):
@@ -96,61 +106,65 @@ class Leader(Role):
             core.runtime,
             core.membership.latest,
             self.start_index,
-            self._announce_commit,
-            self._announce_reached,
+            self._notify_commit_advanced,
+            self._post_peer_reached_index,
         )
         self.inflight = InFlight(core.metrics)  # client requests whose entries are uncommitted
         # The most recently submitted write of the log tail. Entries that are appended before this
         # write starts are included in it (group commit).
         self.tail_write: Write | None = None
-        self.lease = Lease(core.config.leader_lease_timeout, core.runtime.monotonic())
+        self.lease = LeaderLease(core.config.leader_lease_timeout, core.runtime.monotonic())
         # The error that ended leadership. In-flight requests fail with it.
-        self.loss: RaftError | None = None
+        self.step_down_error: RaftError | None = None
         # Heartbeats carry the verification sequence number, and each new read increments it.
         verifications = Verifications()
-        links = make_links(
+        links = make_replication_context(
             core,
             self.commitment,
             verify_sequence=lambda: verifications.sequence,
             overdue=self._seconds_overdue,
         )
         self.peers = Peers(core, links, self.commitment)
-        self.reads = Reads(
+        self.reads = ReadQueue(
             core, self.start_index, self.peers, self.commitment, verifications, self._sync_clock
         )
-        self.watch = CommitWatch(core, self.commitment, self.peers)
-        self.transfers = Transfers(core, self.term, self.commitment, self.peers, self.reads.lease)
-        self.preference = Preference(core)
-        self.full_disk = FullDisk(core, self.transfers)
-        dispatch = self._dispatch_one
-        self.due = Due(core, self.term, dispatch)
-        self.upgrades = Upgrades(core, self.start_index, self.peers, self.due, dispatch)
-        self.frozen_clock = FrozenClock(core, self.due, self.upgrades, dispatch)
-        self.restores = UserRestores(
-            core, self.term, dispatch, self._give_way_to_restore, self.upgrades
+        self.stall_detector = CommitStallDetector(core, self.commitment, self.peers)
+        self.transfers = LeadershipTransfers(
+            core, self.term, self.commitment, self.peers, self.reads.lease
         )
-        self.lost_snapshot = LostSnapshot(
+        self.priority_handover = PriorityHandover(core)
+        self.health_handover = HealthHandover(core, self.transfers)
+        dispatch = self._dispatch_one
+        self.timers = LeaderTimers(core, self.term, dispatch)
+        self.upgrades = Upgrades(core, self.start_index, self.peers, self.timers, dispatch)
+        self.frozen_clock = FrozenClock(core, self.timers, self.upgrades, dispatch)
+        self.restores = UserRestores(
+            core, self.term, dispatch, self._abort_pending_for_restore, self.upgrades
+        )
+        self.lost_snapshot = LostSnapshotRecovery(
             core, self.term, self.peers, self.transfers, self.restores
         )
-        self.clock = SetClock(core, self.due, self.transfers)
-        self.changes = Changes(core, self.commitment, self.peers, dispatch, self._may_change)
+        self.clock_jump_handover = ClockJumpHandover(core, self.timers, self.transfers)
+        self.changes = MembershipChanges(
+            core, self.commitment, self.peers, dispatch, self._may_change_membership
+        )
         self.handlers |= self._leader_handlers()
 
     def _leader_handlers(self) -> dict[type[Any], Handler]:
         """Return the handlers of the messages that only a leader accepts."""
         return {
             Apply: self.on_apply,
-            ChangeConfiguration: self.on_change,
+            ChangeConfiguration: self.on_membership_change,
             VerifyLeader: self.reads.add,
             ReadBarrier: self.reads.add,
             TransferLeadership: self.on_transfer,
             UserRestore: self.on_user_restore,
             CommitAdvanced: self.on_commit,
-            ForLeader: self.on_duty,
-            SnapshotWanted: self.lost_snapshot.wanted,
+            LeaderCallback: self.on_leader_callback,
+            SnapshotNeeded: self.lost_snapshot.on_snapshot_needed,
             NewerTermSeen: self.on_newer_term,
-            BeatAnswered: self.on_beat,
-            PeerMet: self.reads.met,
+            HeartbeatAcknowledged: self.on_heartbeat_response,
+            PeerIncarnationSeen: self.reads.on_peer_identified,
         }
 
     # ---- entering and leaving ----
@@ -161,11 +175,11 @@ class Leader(Role):
         core.leadership = self
         count(core.metrics, "raft.state.leader")
         core.announce_leadership(True)
-        self.peers.follow(core.membership.latest)
+        self.peers.set_configuration(core.membership.latest)
         self.lease.renew(core.runtime.monotonic(), core.config.heartbeat_timeout)
-        self._rearm()
-        core.inbox.crowd = make_crowd(core.config.max_append_entries, core.runtime)
-        core.budget.watch(core.raft_log.surplus)
+        self._update_deadline()
+        core.inbox.batcher = make_request_batcher(core.config.max_append_entries, core.runtime)
+        core.budget.track_unwritten(core.raft_log.bytes_over_cache_limit)
         self._dispatch([Apply(LogType.NOOP, b"", b"", IndexFuture())])
         self.upgrades.begin()
 
@@ -176,9 +190,9 @@ class Leader(Role):
         until the running write has finished, because that write may still change the log.
         """
         core = self.core
-        self._look_for_stall()  # a pause of this process may be why leadership was lost
-        core.inbox.crowd = None
-        core.budget.watch()
+        self._check_for_process_pause()  # a pause of this process may be why leadership was lost
+        core.inbox.batcher = None
+        core.budget.track_unwritten()
         self.peers.stop()
         self.abandon()
         # Clear the reference only now: if an earlier step raises, shutdown needs it to call
@@ -186,12 +200,12 @@ class Leader(Role):
         core.leadership = None
         # Reset the last contact time, so that the follower waits a full timeout before it
         # campaigns.
-        core.state.touch(core.runtime.monotonic())
+        core.state.set_last_contact(core.runtime.monotonic())
         address, server_id = core.state.leader()
         if (address, server_id) == (core.header.address, core.local_id):
             core.set_leader("", "")
         core.announce_leadership(False)
-        core.raft_log.drop_tail()
+        core.raft_log.stop_tail_writes()
         if not core.inbox.closed:
             wait_for_writes(core)
 
@@ -201,22 +215,24 @@ class Leader(Role):
         Requests that are already in the log fail with an unknown outcome. Requests that were not
         started fail with an error that is safe to retry.
         """
-        lost: RaftError = self.loss or LeadershipLostError("leadership lost while committing log")
+        lost: RaftError = self.step_down_error or LeadershipLostError(
+            "leadership lost while committing log"
+        )
         if self.core.inbox.closed:
             lost = ShutdownOutcomeUnknownError(
                 "the node was shut down before the entry was committed"
             )
         self.inflight.fail_all(lost)
-        refusal = self.core.not_leader()
+        refusal = self.core.not_leader_error()
         self.changes.abandon(refusal, lost)
         self.reads.fail_all(lost if self.core.inbox.closed else refusal)
-        self.transfers.leave(lost)
-        self.restores.leave(lost)
+        self.transfers.on_leadership_lost(lost)
+        self.restores.on_leadership_lost(lost)
 
-    def _step_down(self, why: RaftError | str) -> None:
-        """Become a follower. If `why` is an error, in-flight requests fail with it."""
-        self.loss = why if isinstance(why, RaftError) else None
-        self.core.state.note(f"{self.core.local_id} leads no longer: {why}")
+    def _step_down(self, reason: RaftError | str) -> None:
+        """Become a follower. If `reason` is an error, in-flight requests fail with it."""
+        self.step_down_error = reason if isinstance(reason, RaftError) else None
+        self.core.state.record_event(f"{self.core.local_id} leads no longer: {reason}")
         self.core.become(RaftState.FOLLOWER)
 
     def handle(self, message: Message) -> None:
@@ -224,7 +240,7 @@ class Leader(Role):
         super().handle(message)
         if self.core.state.role is self.role:
             self.changes.advance()
-        self._rearm()
+        self._update_deadline()
 
     # ---- the `Leadership` protocol (thread-safe) ----
 
@@ -252,11 +268,11 @@ class Leader(Role):
         limit = config.max_append_entries - 1
         max_bytes = config.max_append_bytes - message.size()
         rest = self.core.inbox.take_applies(limit, max_bytes)
-        refusal = self._refusal() or self.full_disk.refusal()
+        refusal = self._new_entry_rejection() or self.health_handover.rejection()
         if refusal is None:
             self.frozen_clock.sync(is_write=True)
             self._dispatch([message, *rest])
-            self.core.inbox.note_left(len(rest) + 1)
+            self.core.inbox.record_dispatched(len(rest) + 1)
             return
         for apply in (message, *rest):
             apply.fail(refusal)
@@ -267,27 +283,27 @@ class Leader(Role):
         The response carries only the first index. The member's own FSM computes the results.
         """
         core = self.core
-        if error := self._refusal() or self.full_disk.refusal():
-            answer = ForwardResponse(core.header, self.term, 0, str(error))
-        elif refusal := forwarded_refusal(core, request, self.upgrades):
-            answer = ForwardResponse(core.header, self.term, 0, *refusal)
+        if error := self._new_entry_rejection() or self.health_handover.rejection():
+            response = ForwardResponse(core.header, self.term, 0, str(error))
+        elif refusal := admit_forwarded_commands(core, request, self.upgrades):
+            response = ForwardResponse(core.header, self.term, 0, *refusal)
         else:
             self.frozen_clock.sync(is_write=True)
-            first = self._dispatch(forwarded_applies(core, request)) - len(request.commands) + 1
-            answer = ForwardResponse(core.header, self.term, first)
-        rpc.respond(answer)
+            first = self._dispatch(to_apply_requests(core, request)) - len(request.commands) + 1
+            response = ForwardResponse(core.header, self.term, first)
+        rpc.respond(response)
 
     def on_read_index(self, rpc: RPC, request: ReadIndexRequest) -> None:
         """Respond with the read index once a quorum has confirmed this leader (thesis 6.4)."""
         core, sender = self.core, request.header.id
         future: IndexFuture[int] = IndexFuture()
 
-        def answer(_: object) -> None:
+        def respond(_: object) -> None:
             error = future.exception()
             index = NO_INDEX if error is not None else future.result()
             rpc.respond(ReadIndexResponse(core.header, self.term, index, str(error or "")))
 
-        future.add_done_callback(answer)
+        future.add_done_callback(respond)
         if core.membership.latest.server(sender) is None:
             future.fail(NotLeaderError(f"{sender} is not a member"))
         else:
@@ -295,7 +311,7 @@ class Leader(Role):
 
     def _sync_clock(self) -> int:
         """Return the index that reads must wait for after a test has moved the clock, or 0."""
-        return NO_INDEX if self._refusal() else self.frozen_clock.sync()
+        return NO_INDEX if self._new_entry_rejection() else self.frozen_clock.sync()
 
     def _dispatch_one(self, apply: Apply) -> int:
         return self._dispatch([apply])
@@ -306,21 +322,21 @@ class Leader(Role):
         Return the index of the last entry.
         """
         core, waiting = self.core, self.inflight.entries
-        began, now = self.inflight.begin(), self.due.now()
+        began, now = self.inflight.start_timer(), self.timers.now()
         first = core.raft_log.last_index() + 1
         # Register the requests first, so that their futures complete even if a later step raises.
         waiting.extend(enumerate(applies, first))
         logs = []
         for index, apply in enumerate(applies, first):
             content = (index, self.term, apply.type, apply.data, apply.extensions, now)
-            logs.append(log_of((*content, log_checksum(*content))))
+            logs.append(log_from_fields((*content, log_checksum(*content))))
             apply.future.set_index(index)
         core.raft_log.append(logs)
         self.peers.kick()  # start replication first, as it takes longer than the local write
         if self.tail_write is None or self.tail_write.begun:
-            self.tail_write = core.disk.submit("entries", self._store_tail, self._tail_written)
+            self.tail_write = core.disk.submit("entries", self._store_tail, self._on_tail_written)
         core.state.set_last_log(core.raft_log.last())
-        self.inflight.dispatched(began, index, len(logs))
+        self.inflight.record_dispatch(began, index, len(logs))
         return index
 
     # ---- on the disk thread ----
@@ -329,7 +345,7 @@ class Leader(Role):
         """Write all entries that are not durable yet, including any appended since submission."""
         self.core.raft_log.store_tail(self.commitment.commit_index)
 
-    def _tail_written(self, write: Write) -> None:
+    def _on_tail_written(self, write: Write) -> None:
         """Advance the leader's own match index after a log write, or report that the write failed.
 
         The leader's copy counts toward a quorum only once it is durable, and only in the term that
@@ -339,7 +355,7 @@ class Leader(Role):
             self.core.inbox.post(TailWriteFailed(write.error))
         else:
             self.commitment.match(self.core.local_id, self.core.raft_log.durable_index())
-            self.core.budget.look_again()
+            self.core.budget.wake_waiters()
 
     def on_tail_write_failed(self, message: TailWriteFailed) -> None:
         """Step down after a failed log write, so that nothing more is appended in this term.
@@ -352,16 +368,18 @@ class Leader(Role):
     def on_log_corrupted(self, message: LogCorrupted) -> None:
         """Handle a corrupt entry, and step down if it must be fetched from the next leader."""
         super().on_log_corrupted(message)
-        if self.core.fault is not None:
+        if self.core.storage_error is not None:
             self._step_down(StorageFailedError(f"the leader's disk failed: {message.error}"))
 
     # ---- committing ----
 
-    def _announce_commit(self) -> None:
-        self.core.inbox.tell(CommitAdvanced(self.term))
+    def _notify_commit_advanced(self) -> None:
+        self.core.inbox.handle_or_post(CommitAdvanced(self.term))
 
-    def _announce_reached(self, server_id: ServerID, index: int) -> None:
-        self.core.inbox.post(ForLeader(self.term, partial(self._reached, server_id, index)))
+    def _post_peer_reached_index(self, server_id: ServerID, index: int) -> None:
+        self.core.inbox.post(
+            LeaderCallback(self.term, partial(self._on_peer_reached_index, server_id, index))
+        )
 
     def on_commit(self, message: CommitAdvanced) -> None:
         """Advance the commit index, and pass the committed requests to the FSM thread."""
@@ -370,13 +388,13 @@ class Leader(Role):
         core = self.core
         upto = self.commitment.acknowledge()
         if upto > core.state.commit_index:
-            committed = self.inflight.committed(upto)
-            core.inbox.note_answered(callers(committed))
-            own, members = let_go_of_forwarded(core, committed)
+            committed = self.inflight.pop_committed(upto)
+            core.inbox.record_completed(count_local_requests(committed))
+            own, members = complete_forwarded_commands(core, committed)
             core.apply_committed(upto, own)
             for member in members:
                 self.peers.kick(member)  # the member's caller is waiting for the new commit index
-        self.reads.answer_confirmed()
+        self.reads.serve_confirmed()
         if core.membership.is_stable() and not core.membership.latest.has_vote(core.local_id):
             self._leave_cluster()
 
@@ -393,14 +411,14 @@ class Leader(Role):
         self._step_down("it is no longer a voter")
         core.logger.info("removed ourself, gave up leadership")
 
-    def on_duty(self, message: ForLeader) -> None:
+    def on_leader_callback(self, message: LeaderCallback) -> None:
         """Run a callback that another thread has posted, unless it belongs to an earlier term."""
         if message.term == self.term:
-            message.go_on()
+            message.callback()
 
     # ---- membership, transfer, user restore ----
 
-    def _may_change(self) -> bool:
+    def _may_change_membership(self) -> bool:
         """Return True if a membership change may start now.
 
         The previous change and an entry of this term must both be committed (thesis 4.1), and no
@@ -408,122 +426,124 @@ class Leader(Role):
         """
         core = self.core
         is_ready = core.membership.is_stable() and core.state.commit_index >= self.start_index
-        return is_ready and self._refusal() is None
+        return is_ready and self._new_entry_rejection() is None
 
-    def on_change(self, message: ChangeConfiguration) -> None:
+    def on_membership_change(self, message: ChangeConfiguration) -> None:
         """Queue a membership change until the previous one is committed (thesis 4.1)."""
-        if refusal := self._refusal():
+        if refusal := self._new_entry_rejection():
             message.fail(refusal)
         else:
             self.changes.add(message)
 
     def on_transfer(self, message: TransferLeadership) -> None:
         """Start a leadership transfer. New entries are rejected until the transfer ends."""
-        if refusal := self._refusal():
+        if refusal := self._new_entry_rejection():
             message.fail(refusal)
             return
         self.transfers.begin(message)
-        if refusal := self._refusal():
-            self.changes.refuse_all(refusal)
+        if refusal := self._new_entry_rejection():
+            self.changes.reject_queued(refusal)
 
-    def _reached(self, server_id: ServerID, index: int) -> None:
+    def _on_peer_reached_index(self, server_id: ServerID, index: int) -> None:
         """Resume any transfer or promotion that was waiting for a peer to replicate `index`."""
-        self.transfers.reached(server_id, index)
-        self.changes.reached(server_id, index)
+        self.transfers.on_peer_reached_index(server_id, index)
+        self.changes.on_peer_reached_index(server_id, index)
 
-    def _refusal(self) -> NotAppliedError | None:
+    def _new_entry_rejection(self) -> NotAppliedError | None:
         """Return the error for new entries during a transfer or restore, or None to accept them."""
-        return self.transfers.refusal() or self.restores.refusal()
+        return self.transfers.rejection() or self.restores.rejection()
 
     def on_user_restore(self, message: UserRestore) -> None:
         """Start a user restore, which replaces the cluster's state with the caller's snapshot."""
-        if refusal := self._refusal() or self.full_disk.refusal():
+        if refusal := self._new_entry_rejection() or self.health_handover.rejection():
             message.fail(refusal)
             return
         self.restores.check(message)
         self.restores.begin(message)
 
-    def _give_way_to_restore(self) -> NotAppliedError | None:
+    def _abort_pending_for_restore(self) -> NotAppliedError | None:
         """Fail the pending requests that a user restore is about to overwrite, and return None.
 
         During a leadership transfer, change nothing and return the error that rejects the restore.
         """
-        if refusal := self.transfers.refusal():
+        if refusal := self.transfers.rejection():
             return refusal
-        self.core.inbox.note_answered(callers(self.inflight.entries))
+        self.core.inbox.record_completed(count_local_requests(self.inflight.entries))
         self.inflight.fail_all(AbortedByRestoreError("aborted: a snapshot is being restored"))
-        self.changes.refuse_all(RestoreInProgressError("a snapshot is being restored"))
+        self.changes.reject_queued(RestoreInProgressError("a snapshot is being restored"))
         return None
 
     def on_restore_stored(self, message: RestoreStored) -> None:
         """Continue a user restore once its snapshot is stored, or discard a stale snapshot."""
-        if message.term != self.term or not self.restores.stored(message):
+        if message.term != self.term or not self.restores.on_snapshot_stored(message):
             super().on_restore_stored(message)
 
     # ---- leadership checks ----
 
-    def on_beat(self, message: BeatAnswered) -> None:
+    def on_heartbeat_response(self, message: HeartbeatAcknowledged) -> None:
         """Count a heartbeat response toward the confirmation of pending reads."""
         if message.term == self.term:
             # A response from before a process pause must not confirm a read that is served after
             # the pause.
-            self._look_for_stall()
+            self._check_for_process_pause()
             self.reads.confirm(message.server_id, message.sequence, message.incarnation)
 
-    def _look_for_stall(self) -> None:
+    def _check_for_process_pause(self) -> None:
         """Detect a pause of this process, and if there was one, confirm pending reads again."""
         now = self.core.runtime.monotonic()
-        if now >= self.lease.look_at and (stalled := self.lease.note_tick(now)):
-            self.reads.start_over()
-            self.report_stall(stalled)
+        if now >= self.lease.next_check_at and (stalled := self.lease.detect_pause(now)):
+            self.reads.require_new_round()
+            self.report_process_pause(stalled)
 
     def on_newer_term(self, message: NewerTermSeen) -> None:
         """Step down if a member has reported a newer term (§5.1). Removed servers are ignored."""
         sender = message.server_id
         is_member = self.core.membership.latest.server(sender) is not None
-        if message.term == self.term and is_member and self.peers.believes(sender):
+        if message.term == self.term and is_member and self.peers.accepts_term_from(sender):
             # Requeue the message, so that the follower adopts the term after the leader has cleaned
             # up.
             self.core.inbox.post(message)
             self._step_down(f"{sender} is in a later term")
-            self.peers.deposed_by(sender, message.incarnation, message.seen)
+            self.peers.record_deposed_by(sender, message.incarnation, message.newer_term)
 
     def on_deadline(self) -> None:
         """Run the leader's periodic work, and step down if a disk, commit or lease check fails."""
         self.changes.expire()
         now = self.core.runtime.monotonic()
-        self._look_for_stall()
+        self._check_for_process_pause()
         self.peers.on_tick()
-        self.due.on_tick(is_refused=self._refusal() is not None)
+        self.timers.on_tick(is_refused=self._new_entry_rejection() is not None)
         if self.transfers.target():
             self.transfers.on_tick(now)
-        elif preferred := self.preference.look(now):
-            self.transfers.prefer(preferred)
-        is_busy = self._refusal() is not None
+        elif preferred := self.priority_handover.select_target(now):
+            self.transfers.transfer_to_preferred(preferred)
+        is_busy = self._new_entry_rejection() is not None
         if not is_busy:
             self.upgrades.on_tick()
             self.frozen_clock.on_tick()
-        self.full_disk.on_tick(now, is_busy=is_busy)
-        if not self.core.disk.is_fit():
+        self.health_handover.on_tick(now, is_busy=is_busy)
+        if not self.core.disk.is_healthy():
             # Step down even if the stalled write has since finished, or the failed write was a
             # background job.
             self._step_down(StorageFailedError("the leader's disk has failed or stalled"))
             self.core.logger.error("local disk failed or stalled, stepped down")
-        elif why := self.watch.on_tick(now) or self.clock.on_tick(now, is_busy=is_busy):
-            self._step_down(why)
-        elif self.lease.is_over(now):
+        elif reason := self.stall_detector.on_tick(now) or self.clock_jump_handover.on_tick(
+            now, is_busy=is_busy
+        ):
+            self._step_down(reason)
+        elif self.lease.is_expired(now):
             self._check_lease()
-        self._rearm()
+        self._update_deadline()
 
     def _check_lease(self) -> None:
         core, latest = self.core, self.core.membership.latest
         now = core.runtime.monotonic()
         contacts = self.peers.last_contacts()
-        in_contact, again = self.lease.look_for_quorum(latest, core.local_id, contacts, now)
+        in_contact, next_check = self.lease.check_quorum(latest, core.local_id, contacts, now)
         if core.metrics is not None:
             report_contacts(core.metrics, latest, core.local_id, contacts)
         if in_contact:
-            self.lease.renew(now, again)
+            self.lease.renew(now, next_check)
         else:
             self._step_down("it has lost contact with a majority")
             core.logger.warning("failed to contact quorum of nodes, stepped down")
@@ -533,15 +553,15 @@ class Leader(Role):
         """Return how far the main thread is past its deadline; negative before it. Any thread."""
         return self.core.runtime.monotonic() - (self.deadline or math.inf)
 
-    def _rearm(self) -> None:
+    def _update_deadline(self) -> None:
         """Set `deadline` to the next lease check, or to an earlier deadline of a component."""
-        moments = (*self.changes.moments(), *self.transfers.moments(), *self.due.moments())
-        self.deadline = min([self.lease.look_at, *moments])
+        moments = (*self.changes.deadlines(), *self.transfers.deadlines(), *self.timers.deadlines())
+        self.deadline = min([self.lease.next_check_at, *moments])
 
     def on_reload(self, message: ConfigReloaded) -> None:
         """Send heartbeats now, so that a reloaded heartbeat interval takes effect immediately."""
         super().on_reload(message)
-        self.peers.beat_now()
+        self.peers.heartbeat_now()
 
     # ---- RPCs from peers ----
 
@@ -554,7 +574,7 @@ class Leader(Role):
             and request.term == self.term
         ):
             self._reject_second_leader(rpc)
-        elif _deposes(self.core, self.term, rpc):
+        elif _deposes_leader(self.core, self.term, rpc):
             self.core.inbox.put_back(rpc)
             self._step_down(f"{request.header.id} is in a later term")
         else:
@@ -573,13 +593,13 @@ class Leader(Role):
         )
         rpc.respond(None, RaftInternalError(f"{core.local_id} is already the leader of this term"))
 
-    def on_fsm_poisoned(self, message: FSMPoisoned) -> None:
+    def on_fsm_failed(self, message: FSMRestoreFailed) -> None:
         """Step down, because a leader whose FSM has failed cannot return results to clients."""
-        self._step_down(describe_poison(message.error))
-        super().on_fsm_poisoned(message)
+        self._step_down(describe_fsm_failure(message.error))
+        super().on_fsm_failed(message)
 
 
-def _deposes(core: Core, term: int, rpc: RPC) -> bool:
+def _deposes_leader(core: Core, term: int, rpc: RPC) -> bool:
     """Return True if `rpc` forces the leader of `term` to step down."""
     request = rpc.command
     if isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
@@ -587,7 +607,7 @@ def _deposes(core: Core, term: int, rpc: RPC) -> bool:
     if isinstance(request, RequestVoteRequest):
         if not request.leadership_transfer or request.term <= term:
             return False
-        return is_believed(core, request.header.id)
+        return is_trusted_sender(core, request.header.id)
     return False
 
 

@@ -29,7 +29,7 @@ class Vote(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Ballot:
+class VoteSender:
     """Sends one vote or pre-vote request to one voter.
 
     The RPC runs on its own thread, which exits when the response arrives or the election round
@@ -47,15 +47,15 @@ class Ballot:
         try:
             self.core.threads.spawn(f"vote-{self.server.id}", self._run)
         except NoThreadError as error:
-            self._report(Vote(self.request.term, granted=False, reason=str(error)))
-            if self.core.threads.complaints.admits():
+            self._post_vote(Vote(self.request.term, granted=False, reason=str(error)))
+            if self.core.threads.spawn_warning_throttle.allow():
                 self.core.logger.warning(
                     "failed to send vote request peer=%s error=%s", self.server.id, error
                 )
 
     def _run(self) -> None:
         try:
-            vote = self._call()
+            vote = self._request_vote()
         except RemoteError as error:
             # A peer that does not support pre-vote is treated as granting it.
             is_pre_vote = isinstance(self.request, RequestPreVoteRequest)
@@ -66,14 +66,14 @@ class Ballot:
             vote = Vote(self.request.term, granted=False, reason=describe_error(error))
             if not isinstance(error, ClusterMismatchError):
                 vote = vote._replace(members_index=None)
-        self._report(vote)
+        self._post_vote(vote)
 
-    def _report(self, vote: Vote) -> None:
+    def _post_vote(self, vote: Vote) -> None:
         is_pre_vote = isinstance(self.request, RequestPreVoteRequest)
         inbox, peer = self.core.inbox, self.server.id
         inbox.post(VoteReceived(self.round, peer, is_pre_vote, *vote))
 
-    def _call(self) -> Vote:
+    def _request_vote(self) -> Vote:
         transport, server = self.core.transport, self.server
         timeout = self.deadline.remaining()
         metrics = self.core.metrics
@@ -90,14 +90,16 @@ class Ballot:
             )
         if isinstance(transport, WithPreVote):
             with measure(metrics, "raft.candidate.preElectSelf"):
-                asked = transport.request_pre_vote(server.id, server.address, self.request, timeout)
+                pre_vote = transport.request_pre_vote(
+                    server.id, server.address, self.request, timeout
+                )
             return Vote(
-                asked.term,
-                asked.granted,
-                asked.header.incarnation,
-                asked.reason,
-                asked.known,
-                asked.is_copy,
-                asked.committed,
+                pre_vote.term,
+                pre_vote.granted,
+                pre_vote.header.incarnation,
+                pre_vote.reason,
+                pre_vote.known,
+                pre_vote.is_copy,
+                pre_vote.committed,
             )
         return Vote(self.request.term, granted=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raft.engine.log.writer import Disk
+from raft.engine.log.writer import DiskWriter
 from raft.interfaces import SnapshotStore
 from raft.logs import Logger
 from raft.types import SnapshotMeta
@@ -22,34 +22,34 @@ class PendingRestore:
     to resend data that this node had already seen committed.
     """
 
-    def __init__(self, disk: Disk, snapshots: SnapshotStore, logger: Logger) -> None:
+    def __init__(self, disk: DiskWriter, snapshots: SnapshotStore, logger: Logger) -> None:
         self._disk = disk
         self._snapshots = snapshots
         self._logger = logger
         self.meta: SnapshotMeta | None = None
 
-    def committed(self, upto: int) -> None:
+    def on_commit(self, upto: int) -> None:
         """Make the pending restore permanent if the commit index `upto` has reached it."""
         meta = self.meta
         if meta is not None and upto >= meta.index:
             self.meta = None
-            self._tidy(lambda: self._snapshots.settle(meta.id))
+            self._run_on_disk_thread(lambda: self._snapshots.settle(meta.id))
             self._logger.info("restored snapshot is committed id=%s index=%d", meta.id, meta.index)
 
     def replace(self, meta: SnapshotMeta) -> None:
         """Switch to a leader's snapshot, and remove the uncommitted snapshot that it replaces."""
         older, self.meta = self.meta, meta if meta.unsettled else None
         if older is not None:
-            self.forget(older)
+            self.discard(older)
             self._logger.warning(
                 "discarding uncommitted user restore id=%s index=%d", older.id, older.index
             )
 
-    def forget(self, meta: SnapshotMeta) -> None:
+    def discard(self, meta: SnapshotMeta) -> None:
         """Schedule the removal of a stored snapshot that must not be used."""
-        self._tidy(lambda: self._snapshots.remove(meta.id))
+        self._run_on_disk_thread(lambda: self._snapshots.remove(meta.id))
 
-    def _tidy(self, action: Callable[[], None]) -> None:
+    def _run_on_disk_thread(self, action: Callable[[], None]) -> None:
         """Run `action` on the disk thread. A failure is logged and left to the next startup."""
 
         def step() -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from raft.engine.context import World
+from raft.engine.context import NodeContext
 from raft.engine.fsm.runner import FsmRunner
 from raft.engine.fsm.state_machine import Capture, UnsettledError, release_view
 from raft.engine.inbox_messages import SnapshotTaken
@@ -28,12 +28,12 @@ from raft.interfaces import SnapshotStore
 from raft.metrics import count, measure
 from raft.runtime import random_timeout
 from raft.types import NO_INDEX, SnapshotMeta
-from raft.util.lockfree import take_out
+from raft.util.lockfree import drain
 
-_SETTLING = 10.0  # seconds that a snapshot waits for a user restore to commit
-_LOOK = 0.02  # seconds between checks whether the restore has committed
+_RESTORE_COMMIT_TIMEOUT = 10.0  # seconds that a snapshot waits for a user restore to commit
+_POLL_INTERVAL = 0.02  # seconds between checks whether the restore has committed
 # Minimum log growth, in bytes, that triggers a snapshot before the interval has elapsed.
-_LEAST_GROWTH = 64 * 1024 * 1024
+_MIN_GROWTH_BYTES = 64 * 1024 * 1024
 
 
 class Snapshotter:
@@ -44,7 +44,7 @@ class Snapshotter:
 
     def __init__(
         self,
-        world: World,
+        world: NodeContext,
         host: FutureHost,
         fsm: FsmRunner,
         log: RaftLog,
@@ -61,21 +61,21 @@ class Snapshotter:
         self.persisting: object = None  # the thread that is inside `persist` or `release`
         self._persisted_at = float("-inf")  # when `persist` and `release` last finished
         # Wakes the snapshot thread without taking a lock (see `raft.util.lockfree`).
-        self._news = world.runtime.gate()
-        self._wishes: deque[SnapshotFuture] = deque()
+        self._wakeup = world.runtime.gate()
+        self._requests: deque[SnapshotFuture] = deque()
         self._current: SnapshotFuture | None = None  # the request that is being served
         self.failure = ""  # the error of the latest snapshot, or empty if it succeeded
         self._reloaded = False
         self._stopped = False
-        fsm.on_growth = self._news.open
+        fsm.on_growth = self._wakeup.open
 
     def request(self, future: SnapshotFuture) -> None:
         """Request a snapshot now, regardless of the threshold. Thread-safe."""
-        self._wishes.append(future)
-        self._news.open()
+        self._requests.append(future)
+        self._wakeup.open()
         if self._stopped:  # the snapshot thread may already have exited
-            for wish in take_out(self._wishes):
-                wish.fail(ShutdownNotAppliedError("the node is shut down"))
+            for request in drain(self._requests):
+                request.fail(ShutdownNotAppliedError("the node is shut down"))
 
     def take_now(self, on_done: Callable[[BaseException | None], None]) -> None:
         """Request a snapshot for the node's own use. Thread-safe.
@@ -87,31 +87,31 @@ class Snapshotter:
         future.add_done_callback(lambda done: on_done(done.exception()))
         self.request(future)
 
-    def is_asked(self) -> bool:
+    def has_requests(self) -> bool:
         """Return True if a snapshot request is queued. Thread-safe."""
-        return bool(self._wishes)
+        return bool(self._requests)
 
-    def look_again(self) -> None:
+    def reset_timer(self) -> None:
         """Restart the interval timer with the current `snapshot_interval`. Thread-safe."""
         self._reloaded = True
-        self._news.open()
+        self._wakeup.open()
 
     def stop(self) -> None:
         """Ask the snapshot thread to exit once it has finished any snapshot in progress."""
         self._stopped = True
-        self._news.open()
+        self._wakeup.open()
 
     def abandon(self) -> None:
         """Fail all pending snapshot requests at shutdown. Thread-safe.
 
         This includes the request in progress, because user code may never return.
         """
-        wishes = take_out(self._wishes)
+        requests = drain(self._requests)
         current = self._current
         if current is not None:
             current.fail(ShutdownOutcomeUnknownError("the node was shut down during the snapshot"))
-        for wish in wishes:
-            wish.fail(
+        for request in requests:
+            request.fail(
                 ShutdownNotAppliedError("the node was shut down before the snapshot was taken")
             )
 
@@ -123,46 +123,51 @@ class Snapshotter:
         """Run the loop of the snapshot thread."""
         # The FSM's `applied_bytes` at the last check. It starts at 0, so that entries applied
         # during startup count as growth.
-        looked_at = 0
+        checked_bytes = 0
         while True:
-            wish, stopped = self._wait(looked_at)
+            request, stopped = self._wait(checked_bytes)
             if stopped:
                 return
-            if wish is not None:
-                self._take_for(wish)
+            if request is not None:
+                self._take_requested(request)
             elif self._should_snapshot():
-                self._take_on_our_own()
-            looked_at = self._fsm.applied_bytes
+                self._take_automatic()
+            checked_bytes = self._fsm.applied_bytes
 
-    def _wait(self, looked_at: int) -> tuple[SnapshotFuture | None, bool]:
-        at = self._next_look()
+    def _wait(self, checked_bytes: int) -> tuple[SnapshotFuture | None, bool]:
+        at = self._next_check_time()
         while not self._stopped:
-            if self._wishes:
+            if self._requests:
                 try:
-                    self._current = self._wishes.popleft()
+                    self._current = self._requests.popleft()
                 except IndexError:
                     continue  # a concurrent shutdown has already failed the request
                 return self._current, False
             if self._reloaded:
                 self._reloaded = False
-                at = self._next_look()
+                at = self._next_check_time()
             remaining = at - self._runtime.monotonic()
-            if remaining <= 0 or self._has_outgrown(self._fsm.applied_bytes - looked_at):
+            if remaining <= 0 or self._exceeds_growth_threshold(
+                self._fsm.applied_bytes - checked_bytes
+            ):
                 return None, False
-            self._news.wait(remaining)
+            self._wakeup.wait(remaining)
         return None, True
 
-    def _next_look(self) -> float:
+    def _next_check_time(self) -> float:
         interval = self._world.config.snapshot_interval
         return self._runtime.monotonic() + random_timeout(self._runtime, interval)
 
     def _should_snapshot(self) -> bool:
-        grown = self._log.durable_index() - self._log.boundary().index
-        if grown >= self._world.config.snapshot_threshold or self._is_lost():
+        grown = self._log.durable_index() - self._log.snapshot_boundary().index
+        if grown >= self._world.config.snapshot_threshold or self._is_snapshot_missing():
             return True
-        return self._fsm.marks.before(self._least_growth() // MIB) > self._log.boundary().index
+        return (
+            self._fsm.size_index.index_before_last_mib(self._growth_threshold() // MIB)
+            > self._log.snapshot_boundary().index
+        )
 
-    def _has_outgrown(self, applied: int) -> bool:
+    def _exceeds_growth_threshold(self, applied: int) -> bool:
         """Return True if `applied` bytes of log growth justify a snapshot before the interval.
 
         The growth must exceed the size of the newest snapshot, so that snapshots never write more
@@ -170,24 +175,24 @@ class Snapshotter:
         once. It also applies after a failed snapshot: by the next interval the log may have filled
         the disk, and then no snapshot would fit.
         """
-        if applied < _LEAST_GROWTH:
+        if applied < _MIN_GROWTH_BYTES:
             return False
-        return applied >= random_timeout(self._runtime, self._least_growth())
+        return applied >= random_timeout(self._runtime, self._growth_threshold())
 
-    def _least_growth(self) -> int:
+    def _growth_threshold(self) -> int:
         """Return the log growth, in bytes, that triggers a snapshot regardless of entry count."""
-        return max([_LEAST_GROWTH, *(meta.size for meta in (self._list() or ())[:1])])
+        return max([_MIN_GROWTH_BYTES, *(meta.size for meta in (self._list_snapshots() or ())[:1])])
 
-    def _is_lost(self) -> bool:
+    def _is_snapshot_missing(self) -> bool:
         """Return True if the store has lost the snapshot that covers the compacted entries."""
-        if self._log.boundary().index == NO_INDEX or self._log.first_index() == 1:
+        if self._log.snapshot_boundary().index == NO_INDEX or self._log.first_index() == 1:
             return False
-        listed = self._list()
+        listed = self._list_snapshots()
         return listed is not None and not any(
-            self._log.goes_on_behind(meta.index) for meta in listed
+            self._log.is_contiguous_with(meta.index) for meta in listed
         )
 
-    def _list(self) -> Sequence[SnapshotMeta] | None:
+    def _list_snapshots(self) -> Sequence[SnapshotMeta] | None:
         """Return the stored snapshots, newest first, or None if the store raises an error."""
         try:
             return self._snapshots.list()
@@ -195,18 +200,18 @@ class Snapshotter:
             self._logger.warning("snapshots cannot be listed error=%s", error)
             return None
 
-    def _take_for(self, wish: SnapshotFuture) -> None:
+    def _take_requested(self, request: SnapshotFuture) -> None:
         try:
             meta = self._take()
         except BaseException as error:  # errors of the store or the FSM go to the caller
-            wish.fail(error)
+            request.fail(error)
             if not isinstance(error, Exception):
                 raise
             return
-        wish.set_opener(lambda: self._snapshots.open(meta.id))
-        wish.respond(meta.id)
+        request.set_opener(lambda: self._snapshots.open(meta.id))
+        request.respond(meta.id)
 
-    def _take_on_our_own(self) -> None:
+    def _take_automatic(self) -> None:
         try:
             self._take()
         except NothingNewToSnapshotError:
@@ -217,7 +222,7 @@ class Snapshotter:
     def _take(self) -> SnapshotMeta:
         try:
             with measure(self._world.metrics, "raft.snapshot.takeSnapshot"):
-                meta = self._take_now()
+                meta = self._capture_and_write()
         except (NothingNewToSnapshotError, RaftShutdownError):
             raise
         except BaseException as error:
@@ -232,7 +237,7 @@ class Snapshotter:
 
         Most servers learn of the commit with the next heartbeat.
         """
-        until = self._runtime.monotonic() + _SETTLING
+        until = self._runtime.monotonic() + _RESTORE_COMMIT_TIMEOUT
         while True:
             future: Future[Capture] = Future(self._host)
             self._fsm.capture(future)
@@ -241,9 +246,9 @@ class Snapshotter:
             except UnsettledError as error:
                 if self._stopped or self._runtime.monotonic() >= until:
                     raise SnapshotError(str(error)) from None
-            self._news.wait(_LOOK)
+            self._wakeup.wait(_POLL_INTERVAL)
 
-    def _take_now(self) -> SnapshotMeta:
+    def _capture_and_write(self) -> SnapshotMeta:
         view = self._capture()
         self.persisting = self._runtime.current()
         try:
@@ -253,7 +258,7 @@ class Snapshotter:
             self.persisting = None
             self._persisted_at = self._runtime.monotonic()
         # Reread the metadata to get the snapshot's size, which determines how much log is kept.
-        meta = next((each for each in self._list() or () if each.id == meta.id), meta)
+        meta = next((each for each in self._list_snapshots() or () if each.id == meta.id), meta)
         self._on_taken(SnapshotTaken(meta))
         self._logger.info("snapshot taken id=%s index=%d", meta.id, meta.index)
         return meta

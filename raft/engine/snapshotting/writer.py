@@ -10,7 +10,7 @@ from raft.interfaces import FSMSnapshot, SnapshotSink, SnapshotStore, WithRoom
 from raft.logs import get_logger
 from raft.messages import SnapshotReader
 from raft.metrics import Metrics, measure
-from raft.runtime import let_pass
+from raft.runtime import reraise_if_thread_exit
 from raft.types import SNAPSHOT_VERSION, SnapshotMeta
 
 _CHUNK_BYTES = 256 * 1024
@@ -80,17 +80,17 @@ def persist(view: FSMSnapshot, sink: SnapshotSink) -> None:
     unwinds, which must not publish a partial snapshot. If the FSM cancels its sink, this function
     raises, so that the log is not compacted for a snapshot that does not exist.
     """
-    held = _HeldSink(sink)
+    held = _GuardedSink(sink)
     try:
         view.persist(held)
     except BaseException as error:
-        let_pass(error)
+        reraise_if_thread_exit(error)
         raise SnapshotError(f"failed to persist snapshot: {error!r}") from error
     if held.is_cancelled:
         raise SnapshotError("failed to persist snapshot: the FSM cancelled it")
 
 
-class _HeldSink:
+class _GuardedSink:
     """A sink wrapper that keeps the FSM from closing or cancelling the real sink."""
 
     def __init__(self, sink: SnapshotSink) -> None:

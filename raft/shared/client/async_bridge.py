@@ -18,7 +18,7 @@ from raft.runtime import start_thread
 T = TypeVar("T")
 
 
-def runs_loop() -> bool:
+def in_event_loop() -> bool:
     """Return True if the calling thread is running an asyncio event loop, so must not block."""
     try:
         asyncio.get_running_loop()
@@ -27,12 +27,12 @@ def runs_loop() -> bool:
     return True
 
 
-def who_runs() -> object:
+def current_task_or_thread() -> object:
     """Return the current asyncio task, or the current thread if no event loop is running.
 
     Return the thread object rather than its id, because thread ids are reused.
     """
-    return asyncio.current_task() if runs_loop() else threading.current_thread()
+    return asyncio.current_task() if in_event_loop() else threading.current_thread()
 
 
 async def in_thread(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
@@ -54,29 +54,31 @@ async def in_thread(work: Callable[[], T], undo: Callable[[T], object] = lambda 
             future.set_exception(error)
 
     def run() -> None:
-        value, problem = None, None
+        value, failure = None, None
         try:
             value = work()
         except BaseException as error:  # noqa: BLE001 - re-raised in the awaiting task
-            problem = error
+            failure = error
         try:
-            loop.call_soon_threadsafe(answer, value, problem)
+            loop.call_soon_threadsafe(answer, value, failure)
         except RuntimeError:  # the event loop is closed
-            if problem is None:
+            if failure is None:
                 undo(value)  # type: ignore[arg-type]  # `work` succeeded, so `value` is a T
 
     start_thread("raft-shared-call", run)
     return await future
 
 
-async def take(work: Callable[[Callable[[], bool]], T], undo: Callable[[T], object]) -> T:
+async def acquire_in_thread(
+    work: Callable[[Callable[[], bool]], T], undo: Callable[[T], object]
+) -> T:
     """Run a blocking acquire on a new thread, and abandon it if the task is cancelled.
 
     `work` receives a function that returns True once it should stop waiting. If `work` succeeds
     despite the cancellation, its result is passed to `undo`.
     """
-    is_over = threading.Event()
+    cancelled = threading.Event()
     try:
-        return await in_thread(partial(work, is_over.is_set), undo)
+        return await in_thread(partial(work, cancelled.is_set), undo)
     finally:
-        is_over.set()
+        cancelled.set()

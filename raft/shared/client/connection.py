@@ -36,15 +36,15 @@ from raft.node import Raft
 from raft.runtime import THREADS, start_thread
 from raft.shared.client import async_bridge
 from raft.shared.client.discovery import (
-    await_address,
+    address_overrides,
     check_address,
     connect,
     find_address,
-    redirected,
+    wait_for_address,
 )
 from raft.shared.client.validation import check_key
 from raft.shared.fsm.commands import (
-    MARK,
+    V1_PREFIX,
     AcquireLease,
     HitMovingWindow,
     HitSlidingWindow,
@@ -55,37 +55,41 @@ from raft.shared.fsm.commands import (
     SetKeys,
     encode,
 )
-from raft.types import plain
+from raft.types import sanitize_for_log
 
 _log = get_logger(__name__)
 
 T = TypeVar("T")
 
-_PAUSE = 0.1  # seconds to wait before retrying a long poll that failed early
+_POLL_RETRY_DELAY = 0.1  # seconds to wait before retrying a long poll that failed early
 # Seconds between attempts to release a lease. Also the timeout of a release after `close`, and the
 # duration below which a failed long poll counts as an early failure.
-_LATER = 1.0
-_LONGEST_QUESTION = 60.0  # maximum duration of one long poll for key changes, in seconds
+_RELEASE_RETRY_DELAY = 1.0
+_WATCH_TIMEOUT = 60.0  # maximum duration of one long poll for key changes, in seconds
 # Seconds after which a waiter retries its acquire without being notified, in case the waiter that
 # was notified never acquired the key.
-_LONGEST_TURN = 5.0
-_LOOK = 0.5  # seconds between cancellation checks while a thread is queued behind other waiters
+_ACQUIRE_RETRY_INTERVAL = 5.0
+_CANCEL_CHECK_INTERVAL = (
+    0.5  # seconds between cancellation checks while a thread is queued behind other waiters
+)
 # Seconds to cache whether a legacy namespace is empty. A process that runs a release before 0.1.0
 # may still write to that namespace.
-_RECENT = 60.0
+_LEGACY_CHECK_TTL = 60.0
 # Once a connection has this many open watches, further watches cover a whole namespace instead of a
 # key prefix, so that more threads can share them.
-_MOST_ASKED = 8
-_NAMED = 8  # maximum number of namespaces named in the one-line size summary
+_MAX_PREFIX_WATCHES = 8
+_MAX_SUMMARY_NAMESPACES = 8  # maximum number of namespaces named in the one-line size summary
 
 _clients: dict[str, RaftClient] = {}
-_with_parts: weakref.WeakSet[Raft | RaftClient] = weakref.WeakSet()
+_nodes_with_shared_state: weakref.WeakSet[Raft | RaftClient] = weakref.WeakSet()
 # Nodes and client links known to support durable functions.
-_with_runs: weakref.WeakSet[object] = weakref.WeakSet()
-_users: dict[int, weakref.ref[Parts]] = {}  # connections that use a client from `_clients`, by id()
+_nodes_with_run_support: weakref.WeakSet[object] = weakref.WeakSet()
+_connections: dict[
+    int, weakref.ref[SharedConnection]
+] = {}  # connections that use a client from `_clients`, by id()
 
 
-def client_at(address: str) -> RaftClient:
+def get_client(address: str) -> RaftClient:
     """Return the process-wide client for `address`, creating it on first use.
 
     Clients are shared because each one opens a session, and applications often create a cache or a
@@ -97,25 +101,25 @@ def client_at(address: str) -> RaftClient:
 @contextmanager
 def redirect_to(address: str) -> Iterator[None]:
     """Temporarily redirect all address-based connections in this process to `address`."""
-    redirected.append(address)
+    address_overrides.append(address)
     _forget_nodes()
     try:
         yield
     finally:
-        redirected.pop()
+        address_overrides.pop()
         _forget_nodes()
         if client := _clients.pop(address, None):
             client.close()
 
 
 def _forget_nodes() -> None:
-    for user in list(_users.values()):
+    for user in list(_connections.values()):
         if parts := user():
             parts.forget_node()
 
 
-def _forget_user(key: int, _: object) -> None:
-    _users.pop(key, None)
+def _unregister_connection(key: int, _: object) -> None:
+    _connections.pop(key, None)
 
 
 class LoopError(RuntimeError):
@@ -143,19 +147,19 @@ class Lease(NamedTuple):
     tries: int
 
 
-class Line:
+class WaitQueue:
     """The threads of one process that are waiting for the same lock or queue.
 
-    Only the thread that holds `first` watches the node for changes. The others wait to take its
+    Only the thread that holds `head_lock` watches the node for changes. The others wait to take its
     place.
     """
 
     def __init__(self) -> None:
-        self.first = threading.Lock()
+        self.head_lock = threading.Lock()
         self.version = 0  # the latest state version at which an acquire found no free key
 
 
-class Parts:
+class SharedConnection:
     """Sends the commands and queries of the shared primitives to a node. Thread-safe."""
 
     def __init__(
@@ -166,19 +170,19 @@ class Parts:
         self.timeout = timeout
         self.is_closed = False
         self._node = None if isinstance(node, str) else node
-        self._is_given = self._node is not None
-        self.blocks: dict[tuple[object, str, str], Any] = {}
+        self._has_explicit_node = self._node is not None
+        self.open_blocks: dict[tuple[object, str, str], Any] = {}
         """The leases of open `with` blocks, keyed by (thread or task, namespace, slot)."""
         self.functions: dict[str, Any] = {}
         """The durable functions defined through this connection, by name."""
-        self._asked: dict[tuple[object, ...], Future[Any]] = {}
-        self._lines: dict[tuple[int, str], Line] = {}
+        self._open_watches: dict[tuple[object, ...], Future[Any]] = {}
+        self._wait_queues: dict[tuple[int, str], WaitQueue] = {}
         # Maps a legacy namespace to whether it is empty, and to when that cached result expires.
-        self._abandoned: dict[str, tuple[bool, float]] = {}
+        self._legacy_empty_cache: dict[str, tuple[bool, float]] = {}
 
     def forget_node(self) -> None:
         """Drop the cached node and the state learned from it, so that the next call reconnects."""
-        self._node, self._lines, self._abandoned = None, {}, {}
+        self._node, self._wait_queues, self._legacy_empty_cache = None, {}, {}
 
     @property
     def node(self) -> Raft | RaftClient:
@@ -186,32 +190,32 @@ class Parts:
 
         Unless one was passed in, connect on first use to the address that `find_address` selects.
         """
-        if not self._is_given:
+        if not self._has_explicit_node:
             self._check_open()
         if (node := self._node) is None:
-            node = self._node = client_at(await_address(self.address, self.timeout))
-            _users[id(self)] = weakref.ref(self, partial(_forget_user, id(self)))
-        if node not in _with_parts and isinstance(node, Raft | RaftClient):
-            self._look_for_parts(node)
+            node = self._node = get_client(wait_for_address(self.address, self.timeout))
+            _connections[id(self)] = weakref.ref(self, partial(_unregister_connection, id(self)))
+        if node not in _nodes_with_shared_state and isinstance(node, Raft | RaftClient):
+            self._check_shared_support(node)
         return node
 
     def _check_open(self) -> None:
         if self.is_closed:
             raise TransportShutdownError("the connection to the shared primitives is closed")
 
-    def place(self) -> object:
+    def node_identity(self) -> object:
         """Return a key that is equal for connections to the same node, without connecting."""
-        return self._node if self._is_given else find_address(self.address)
+        return self._node if self._has_explicit_node else find_address(self.address)
 
-    def _look_for_parts(self, node: Raft | RaftClient) -> None:
+    def _check_shared_support(self, node: Raft | RaftClient) -> None:
         """Raise `InvalidConfigError` unless the node's state machine is a `SharedMachine`.
 
         Without this check, commands for the shared primitives would be applied to the application's
         own state machine.
         """
         try:
-            question = MARK + dump_value(["get", "", []])
-            has_parts = node.query(question, self.timeout, is_consistent=False) == {}
+            query = V1_PREFIX + dump_value(["get", "", []])
+            has_parts = node.query(query, self.timeout, is_consistent=False) == {}
         except FSMError:
             has_parts = False
         except ResultTimeoutError as error:
@@ -221,7 +225,7 @@ class Parts:
                 "the node does not support shared primitives: wrap its state machine in"
                 " raft.shared.SharedMachine"
             )
-        _with_parts.add(node)
+        _nodes_with_shared_state.add(node)
 
     def close(self) -> None:
         """Close this connection, and its client unless another connection still uses that client.
@@ -231,27 +235,27 @@ class Parts:
         """
         self.is_closed = True
         client = self._node
-        if self._is_given or not isinstance(client, RaftClient):
+        if self._has_explicit_node or not isinstance(client, RaftClient):
             return
-        others = [user() for user in list(_users.values())]
+        others = [user() for user in list(_connections.values())]
         if not any(each and each._node is client and not each.is_closed for each in others):
             for address in [each for each, known in list(_clients.items()) if known is client]:
                 _clients.pop(address, None)
             client.close()
 
-    def address_for_others(self) -> str:
+    def shareable_address(self) -> str:
         """Return the address that another process can use to reach the same node.
 
         Raise `TypeError` if this connection was created from a node or client object.
         """
-        if self._is_given:
+        if self._has_explicit_node:
             raise TypeError(
                 "a Shared created from a node or client object cannot be passed to another"
                 " process: create it from the node's address"
             )
         return self.address
 
-    def do(self, command: KeyCommand[T], *, within: float = inf) -> T:
+    def apply(self, command: KeyCommand[T], *, within: float = inf) -> T:
         """Apply a command exactly once and return its result.
 
         Block for at most `within` seconds or the connection's timeout, whichever is shorter.
@@ -262,25 +266,25 @@ class Parts:
         result: T = self.node.call(data, None if timeout == inf else timeout)
         return result
 
-    def ask(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
+    def query(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
         """Run the named read-only query on the state machine and return its result."""
-        question = MARK + dump_value([name, *arguments])
-        return self.node.query(question, self.timeout, is_consistent=is_consistent)
+        query = V1_PREFIX + dump_value([name, *arguments])
+        return self.node.query(query, self.timeout, is_consistent=is_consistent)
 
-    def is_abandoned(self, part: str) -> bool:
+    def is_legacy_namespace_empty(self, part: str) -> bool:
         """Return True if a namespace used by releases before 0.1.0 is empty.
 
-        The result is cached for `_RECENT` seconds.
+        The result is cached for `_LEGACY_CHECK_TTL` seconds.
         """
-        is_empty, until = self._abandoned.get(part, (False, 0.0))
+        is_empty, until = self._legacy_empty_cache.get(part, (False, 0.0))
         if THREADS.elapsed() >= until:
-            is_empty = not self.ask("list", part, "", "", 1)
-            self._abandoned[part] = is_empty, THREADS.elapsed() + _RECENT
+            is_empty = not self.query("list", part, "", "", 1)
+            self._legacy_empty_cache[part] = is_empty, THREADS.elapsed() + _LEGACY_CHECK_TTL
         return is_empty
 
     # ---- durable functions ----
 
-    def _node_with_runs(self) -> Raft | RaftClient:
+    def _require_run_support(self) -> Raft | RaftClient:
         """Return the node, or raise `NotAppliedError` if it does not support durable functions.
 
         The check is repeated after a client reconnects, because the node may have been restarted
@@ -288,132 +292,142 @@ class Parts:
         """
         self._check_open()
         node = self.node
-        way = node._link if isinstance(node, RaftClient) else node
-        if way not in _with_runs:
+        link = node._connection if isinstance(node, RaftClient) else node
+        if link not in _nodes_with_run_support:
             try:
-                node.query(MARK + dump_value(["result", 0]), self.timeout, is_consistent=False)
+                node.query(V1_PREFIX + dump_value(["result", 0]), self.timeout, is_consistent=False)
             except ValueError:
                 raise NotAppliedError(
                     "the node of this host is too old for durable functions: upgrade it"
                 ) from None
             except ResultTimeoutError as error:
                 raise EnqueueTimeoutError(f"nothing was sent: {error}") from None
-            _with_runs.add(way)
+            _nodes_with_run_support.add(link)
         return node
 
-    def do_runs(self, command: RunCommand[T], *, within: float | None = None) -> T:
+    def apply_run_command(self, command: RunCommand[T], *, within: float | None = None) -> T:
         """Apply a durable-function command exactly once and return its result.
 
         `within` overrides the connection's timeout, in seconds. `inf` disables the timeout.
         """
         timeout = self.timeout if within is None else None if within == inf else within
-        result: T = self._node_with_runs().call(encode(command), timeout)
+        result: T = self._require_run_support().call(encode(command), timeout)
         return result
 
-    def ask_runs(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
+    def query_runs(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
         """Run a read-only query about durable-function runs and return its result."""
-        self._node_with_runs()
-        return self.ask(name, *arguments, is_consistent=is_consistent)
+        self._require_run_support()
+        return self.query(name, *arguments, is_consistent=is_consistent)
 
     # ---- acquiring and releasing leases ----
 
-    def take(
+    def acquire_lease(
         self,
         part: str,
         ttl: float | None,
-        most: int = 0,
-        until: float = inf,
-        is_over: Callable[[], bool] = lambda: False,
+        slots: int = 0,
+        deadline: float = inf,
+        is_cancelled: Callable[[], bool] = lambda: False,
     ) -> Lease | None:
         """Lease a free lock slot or the next queue item, blocking until one is available.
 
-        `most` is the lock's number of slots, or 0 for a queue. Return None once `is_over` returns
-        True, or at the deadline `until`, which is a `THREADS.elapsed` time. Raise `LoopError`
-        rather than block the thread of an event loop.
+        `slots` is the lock's number of slots, or 0 for a queue. Return None once `is_cancelled`
+        returns True, or at the deadline `deadline`, which is a `THREADS.elapsed` time. Raise
+        `LoopError` rather than block the thread of an event loop.
         """
-        owner = _name_owner()
+        owner = _new_owner_id()
         # Wait queues are keyed by pid: the thread at the head of the parent's queue does not exist
         # in a forked child, and would never release its place there.
-        line, is_first = self._lines.setdefault((os.getpid(), part), Line()), False
+        waiters, is_first = self._wait_queues.setdefault((os.getpid(), part), WaitQueue()), False
         try:
-            while not is_over():
-                asked_at = THREADS.elapsed()
-                result = self.do(AcquireLease(part, owner, ttl, most))
+            while not is_cancelled():
+                requested_at = THREADS.elapsed()
+                result = self.apply(AcquireLease(part, owner, ttl, slots))
                 if result[0]:
-                    return Lease(owner, asked_at, *result[1:])
-                line.version, news = max(line.version, result[1]), None
-                while news is None:
-                    left = until - THREADS.elapsed()
-                    if left <= 0.0 or is_over():
+                    return Lease(owner, requested_at, *result[1:])
+                waiters.version, changes = max(waiters.version, result[1]), None
+                while changes is None:
+                    remaining = deadline - THREADS.elapsed()
+                    if remaining <= 0.0 or is_cancelled():
                         return None
-                    if async_bridge.runs_loop():
+                    if async_bridge.in_event_loop():
                         raise LoopError(part)
-                    is_first = is_first or line.first.acquire(timeout=min(left, _LOOK))
+                    is_first = is_first or waiters.head_lock.acquire(
+                        timeout=min(remaining, _CANCEL_CHECK_INTERVAL)
+                    )
                     if is_first:
-                        news = self.watch(min(left, _LONGEST_TURN), part, "", line.version)
+                        changes = self.watch(
+                            min(remaining, _ACQUIRE_RETRY_INTERVAL), part, "", waiters.version
+                        )
             return None
         except (NotAppliedError, LoopError):
             raise  # the acquire definitely did not take effect
         # The outcome is unknown: the acquire may have committed, or may commit later. Release the
         # lease in the background.
         except BaseException:
-            start_thread("raft-shared-leave", partial(self.leave, owner, part))
+            start_thread("raft-shared-leave", partial(self.release_leases, owner, part))
             raise
         finally:
             if is_first:
-                line.first.release()
+                waiters.head_lock.release()
 
-    def leave(self, owner: bytes, part: str, tries: int = 100) -> None:
+    def release_leases(self, owner: bytes, part: str, tries: int = 100) -> None:
         """Release the leases that `owner` holds in a namespace.
 
         If the request fails, retry in the background, for up to `tries` attempts in total. If all
         attempts fail, the leases are left to expire.
         """
         try:
-            if self.is_closed and not self._is_given:  # a `with` block may exit after `close`
+            if (
+                self.is_closed and not self._has_explicit_node
+            ):  # a `with` block may exit after `close`
                 with connect(find_address(self.address)) as client:
-                    Parts(client, _LATER).do(ReleaseLeases(owner, part))
+                    SharedConnection(client, _RELEASE_RETRY_DELAY).apply(ReleaseLeases(owner, part))
             else:
-                self.do(ReleaseLeases(owner, part))
+                self.apply(ReleaseLeases(owner, part))
         except (RaftError, TimeoutError) as error:
-            if tries > 1 and not self.has_ended(error):
+            if tries > 1 and not self.is_permanent_error(error):
                 _log.warning("failed to release lease, will retry part=%s cause=%s", part, error)
-                again = threading.Timer(_LATER, self.leave, (owner, part, tries - 1))
-                again.daemon = True
-                again.start()
+                retry_timer = threading.Timer(
+                    _RELEASE_RETRY_DELAY, self.release_leases, (owner, part, tries - 1)
+                )
+                retry_timer.daemon = True
+                retry_timer.start()
 
     # ---- watching for changes ----
 
-    def watch(self, timeout: float, *question: Any) -> Any:
+    def watch(self, timeout: float, *arguments: Any) -> Any:
         """Long-poll for key changes, and return the result of the `watch` query.
 
         Return None after a timeout or a transient error; the caller should then poll again. Raise
         only if the error is permanent, for example because the client or node is closed.
         """
-        return self.await_answer(timeout, "watch", *question)
+        return self.long_poll(timeout, "watch", *arguments)
 
-    def await_answer(self, timeout: float, *question: Any, is_consistent: bool = True) -> Any:
+    def long_poll(self, timeout: float, *query: Any, is_consistent: bool = True) -> Any:
         """Run a long-poll query and return its result, or None if the caller should poll again.
 
         Errors are raised only if they are permanent.
         """
         began = THREADS.monotonic()
         try:
-            node = self.node if question[0] == "watch" else self._node_with_runs()
-            return node.query(MARK + dump_value(question), timeout, is_consistent=is_consistent)
+            node = self.node if query[0] == "watch" else self._require_run_support()
+            return node.query(V1_PREFIX + dump_value(query), timeout, is_consistent=is_consistent)
         except (RaftError, TimeoutError) as error:
-            if self.has_ended(error):
+            if self.is_permanent_error(error):
                 raise
             if THREADS.monotonic() - began < min(
-                timeout, _LATER
+                timeout, _RELEASE_RETRY_DELAY
             ):  # the poll failed early, rather than timing out because nothing changed
-                _log.info("long poll failed, retrying about=%s cause=%s", question[1], error)
-                time.sleep(_PAUSE)
+                _log.info("long poll failed, retrying about=%s cause=%s", query[1], error)
+                time.sleep(_POLL_RETRY_DELAY)
         return None
 
-    def has_ended(self, error: Exception) -> bool:
+    def is_permanent_error(self, error: Exception) -> bool:
         """Return True if `error` is permanent, so that no retry on this connection can succeed."""
-        if self.is_closed and (not self._is_given or isinstance(error, TransportShutdownError)):
+        if self.is_closed and (
+            not self._has_explicit_node or isinstance(error, TransportShutdownError)
+        ):
             return True
         if isinstance(error, InvalidConfigError):
             return True
@@ -421,27 +435,27 @@ class Parts:
             return self._node._is_closed
         return isinstance(error, RaftShutdownError | ForkedProcessError)
 
-    def news(self, part: str, prefix: str, since: int) -> Any:
+    def wait_for_changes(self, part: str, prefix: str, since: int) -> Any:
         """Long-poll for changes after version `since`; return None if the caller should poll again.
 
         Threads that make the same request share one `watch` query. With one query per thread, a
         thousand watchers of a key would slow down every write to it. The result may include keys
         outside `prefix`.
         """
-        mine: Future[Any] = Future()
-        asked = prefix if len(self._asked) < _MOST_ASKED else ""
+        own_future: Future[Any] = Future()
+        watched_prefix = prefix if len(self._open_watches) < _MAX_PREFIX_WATCHES else ""
         # A forked child must not wait for a query that its parent started.
-        question = os.getpid(), part, asked, since
-        future = self._asked.setdefault(question, mine)
-        if future is mine:
+        watch_key = os.getpid(), part, watched_prefix, since
+        future = self._open_watches.setdefault(watch_key, own_future)
+        if future is own_future:
             try:
-                mine.respond(self.watch(_LONGEST_QUESTION, *question[1:]))
+                own_future.respond(self.watch(_WATCH_TIMEOUT, *watch_key[1:]))
             except Exception as error:  # noqa: BLE001 - re-raised in all waiting threads
-                mine.fail(error)
+                own_future.fail(error)
             finally:
-                del self._asked[question]
+                del self._open_watches[watch_key]
                 # If this thread was interrupted, make the other threads poll again.
-                mine.respond(None)
+                own_future.respond(None)
         return future.result()
 
 
@@ -454,7 +468,7 @@ def _check_keys(command: object) -> None:
         check_key(command.key)
 
 
-def _name_owner() -> bytes:
+def _new_owner_id() -> bytes:
     """Return a unique lease owner id: random bits, then host, pid and thread name for display."""
     where = f"{socket.gethostname()} process {os.getpid()} {threading.current_thread().name}"
     return os.urandom(12).hex().encode() + b" " + where.encode(errors="replace")[:200]
@@ -463,7 +477,7 @@ def _name_owner() -> bytes:
 def describe_sizes(sizes: Mapping[str, Any]) -> str:
     """Return a one-line summary of the shared state: its size, and the largest namespaces."""
     size, keys = sizes["bytes"], sizes["keys"]
-    most = sorted(keys, key=lambda part: -keys[part])[:_NAMED]
-    named = "".join(f", {plain(str(part))}: {keys[part]}" for part in most)
-    more = f", and {len(keys) - len(most)} more" if len(keys) > len(most) else ""
+    largest = sorted(keys, key=lambda part: -keys[part])[:_MAX_SUMMARY_NAMESPACES]
+    named = "".join(f", {sanitize_for_log(str(part))}: {keys[part]}" for part in largest)
+    more = f", and {len(keys) - len(largest)} more" if len(keys) > len(largest) else ""
     return f"shared parts: {size / 1e6:.1f} MB{named}{more}"

@@ -14,15 +14,17 @@ from raft.service.environment import read_credentials
 
 LOCAL_SOCKET = "data/raft.sock"
 """The default socket path of `raft serve`, relative to the working directory."""
-NO_NODE = (
+NO_NODE_MESSAGE = (
     "no node address found: run `raft serve` in this folder, or set RAFT_SOCKET, for example to"
     " unix:///run/app/raft.sock"
 )
 
-_START = 3.0  # seconds to wait for the socket of a `raft serve` that may still be starting
-_LOOK = 0.05  # seconds between checks for the local socket
+_STARTUP_TIMEOUT = (
+    3.0  # seconds to wait for the socket of a `raft serve` that may still be starting
+)
+_POLL_INTERVAL = 0.05  # seconds between checks for the local socket
 
-redirected: list[str] = []
+address_overrides: list[str] = []
 """A stack of address overrides, used by tests. The last entry replaces every other address."""
 
 
@@ -38,28 +40,30 @@ def find_address(given: str | None = None) -> str:
     the default socket if it exists.
     """
     with suppress(IndexError):
-        return redirected[-1]
+        return address_overrides[-1]
     if address := given or os.environ.get("RAFT_SOCKET", ""):
         return address
     return local_address() if os.path.exists(LOCAL_SOCKET) else ""
 
 
-def await_address(given: str | None = None, timeout: float | None = None) -> str:
+def wait_for_address(given: str | None = None, timeout: float | None = None) -> str:
     """Return the node's address, waiting briefly for the default socket to appear if necessary.
 
     Raise `InvalidConfigError` if no address is found in time.
     """
-    deadline = Deadline(THREADS, _START if timeout is None else min(timeout, _START))
+    deadline = Deadline(
+        THREADS, _STARTUP_TIMEOUT if timeout is None else min(timeout, _STARTUP_TIMEOUT)
+    )
     while not (address := find_address(given)):
         if deadline.is_over():
-            raise InvalidConfigError(NO_NODE)
-        threading.Event().wait(_LOOK)
+            raise InvalidConfigError(NO_NODE_MESSAGE)
+        threading.Event().wait(_POLL_INTERVAL)
     return address
 
 
 def check_address(address: str) -> None:
     """Raise `InvalidConfigError` if an address is malformed. An empty one selects the default."""
-    if address and not redirected:
+    if address and not address_overrides:
         # Check only the syntax, using a dummy secret. The real credentials for a TCP address are
         # read when connecting.
         Address(address, secret=os.urandom(32) if "tcp://" in address else None)

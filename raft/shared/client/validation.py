@@ -14,20 +14,22 @@ from typing import Any
 from raft.encoding.values import dump_value, load_value
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
-from raft.types import check_name, plain
+from raft.types import check_name, sanitize_for_log
 
 Value = Any
 """Plain data: None, numbers, strings, bytes, lists, dicts, dates. See `raft.encoding.results`."""
 
 _log = get_logger(__name__)
 
-_LONGEST = 100 * 365 * 86400.0  # upper limit for any TTL or delay: 100 years, in seconds
-_LONGEST_KEY = 16 * 1024  # maximum size of a key, in UTF-8 bytes
-_KEPT = 200  # characters of an invalid key that are kept as a readable prefix before its hash
+_MAX_DURATION = 100 * 365 * 86400.0  # upper limit for any TTL or delay: 100 years, in seconds
+_MAX_KEY_BYTES = 16 * 1024  # maximum size of a key, in UTF-8 bytes
+_HASHED_KEY_PREFIX_LENGTH = (
+    200  # characters of an invalid key that are kept as a readable prefix before its hash
+)
 _MAX_AMOUNT_BITS = 128_000  # keeps sums below the 16 KiB limit that `load_value` has for a number
 
 
-def part_of(kind: str, name: str) -> str:
+def make_namespace(kind: str, name: str) -> str:
     """Return the namespace of a named primitive, such as "lock/export".
 
     Raise `ValueError` if the name is invalid.
@@ -44,13 +46,13 @@ def check_key(key: object) -> None:
         size = len(key.encode())
     except UnicodeEncodeError as error:
         raise ValueError(f"a key must be encodable as UTF-8: {error}") from None
-    if size > _LONGEST_KEY:
+    if size > _MAX_KEY_BYTES:
         raise ValueError(
-            f"a key must be at most {_LONGEST_KEY:,} bytes, not {size:,}: {key:.50}..."
+            f"a key must be at most {_MAX_KEY_BYTES:,} bytes, not {size:,}: {key:.50}..."
         )
 
 
-def fit_key(key: str) -> str:
+def sanitize_key(key: str) -> str:
     """Return `key` if it is valid, and otherwise a prefix of it followed by its SHA-256 hash.
 
     Use this for keys built from untrusted input, where an invalid key should not cause an error.
@@ -59,7 +61,7 @@ def fit_key(key: str) -> str:
         check_key(key)
     except ValueError:
         digest = hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
-        return f"{key[:_KEPT]!a} {digest}"
+        return f"{key[:_HASHED_KEY_PREFIX_LENGTH]!a} {digest}"
     return key
 
 
@@ -91,7 +93,7 @@ def unpack(key: str, data: bytes) -> Value:
     try:
         return load_value(data)
     except RaftError as error:
-        _log.warning("failed to decode stored value key=%s cause=%s", plain(key), error)
+        _log.warning("failed to decode stored value key=%s cause=%s", sanitize_for_log(key), error)
         return None
 
 
@@ -110,7 +112,7 @@ def check_amount(amount: Any) -> int:
 
 def check_seconds(what: str, seconds: Any) -> float:
     """Return a duration as a float. Raise `InvalidConfigError` unless it is in (0, 100 years]."""
-    if type(seconds) not in (int, float) or not 0.0 < seconds <= _LONGEST:
+    if type(seconds) not in (int, float) or not 0.0 < seconds <= _MAX_DURATION:
         raise InvalidConfigError(
             f"{what} must be a number of seconds above 0, up to 100 years, not {seconds!r:.100}"
         )
@@ -125,18 +127,18 @@ def check_ttl(ttl: float | None) -> float | None:
 def check_delay(what: str, seconds: Any) -> float:
     """Validate a delay, given as seconds or a `timedelta`, and return it in seconds. 0 is valid."""
     number = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
-    if type(number) not in (int, float) or not 0.0 <= number <= _LONGEST:
+    if type(number) not in (int, float) or not 0.0 <= number <= _MAX_DURATION:
         raise InvalidConfigError(
             f"{what} must be a number of seconds from 0 to 100 years, not {seconds!r:.100}"
         )
     return float(number)
 
 
-def check_count(what: str, count: Any, least: int = -(10**9)) -> int:
-    """Return `count`. Raise `InvalidConfigError` unless it is an int from `least` to a billion."""
-    if type(count) is not int or not least <= count <= 10**9:
+def check_count(what: str, count: Any, minimum: int = -(10**9)) -> int:
+    """Return `count`. Raise `InvalidConfigError` unless it is an int, `minimum` to 10**9."""
+    if type(count) is not int or not minimum <= count <= 10**9:
         raise InvalidConfigError(
-            f"{what} must be a whole number from {least:,} to a billion, not {count!r:.100}"
+            f"{what} must be a whole number from {minimum:,} to a billion, not {count!r:.100}"
         )
     return count
 

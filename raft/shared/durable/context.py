@@ -13,10 +13,10 @@ from contextvars import ContextVar
 from typing import Any
 
 from raft.shared.client.validation import Value
-from raft.shared.durable.results import StepError, open_result, pack_result
+from raft.shared.durable.results import StepError, pack_result, unpack_result
 
 
-class Place:
+class ExecutionContext:
     """An execution context that records nothing: a direct call, or the inside of a step.
 
     Workers use the subclass `Attempt`, which records steps in the log.
@@ -25,56 +25,58 @@ class Place:
     def __init__(self, prefix: str = "", *, is_step: bool = False) -> None:
         # The prefix of the idempotency keys of steps called here. In a step, it is the step's own
         # key.
-        self.prefix = prefix or f"local-{os.urandom(8).hex()}"
+        self.key_prefix = prefix or f"local-{os.urandom(8).hex()}"
         self.is_step = is_step
-        self._times: Counter[str] = Counter()
+        self._call_counts: Counter[str] = Counter()
 
-    def next_key(self, name: str) -> str:
+    def next_step_key(self, name: str) -> str:
         """Return the idempotency key for the next call of the step `name`.
 
         Calls are counted per name, so the key stays the same if new code inserts other steps
         earlier.
         """
-        self._times[name] += 1
-        return f"{self.prefix}-{name}-{self._times[name]}"
+        self._call_counts[name] += 1
+        return f"{self.key_prefix}-{name}-{self._call_counts[name]}"
 
     def call_unrecorded(self, name: str, work: Callable[[], Any]) -> Any:
         """Run a step without recording it.
 
         In a direct call, the result is encoded and decoded, so it looks the same as on a worker.
         """
-        with entered(Place(self.next_key(name), is_step=True)):
+        with use_context(ExecutionContext(self.next_step_key(name), is_step=True)):
             value = work()
-        return value if self.is_step else open_result(pack_step(name, value))
+        return value if self.is_step else unpack_result(pack_step(name, value))
 
     def wait(self, alarm: str, seconds: float | None, awaits: str = "") -> bytes | None:
         """Wait for the signal `awaits`, or until `seconds` have passed.
 
         Only a worker can suspend a run, so this base implementation always raises `StepError`.
         """
-        called = alarm.partition(" ")[0]
+        function_name = alarm.partition(" ")[0]
         if self.is_step:
             raise StepError(
-                f"{called}() cannot be used inside a step, which would run again afterwards. Call"
+                f"{function_name}() cannot be used inside a step, which would run again afterwards."
+                " Call"
                 " it between two steps; time.sleep() waits inside a step"
             )
         raise StepError(
-            f"{called}() needs a worker, but the durable function was called directly: run it"
+            f"{function_name}() needs a worker, but the durable function was called directly: run"
+            " it"
             " with start(), or mock the call in your test"
         )
 
 
-here: ContextVar[Place | None] = ContextVar("raft.shared place", default=None)
+current_context: ContextVar[ExecutionContext | None] = ContextVar("raft.shared place", default=None)
 
 
 @contextmanager
-def entered(place: Place) -> Iterator[None]:
+def use_context(context: ExecutionContext) -> Iterator[None]:
     """Set the execution context for the duration of the block."""
-    before = here.set(place)
+    token = current_context.set(context)
     try:
         yield
     finally:
-        here.reset(before)
+        current_context.reset(token)
 
 
 def pack_step(name: str, value: Value) -> bytes:

@@ -11,26 +11,26 @@ from typing import Any, NoReturn, Protocol
 from raft.encoding.values import dump_value
 from raft.errors import RaftError
 from raft.logs import get_logger
-from raft.runtime import THREADS, let_pass
-from raft.shared.client.connection import Parts
+from raft.runtime import THREADS, reraise_if_thread_exit
+from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import nanoseconds
-from raft.shared.durable.context import Place, entered, pack_step
-from raft.shared.durable.results import StepError, describe_failure, open_result, pack_error
+from raft.shared.durable.context import ExecutionContext, pack_step, use_context
+from raft.shared.durable.results import StepError, describe_failure, pack_error, unpack_result
 from raft.shared.fsm.commands import RecordStep, ReportRun
-from raft.shared.fsm.run_commands import MOST_BYTES, MOST_STEPS, SILENCE
+from raft.shared.fsm.run_commands import MAX_RUN_BYTES, MAX_STEPS, MIN_OWNERSHIP_NS
 from raft.shared.fsm.run_store import DONE, FAILED, READY, WAITING, RunRecord
 
 _log = get_logger(__name__)
 
-FAILED_STAYS = 30 * 86400.0  # seconds for which a failed run is retained
+FAILED_RUN_RETENTION = 30 * 86400.0  # seconds for which a failed run is retained
 # Seconds for which a worker can rely on owning a run after sending an accepted command. The margin
 # allows clock rates to differ by 2%.
-_SURE = 0.98 * SILENCE / 1e9
-_LONGEST_PAUSE = 3600.0  # maximum seconds between two tries of a step
-_LONGEST_LOOK = 60.0  # maximum seconds until a run is offered again after a replay mismatch
+_SAFE_OWNERSHIP_SECONDS = 0.98 * MIN_OWNERSHIP_NS / 1e9
+_MAX_RETRY_DELAY = 3600.0  # maximum seconds between two tries of a step
+_MAX_MISMATCH_DELAY = 60.0  # maximum seconds until a run is offered again after a replay mismatch
 
 
-class Code(Protocol):
+class ExecutableFunction(Protocol):
     """The part of a durable function's interface that `Attempt` uses."""
 
     tries: int
@@ -47,14 +47,14 @@ class Code(Protocol):
         """
 
 
-class _Left(BaseException):
+class _AttemptEnded(BaseException):
     """Unwinds the durable function when an attempt ends.
 
     It derives from `BaseException` so that `except Exception` in user code does not catch it.
     """
 
 
-def _prefix_of_keys(run: RunRecord) -> str:
+def _step_key_prefix(run: RunRecord) -> str:
     """Return the prefix of the idempotency keys of a run's steps.
 
     The prefix is derived from the run's id if it has one. A run that is started again after a
@@ -65,7 +65,7 @@ def _prefix_of_keys(run: RunRecord) -> str:
     return hashlib.sha256(dump_value([run.function, run.id])).hexdigest()[:32]
 
 
-class Attempt(Place):
+class Attempt(ExecutionContext):
     """One execution of a run on a worker thread.
 
     The attempt lasts until the function returns, raises or waits, or the worker loses the run.
@@ -74,60 +74,60 @@ class Attempt(Place):
     def __init__(
         self,
         run: RunRecord,
-        code: Code,
-        asked_at: float,
-        parts: Parts,
+        function: ExecutableFunction,
+        claimed_at: float,
+        parts: SharedConnection,
         on_error: Callable[[Exception], None],
         is_stopping: Callable[[], bool],
     ) -> None:
         """Prepare to execute a claimed run.
 
-        `asked_at` is the `THREADS.elapsed` time at which the claim was sent. `on_error` is called
+        `claimed_at` is the `THREADS.elapsed` time at which the claim was sent. `on_error` is called
         each time a command fails, before the command is retried.
         """
-        super().__init__(_prefix_of_keys(run))
+        super().__init__(_step_key_prefix(run))
         self.run = run
-        self._code = code
+        self._function = function
         self.tries = run.tries
-        self._asked_at = asked_at
+        self._confirmed_at = claimed_at
         self._parts = parts
         self._on_error = on_error
         self._is_stopping = is_stopping
-        self._at = 0  # index of the next step
-        self._bytes = run.weight()
+        self._step_index = 0  # index of the next step
+        self._bytes = run.estimated_size()
         # The name and error of a step that has just failed. If the function catches the error and
         # continues, the error is recorded as the step's result.
-        self._caught: tuple[str, Exception] | None = None
-        self._has_left = False
+        self._pending_step_error: tuple[str, Exception] | None = None
+        self._has_ended = False
         self._report: ReportRun | None = None
 
-    def make(self) -> ReportRun | None:
+    def execute(self) -> ReportRun | None:
         """Execute the function and return the report to send, or None if the run was lost."""
         try:
-            with entered(self):
+            with use_context(self):
                 value = self._prepare()()
-            self._come_to("the end of the function")
-            self._leave(DONE, self._code.keep, result=pack_step(self.run.function, value))
+            self._replay_step("the end of the function")
+            self._end_attempt(DONE, self._function.keep, result=pack_step(self.run.function, value))
         except BaseException as error:  # noqa: BLE001 - user code, which may call sys.exit
-            let_pass(error)
-            if not self._has_left:
+            reraise_if_thread_exit(error)
+            if not self._has_ended:
                 self._fail(error)
         return self._report
 
     def _prepare(self) -> Callable[[], Any]:
         try:
-            call = self._code.prepare(self.run.data)
+            call = self._function.prepare(self.run.data)
         except TypeError as error:
-            self.misfit(f"the arguments of the run do not fit this code: {error}")
-        if self.tries > self._code.tries:
+            self.report_mismatch(f"the arguments of the run do not fit this code: {error}")
+        if self.tries > self._function.tries:
             self.tries -= 1
-            raise StepError(f"the process ended during try {self.tries} of {self._code.tries}")
-        self._make_sure()
+            raise StepError(f"the process ended during try {self.tries} of {self._function.tries}")
+        self._confirm_ownership()
         return call
 
     def is_final(self, error: BaseException) -> bool:
         """Return True if `error` fails the run permanently, without a retry."""
-        return self.tries >= self._code.tries or isinstance(error, StepError)
+        return self.tries >= self._function.tries or isinstance(error, StepError)
 
     def _fail(self, error: BaseException) -> None:
         run, is_final = self.run, self.is_final(error)
@@ -137,9 +137,11 @@ class Attempt(Place):
             *(run.function, run.number, self.tries),
             exc_info=error,
         )
-        pause = self._code.pause * 2.0 ** min(self.tries - 1, 40) * random.uniform(0.8, 1.2)
+        backoff = self._function.pause * 2.0 ** min(self.tries - 1, 40) * random.uniform(0.8, 1.2)
         state, seconds = (
-            (FAILED, FAILED_STAYS) if is_final else (WAITING, min(pause, _LONGEST_PAUSE))
+            (FAILED, FAILED_RUN_RETENTION)
+            if is_final
+            else (WAITING, min(backoff, _MAX_RETRY_DELAY))
         )
         self._set_report(state, seconds, result=pack_error(error), error=describe_failure(error))
 
@@ -147,94 +149,102 @@ class Attempt(Place):
 
     def step(self, name: str, work: Callable[[], Any]) -> Any:
         """Return a step's recorded result, or execute the step and record its result."""
-        key = self.next_key(name)
-        if (packed := self._come_to(name)) is None:
-            self._check_room()
-            self._make_sure()
+        key = self.next_step_key(name)
+        if (packed := self._replay_step(name)) is None:
+            self._check_run_limits()
+            self._confirm_ownership()
             try:
-                with entered(Place(key, is_step=True)):
+                with use_context(ExecutionContext(key, is_step=True)):
                     packed = pack_step(name, work())
             except Exception as error:
-                self._caught = name, error
+                self._pending_step_error = name, error
                 raise
             self._record(name, packed)
-        return open_result(packed)
+        return unpack_result(packed)
 
     def wait(self, alarm: str, seconds: float | None, awaits: str = "") -> bytes | None:
         """Return the value of the signal `awaits`, or None if the wait has timed out.
 
         A timeout is recorded as a step named `alarm`. If neither has happened yet, suspend the run
-        by raising `_Left`.
+        by raising `_AttemptEnded`.
         """
-        self._go_on()
-        is_over = [name for name, *_ in self.run.steps[self._at :][:1]] == [alarm]
-        if awaits and awaits in self.run.answers and not is_over:
+        self._record_caught_error()
+        timed_out = [name for name, *_ in self.run.steps[self._step_index :][:1]] == [alarm]
+        if awaits and awaits in self.run.answers and not timed_out:
             return self.run.answers[awaits]
-        if self._come_to(alarm) is None:
-            self._check_room()
-            self._code._check_wait(until=Attempt.make.__code__)
+        if self._replay_step(alarm) is None:
+            self._check_run_limits()
+            self._function._check_wait(until=Attempt.execute.__code__)
             self.tries = 0
-            self._leave(WAITING, seconds, awaits=awaits, alarm=alarm)
+            self._end_attempt(WAITING, seconds, awaits=awaits, alarm=alarm)
         return None
 
-    def _go_on(self) -> None:
+    def _record_caught_error(self) -> None:
         """Record a step error that the function has caught, or raise if the attempt has ended."""
-        if self._has_left:
-            raise _Left
-        if self._caught is not None:  # the function continued, so the error is the step's result
-            (name, error), self._caught = self._caught, None
+        if self._has_ended:
+            raise _AttemptEnded
+        if (
+            self._pending_step_error is not None
+        ):  # the function continued, so the error is the step's result
+            (name, error), self._pending_step_error = self._pending_step_error, None
             self._record(name, pack_error(error))
 
-    def _come_to(self, name: str) -> bytes | None:
+    def _replay_step(self, name: str) -> bytes | None:
         """Return the next step's recorded result, or None if the step has not been recorded.
 
         If the recorded step has a different name, end the attempt with a replay mismatch.
         """
-        self._go_on()
-        if self._at >= len(self.run.steps):
+        self._record_caught_error()
+        if self._step_index >= len(self.run.steps):
             return None
-        recorded, _, packed = self.run.steps[self._at]
-        self._at += 1
+        recorded, _, packed = self.run.steps[self._step_index]
+        self._step_index += 1
         if recorded != name:
-            self.misfit(f"step '{self._at} {recorded}' of the run is {name!r} in this code")
+            self.report_mismatch(
+                f"step '{self._step_index} {recorded}' of the run is {name!r} in this code"
+            )
         return packed
 
-    def _check_room(self) -> None:
-        if self._at >= MOST_STEPS or self._bytes > MOST_BYTES:
+    def _check_run_limits(self) -> None:
+        if self._step_index >= MAX_STEPS or self._bytes > MAX_RUN_BYTES:
             raise StepError(
-                f"a run has at most {MOST_STEPS:,} steps, and {MOST_BYTES >> 20} MiB of results:"
+                f"a run has at most {MAX_STEPS:,} steps, and {MAX_RUN_BYTES >> 20} MiB of results:"
                 " start another run for the remaining work"
             )
 
     # ---- ownership, recording and reporting ----
 
-    def _make_sure(self) -> None:
+    def _confirm_ownership(self) -> None:
         """Block until this worker is certain to own the run, so that a step may safely begin.
 
         If the worker is stopping, return the run to the cluster without using up a try.
         """
         while not self._is_stopping():
-            if THREADS.elapsed() - self._asked_at < _SURE:
+            if THREADS.elapsed() - self._confirmed_at < _SAFE_OWNERSHIP_SECONDS:
                 return
             self._send_step("", b"")
         self.tries -= 1
-        self._leave(READY, None, error=self.run.error)
+        self._end_attempt(READY, None, error=self.run.error)
 
     def _record(self, name: str, packed: bytes) -> None:
         self._send_step(name, packed)
-        self._at, self._bytes, self.tries = self._at + 1, self._bytes + len(packed), 1
+        self._step_index, self._bytes, self.tries = (
+            self._step_index + 1,
+            self._bytes + len(packed),
+            1,
+        )
 
     def _send_step(self, name: str, packed: bytes) -> None:
         run = self.run
-        command = RecordStep(run.number, run.version, self._at, name, packed)
-        if (asked_at := self._send(command)) is None:
+        command = RecordStep(run.number, run.version, self._step_index, name, packed)
+        if (sent_at := self._send(command)) is None:
             _log.warning(
                 "run was cancelled or reassigned to another worker function=%s run=%d",
                 *(run.function, run.number),
             )
-            self._has_left = True
-            raise _Left
-        self._asked_at = asked_at
+            self._has_ended = True
+            raise _AttemptEnded
+        self._confirmed_at = sent_at
 
     def _send(self, command: RecordStep) -> float | None:
         """Retry a command until it is applied, because a finished step must not run again.
@@ -243,15 +253,15 @@ class Attempt(Place):
         the run.
         """
         while True:
-            asked_at = THREADS.elapsed()
+            sent_at = THREADS.elapsed()
             try:
-                return asked_at if self._parts.do_runs(command) else None
+                return sent_at if self._parts.apply_run_command(command) else None
             except (RaftError, TimeoutError) as error:
-                if self._parts.has_ended(error):
+                if self._parts.is_permanent_error(error):
                     return None
                 self._on_error(error)
 
-    def misfit(self, why: str) -> NoReturn:
+    def report_mismatch(self, reason: str) -> NoReturn:
         """End the attempt because this worker's code does not match the recorded run.
 
         The run is offered again after a backoff, and the attempt does not count as a try.
@@ -261,15 +271,17 @@ class Attempt(Place):
             "run is waiting for a worker with matching code function=%s run=%d: %s",
             run.function,
             run.number,
-            why,
+            reason,
         )
         self.tries -= 1
-        self._leave(WAITING, min(2.0 ** min(run.offers - run.tries, 10), _LONGEST_LOOK), error=why)
+        self._end_attempt(
+            WAITING, min(2.0 ** min(run.offers - run.tries, 10), _MAX_MISMATCH_DELAY), error=reason
+        )
 
-    def _leave(self, state: str, seconds: float | None, **more: Any) -> NoReturn:
-        self._set_report(state, seconds, **more)
-        self._has_left = True
-        raise _Left
+    def _end_attempt(self, state: str, seconds: float | None, **fields: Any) -> NoReturn:
+        self._set_report(state, seconds, **fields)
+        self._has_ended = True
+        raise _AttemptEnded
 
     def _set_report(
         self,

@@ -22,10 +22,10 @@ from raft.shared.durable.steps import sleep, step, wait_for
 
 # Code in these directories is not checked. Its `finally` blocks do things like closing tracing
 # spans, and the user cannot change them.
-_LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+_LIBRARY_PATHS = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 
 
-class _Block(NamedTuple):
+class _TryFinally(NamedTuple):
     """The calls in a `try` statement that has a `finally` block."""
 
     lines: range  # line numbers from `try` up to the body of `finally`
@@ -42,9 +42,9 @@ def check_definition(function: Callable[..., Any]) -> None:
     inner = getattr(inner, "__func__", inner)  # of a method
     if inspect.isfunction(inner):
         names = inner.__globals__
-        for block in _blocks(inner.__code__):
-            if any(_named(call.func, names) in (sleep, wait_for) for call in block.guarded):
-                _check(block, inner.__code__, names)
+        for block in _find_try_finally(inner.__code__):
+            if any(_resolve_name(call.func, names) in (sleep, wait_for) for call in block.guarded):
+                _check_cleanups(block, inner.__code__, names)
 
 
 def check_callers(until: CodeType) -> None:
@@ -55,16 +55,16 @@ def check_callers(until: CodeType) -> None:
     frame: FrameType | None = sys._getframe()
     while frame is not None and (code := frame.f_code) is not until:
         is_ours = frame.f_globals.get("__name__", "").startswith("raft.")
-        if not is_ours and not code.co_filename.startswith(_LIBRARIES):
-            for block in _blocks(code):
+        if not is_ours and not code.co_filename.startswith(_LIBRARY_PATHS):
+            for block in _find_try_finally(code):
                 if frame.f_lineno in block.lines:
-                    _check(block, code, frame.f_globals)
+                    _check_cleanups(block, code, frame.f_globals)
         frame = frame.f_back
 
 
-def _check(block: _Block, code: CodeType, names: dict[str, Any]) -> None:
+def _check_cleanups(block: _TryFinally, code: CodeType, names: dict[str, Any]) -> None:
     for call in block.cleanups:
-        if _named(call.func, names) is not step:
+        if _resolve_name(call.func, names) is not step:
             called = ast.unparse(call.func)
             raise StepError(
                 f"line {call.lineno}: this `finally` would call {called} each time that"
@@ -74,7 +74,7 @@ def _check(block: _Block, code: CodeType, names: dict[str, Any]) -> None:
 
 
 @lru_cache(maxsize=1024)
-def _blocks(code: CodeType) -> list[_Block]:
+def _find_try_finally(code: CodeType) -> list[_TryFinally]:
     try:
         lines, first = inspect.getsourcelines(code)
         tree = ast.increment_lineno(ast.parse(textwrap.dedent("".join(lines))), first - 1)
@@ -84,12 +84,12 @@ def _blocks(code: CodeType) -> list[_Block]:
     # does not use.
     known = {*code.co_names, *code.co_varnames, *code.co_freevars, *code.co_cellvars}
     return [
-        _Block(
+        _TryFinally(
             range(node.lineno, node.finalbody[0].lineno),
-            list(_calls([*node.body, *node.handlers, *node.orelse])),
+            list(_outermost_calls([*node.body, *node.handlers, *node.orelse])),
             [
                 call
-                for call in _calls(node.finalbody)
+                for call in _outermost_calls(node.finalbody)
                 if ast.unparse(call.func).rpartition(".")[2] in known
             ],
         )
@@ -98,17 +98,19 @@ def _blocks(code: CodeType) -> list[_Block]:
     ]
 
 
-def _calls(nodes: Any) -> Iterator[ast.Call]:
+def _outermost_calls(nodes: Any) -> Iterator[ast.Call]:
     """Yield the outermost calls in AST nodes, skipping calls nested in another call."""
     for node in nodes:
         if isinstance(node, ast.Call):
             yield node
         else:
-            yield from _calls(ast.iter_child_nodes(node))
+            yield from _outermost_calls(ast.iter_child_nodes(node))
 
 
-def _named(node: ast.expr, names: dict[str, Any]) -> object:
+def _resolve_name(node: ast.expr, names: dict[str, Any]) -> object:
     """Resolve a global name or `module.attribute` expression. Return None if it is unknown."""
-    if isinstance(node, ast.Attribute) and inspect.ismodule(module := _named(node.value, names)):
+    if isinstance(node, ast.Attribute) and inspect.ismodule(
+        module := _resolve_name(node.value, names)
+    ):
         return vars(module).get(node.attr)
     return names.get(node.id) if isinstance(node, ast.Name) else None

@@ -17,17 +17,17 @@ from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
 
 from raft.encoding.values import digest_value, dump_value, load_value
 from raft.errors import InvalidConfigError, OperationIDError
-from raft.shared.client.connection import Parts
+from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, check_delay, check_seconds, nanoseconds
-from raft.shared.durable.context import Place, entered, here
+from raft.shared.durable.context import ExecutionContext, current_context, use_context
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.finally_check import check_callers, check_definition
 from raft.shared.durable.handles import Run
 from raft.shared.durable.results import RunNotFoundError, pack_data
 from raft.shared.durable.schedules import Schedule, find_zone
-from raft.shared.durable.steps import name_of, step_key
+from raft.shared.durable.steps import recorded_name, step_key
 from raft.shared.fsm.commands import StartRun
-from raft.shared.fsm.run_commands import IDS
+from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
 from raft.types import check_name
 
 P = ParamSpec("P")
@@ -36,7 +36,9 @@ T = TypeVar("T")
 _DAY = 86400.0
 
 # A weak set of the connections on which this process has defined durable functions.
-_defined: weakref.WeakKeyDictionary[Parts, None] = weakref.WeakKeyDictionary()
+_defining_connections: weakref.WeakKeyDictionary[SharedConnection, None] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 class Options(TypedDict, total=False):
@@ -53,26 +55,26 @@ class Options(TypedDict, total=False):
     remember: float
 
 
-def defining_parts() -> list[Parts]:
+def connections_with_functions() -> list[SharedConnection]:
     """Return the connections on which this process has defined durable functions."""
-    return list(_defined)
+    return list(_defining_connections)
 
 
-def functions_at(parts: Parts) -> dict[str, Function[..., Any]]:
+def functions_for_node(parts: SharedConnection) -> dict[str, Function[..., Any]]:
     """Return this process's durable functions for the node that `parts` connects to.
 
     Each module may have its own `Shared`, so this covers all open connections to that node.
     """
-    found: dict[str, Function[..., Any]] = {}
-    for each in defining_parts():
-        if each.place() == parts.place() and not each.is_closed:
-            for function in each.functions.values():
-                _check_same(found.get(function.name), function)
-                found[function.name] = function
-    return found
+    functions: dict[str, Function[..., Any]] = {}
+    for connection in connections_with_functions():
+        if connection.node_identity() == parts.node_identity() and not connection.is_closed:
+            for function in connection.functions.values():
+                _check_name_conflict(functions.get(function.name), function)
+                functions[function.name] = function
+    return functions
 
 
-def _check_same(old: Function[..., Any] | None, new: Function[..., Any]) -> None:
+def _check_name_conflict(old: Function[..., Any] | None, new: Function[..., Any]) -> None:
     """Raise if two different functions share a name. Re-importing a module is allowed."""
     if old is not None and old.origin != new.origin:
         raise InvalidConfigError(
@@ -89,7 +91,7 @@ class Function(Generic[P, T]):
 
     def __init__(
         self,
-        parts: Parts,
+        parts: SharedConnection,
         function: Callable[P, T],
         *,
         name: str = "",
@@ -102,11 +104,11 @@ class Function(Generic[P, T]):
         keep: float = _DAY,
         remember: float = 7 * _DAY,
     ) -> None:
-        _check_kind(function)
+        _check_plain_function(function)
         update_wrapper(self, function)
         self._parts, self._function = parts, function
         self._signature = inspect.signature(function)
-        self.name = name or name_of(function)
+        self.name = name or recorded_name(function)
         check_name("the name of a function", self.name)
         self.origin = _origin(function)
         self.tries = check_count("tries", tries, 1)
@@ -116,14 +118,14 @@ class Function(Generic[P, T]):
         self.schedule = Schedule(every, cron, zone) if every is not None or cron else None
         self.most = check_count("most", most, 0) or int(self.schedule is not None)
         find_zone(zone)
-        if self.schedule is not None and not (self._takes() or self._takes(None)):
+        if self.schedule is not None and not (self._accepts_args() or self._accepts_args(None)):
             raise InvalidConfigError(
                 f"{self.name} has a schedule, so it cannot require arguments, except for one"
                 " parameter that receives the scheduled time"
             )
         check_definition(function)
-        _check_same(parts.functions.get(self.name), self)
-        parts.functions[self.name], _defined[parts] = self, None
+        _check_name_conflict(parts.functions.get(self.name), self)
+        parts.functions[self.name], _defining_connections[parts] = self, None
 
     def __repr__(self) -> str:
         return f"<durable function {self.name}>"
@@ -133,7 +135,7 @@ class Function(Generic[P, T]):
 
         When called from another durable function, its steps are recorded as steps of the caller.
         """
-        with entered(here.get() or Place()):
+        with use_context(current_context.get() or ExecutionContext()):
             return self._function(*args, **named)
 
     def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
@@ -151,21 +153,21 @@ class Function(Generic[P, T]):
     def run(self, id: str | int) -> Run[T]:
         """Return the run that was started with `id`, or raise `RunNotFoundError`."""
         key = _check_id(id)
-        found = self._parts.ask("get", IDS + self.name, [key])
-        if not found:
+        entries = self._parts.query("get", RUN_IDS_PREFIX + self.name, [key])
+        if not entries:
             raise RunNotFoundError(f"{self.name} has no run with the id {key!r}")
-        return Run(self._parts, found[key][1])
+        return Run(self._parts, entries[key][1])
 
     # ---- used by `Starter` and by workers ----
 
-    def _takes(self, *args: Any) -> bool:
+    def _accepts_args(self, *args: Any) -> bool:
         try:
             self._signature.bind(*args)
         except TypeError:
             return False
         return True
 
-    def _pack(self, args: Any, named: Any) -> tuple[bytes, bytes]:
+    def _pack_arguments(self, args: Any, named: Any) -> tuple[bytes, bytes]:
         """Return the encoded arguments, and a digest that is equal for equivalent calls."""
         try:
             bound = self._signature.bind(*args, **named)
@@ -177,7 +179,7 @@ class Function(Generic[P, T]):
     def prepare(self, data: bytes) -> Callable[[], Any]:
         """Bind a run's encoded arguments to the function. Raise `TypeError` on a mismatch."""
         args, named, *due = load_value(data)
-        if due and self._takes(None):
+        if due and self._accepts_args(None):
             zone = self.schedule.zone if self.schedule else find_zone("UTC")
             args = [datetime.fromtimestamp(due[0], zone)]
         self._signature.bind(*args, **named)
@@ -207,8 +209,8 @@ class Starter(Generic[P, T]):
         existing run has different arguments.
         """
         function = self._function
-        data, digest = function._pack(args, named)
-        if isinstance(attempt := here.get(), Attempt):
+        data, digest = function._pack_arguments(args, named)
+        if isinstance(attempt := current_context.get(), Attempt):
             parent = attempt.run.number
 
             def start() -> int:
@@ -219,8 +221,10 @@ class Starter(Generic[P, T]):
 
     def _send(self, key: str, digest: bytes, data: bytes, parent: int) -> int:
         function = self._function
-        how = nanoseconds(self._delay), self._priority, nanoseconds(function._remember), parent
-        number = function._parts.do_runs(StartRun(function.name, key, digest, data, *how))
+        options = nanoseconds(self._delay), self._priority, nanoseconds(function._remember), parent
+        number = function._parts.apply_run_command(
+            StartRun(function.name, key, digest, data, *options)
+        )
         if not number:
             raise OperationIDError(
                 f"{function.name} was already started with the id {key!r} and other arguments:"
@@ -235,7 +239,7 @@ def _check_id(id: object) -> str:
     return str(key)
 
 
-def _check_kind(function: object) -> None:
+def _check_plain_function(function: object) -> None:
     if not callable(function):
         raise TypeError(
             f"shared.durable takes a function, not {function!r:.100}: give options by name, as in"

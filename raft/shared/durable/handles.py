@@ -7,26 +7,26 @@ from datetime import UTC, datetime
 from math import inf
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
-from raft.encoding.results import Raised, unpack_answer
+from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import load_value
 from raft.errors import InvalidConfigError, RaftError, ResultTimeoutError
 from raft.runtime import THREADS
 from raft.shared.client import async_bridge
-from raft.shared.client.connection import Parts
+from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import Value, check_count, check_delay, nanoseconds
-from raft.shared.durable.context import here
-from raft.shared.durable.execution import FAILED_STAYS, Attempt
+from raft.shared.durable.context import current_context
+from raft.shared.durable.execution import FAILED_RUN_RETENTION, Attempt
 from raft.shared.durable.results import RunFailedError, RunNotFoundError, pack_error, pack_result
-from raft.shared.durable.steps import ANSWER
+from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX
 from raft.shared.fsm.commands import CancelRun, RetryRun, SignalRun
-from raft.shared.fsm.run_commands import OF_RUN
+from raft.shared.fsm.run_commands import RESULT_SIGNAL_PREFIX
 from raft.shared.fsm.run_store import READY, RUNNING, STATES, WAITING, RunRecord
 from raft.types import check_name
 
 T = TypeVar("T")
 
-_LONGEST_QUESTION = 60.0  # maximum seconds that one long poll for a result may last
-_CANCELLED = "the run was cancelled"
+_MAX_POLL_SECONDS = 60.0  # maximum seconds that one long poll for a result may last
+_CANCELLED_MESSAGE = "the run was cancelled"
 
 
 class StepInfo(NamedTuple):
@@ -73,33 +73,40 @@ class RunInfo:
 def describe_run(run: RunRecord) -> RunInfo:
     """Convert a stored run record to the public `RunInfo`."""
     args, named, *_ = load_value(run.data) if run.data else ([], {})
-    answers = {name: value for name, value in run.answers.items() if name.startswith(ANSWER)}
+    answers = {
+        name: value for name, value in run.answers.items() if name.startswith(ANSWER_SIGNAL_PREFIX)
+    }
     return RunInfo(
         number=run.number,
         function=run.function,
         id=run.id,
         state=run.state,
-        why=_why(run),
-        since=_moment(run.version),
-        started=_moment(run.number),
-        began=_moment(run.began) if run.began else None,
-        taken=_moment(run.taken) if run.taken else None,
+        why=_status_line(run),
+        since=_version_to_datetime(run.version),
+        started=_version_to_datetime(run.number),
+        began=_version_to_datetime(run.began) if run.began else None,
+        taken=_version_to_datetime(run.taken) if run.taken else None,
         worker=run.by,
         tries=run.tries,
         priority=run.priority,
         args=args,
         named=named,
         steps=[
-            StepInfo(f"{position} {name}", _moment(version), _show(packed))
+            StepInfo(
+                f"{position} {name}", _version_to_datetime(version), _decode_for_display(packed)
+            )
             for position, (name, version, packed) in enumerate(run.steps, 1)
         ],
-        answers={name.removeprefix(ANSWER): _show(value) for name, value in answers.items()},
-        result=_show(run.result),
+        answers={
+            name.removeprefix(ANSWER_SIGNAL_PREFIX): _decode_for_display(value)
+            for name, value in answers.items()
+        },
+        result=_decode_for_display(run.result),
         error=run.error,
     )
 
 
-def _why(run: RunRecord) -> str:
+def _status_line(run: RunRecord) -> str:
     error = run.error.partition("\n")[0]
     if run.state == READY:
         return "waits for a worker"
@@ -116,32 +123,32 @@ def _why(run: RunRecord) -> str:
     )
 
 
-def _moment(version: int) -> datetime:
+def _version_to_datetime(version: int) -> datetime:
     return datetime.fromtimestamp(version / 1e6, UTC)
 
 
-def _show(packed: bytes) -> Value:
-    found = unpack_answer(packed) if packed else None
-    return found.error if isinstance(found, Raised) else found
+def _decode_for_display(packed: bytes) -> Value:
+    outcome = decode_result(packed) if packed else None
+    return outcome.error if isinstance(outcome, Raised) else outcome
 
 
-def list_runs(parts: Parts, function: str, state: str, most: int) -> list[RunInfo]:
-    """Return up to `most` runs, latest state change first, without arguments or results."""
-    return [describe_run(each) for each in list_records(parts, function, state, most)]
+def list_runs(parts: SharedConnection, function: str, state: str, limit: int) -> list[RunInfo]:
+    """Return up to `limit` runs, latest state change first, without arguments or results."""
+    return [describe_run(each) for each in list_records(parts, function, state, limit)]
 
 
-def list_records(parts: Parts, function: str, state: str, most: int) -> list[RunRecord]:
+def list_records(parts: SharedConnection, function: str, state: str, limit: int) -> list[RunRecord]:
     """Return the same runs as `list_runs`, but as raw `RunRecord` tuples."""
     if state not in ("", *STATES):
         raise InvalidConfigError(f"state must be one of {', '.join(STATES)}, not {state!r:.100}")
-    rows = parts.ask_runs("runs", function, state, check_count("most", most, 1))
+    rows = parts.query_runs("runs", function, state, check_count("most", limit, 1))
     return [RunRecord(*row) for row in rows]
 
 
 class Run(Generic[T]):
     """A handle to a run of a durable function. See `Function.start` and `Function.run`."""
 
-    def __init__(self, parts: Parts, number: int) -> None:
+    def __init__(self, parts: SharedConnection, number: int) -> None:
         self._parts = parts
         self.number = number
 
@@ -153,7 +160,7 @@ class Run(Generic[T]):
 
         Raises `RunNotFoundError` if the run is no longer retained.
         """
-        row = self._parts.ask_runs("run", self.number)
+        row = self._parts.query_runs("run", self.number)
         if row is None:
             raise self._not_found()
         return describe_run(RunRecord(*row))
@@ -177,10 +184,12 @@ class Run(Generic[T]):
                 This is a `TimeoutError`.
         """
         seconds = None if timeout is None else check_delay("timeout", timeout)
-        if isinstance(attempt := here.get(), Attempt):
-            packed = attempt.wait(f"result {self.number}", seconds, f"{OF_RUN}{self.number}")
+        if isinstance(attempt := current_context.get(), Attempt):
+            packed = attempt.wait(
+                f"result {self.number}", seconds, f"{RESULT_SIGNAL_PREFIX}{self.number}"
+            )
         else:
-            packed = self._wait(THREADS.elapsed() + (inf if seconds is None else seconds))
+            packed = self._poll_result(THREADS.elapsed() + (inf if seconds is None else seconds))
         if packed is None:
             raise ResultTimeoutError(
                 f"run {self.number} has not ended yet: `raft run {self.number}` says what it waits"
@@ -188,26 +197,28 @@ class Run(Generic[T]):
             )
         if not packed:
             raise self._not_found()
-        found = unpack_answer(packed)
-        if isinstance(found, Raised):
-            raise RunFailedError(f"run {self.number} has failed: {found.error!r}") from found.error
-        return cast(T, found)
+        outcome = decode_result(packed)
+        if isinstance(outcome, Raised):
+            raise RunFailedError(
+                f"run {self.number} has failed: {outcome.error!r}"
+            ) from outcome.error
+        return cast(T, outcome)
 
-    def _wait(self, until: float) -> bytes | None:
+    def _poll_result(self, deadline: float) -> bytes | None:
         while True:
-            is_over, packed = (
-                THREADS.elapsed() >= until,
-                self._parts.ask_runs("result", self.number),
+            timed_out, packed = (
+                THREADS.elapsed() >= deadline,
+                self._parts.query_runs("result", self.number),
             )
-            if packed is not None or is_over:
+            if packed is not None or timed_out:
                 return cast(bytes | None, packed)
-            if async_bridge.runs_loop():
+            if async_bridge.in_event_loop():
                 raise RuntimeError(
                     "the run has not ended, and waiting for it would block this thread's event"
                     " loop. Write `await asyncio.to_thread(run.result)`"
                 )
-            left = max(0.0, min(until - THREADS.elapsed(), _LONGEST_QUESTION))
-            if (packed := self._parts.await_answer(left, "end", self.number)) is not None:
+            remaining = max(0.0, min(deadline - THREADS.elapsed(), _MAX_POLL_SECONDS))
+            if (packed := self._parts.long_poll(remaining, "end", self.number)) is not None:
                 return cast(bytes, packed)
 
     def answer(self, name: str, value: Value = True) -> bool:
@@ -218,15 +229,21 @@ class Run(Generic[T]):
         """
         check_name("the name of an answer", name)
         packed = pack_result("the answer", value)
-        return self._parts.do_runs(SignalRun(self.number, ANSWER + name, packed))
+        return self._parts.apply_run_command(
+            SignalRun(self.number, ANSWER_SIGNAL_PREFIX + name, packed)
+        )
 
     def cancel(self) -> bool:
         """Cancel the run, which then counts as failed. Returns False if it has already ended.
 
         A step that is in progress finishes, but no further step starts.
         """
-        how = pack_error(RaftError(_CANCELLED)), _CANCELLED, nanoseconds(FAILED_STAYS)
-        return self._parts.do_runs(CancelRun(self.number, *how))
+        fields = (
+            pack_error(RaftError(_CANCELLED_MESSAGE)),
+            _CANCELLED_MESSAGE,
+            nanoseconds(FAILED_RUN_RETENTION),
+        )
+        return self._parts.apply_run_command(CancelRun(self.number, *fields))
 
     def repeat(self, after: int | str | None = None) -> bool:
         """Immediately resume a run that has failed, or is waiting for a retry or matching code.
@@ -237,9 +254,11 @@ class Run(Generic[T]):
 
         Returns False if the run is executing, sleeping, waiting for an answer, or done.
         """
-        return self._parts.do_runs(RetryRun(self.number, steps_to_keep=self._position(after)))
+        return self._parts.apply_run_command(
+            RetryRun(self.number, steps_to_keep=self._resolve_step_position(after))
+        )
 
-    def _position(self, after: Any) -> int | None:
+    def _resolve_step_position(self, after: Any) -> int | None:
         if after is None:
             return None
         names = ["0", *(each.name for each in self.look().steps)]

@@ -6,13 +6,15 @@ import traceback
 from contextlib import suppress
 from typing import Any
 
-from raft.encoding.results import Raised, pack_answer, rebuild_error, unpack_answer
+from raft.encoding.results import Raised, decode_result, pack_answer, rebuild_error
 from raft.errors import RaftError
 from raft.shared.client.validation import Value, pack
 
-MOST_BYTES = 64 * 1024  # size limit of a run's arguments, of one result, or of one signal
-_MOST_OF_ERROR = 2000  # size limit in bytes of each argument and attribute of a stored exception
-_LONGEST_TRACEBACK = 4000  # characters kept from the end of a traceback
+MAX_PAYLOAD_BYTES = 64 * 1024  # size limit of a run's arguments, of one result, or of one signal
+_MAX_ERROR_FIELD_BYTES = (
+    2000  # size limit in bytes of each argument and attribute of a stored exception
+)
+_MAX_TRACEBACK_CHARS = 4000  # characters kept from the end of a traceback
 
 
 class StepError(RaftError):
@@ -39,22 +41,22 @@ def pack_data(what: str, value: Value) -> bytes:
             f"{what} cannot be recorded: {error}. Use numbers, strings, lists and dicts, such as"
             " the id of an object in place of the object"
         ) from None
-    if len(data) > MOST_BYTES:
+    if len(data) > MAX_PAYLOAD_BYTES:
         raise ValueError(
             f"{what} cannot be recorded: the size is {len(data):,} bytes, and the limit is"
-            f" {MOST_BYTES:,}. Store the data in a file or database, and pass a reference"
+            f" {MAX_PAYLOAD_BYTES:,}. Store the data in a file or database, and pass a reference"
         )
     return data
 
 
 def pack_result(what: str, value: Value) -> bytes:
-    """Encode a return value for `open_result`. Raises `ValueError` like `pack_data`."""
+    """Encode a return value for `unpack_result`. Raises `ValueError` like `pack_data`."""
     pack_data(what, value)
     return pack_answer(value)
 
 
 def pack_error(error: BaseException) -> bytes:
-    """Encode an exception so that `open_result` can raise it again.
+    """Encode an exception so that `unpack_result` can raise it again.
 
     An `except` clause that caught the exception must also catch it on every replay, so the class is
     preserved. If the class cannot be found by name, the nearest base class that can is used.
@@ -62,40 +64,42 @@ def pack_error(error: BaseException) -> bytes:
     """
     arguments = [_plain_or_text(each) for each in error.args[:10]]
     fields = {name: _plain_or_text(each) for name, each in list(vars(error).items())[:20]}
-    for kind in type(error).__mro__:
-        twin = rebuild_error(kind.__module__, kind.__qualname__, "", arguments, fields)
+    for error_class in type(error).__mro__:
+        rebuilt = rebuild_error(
+            error_class.__module__, error_class.__qualname__, "", arguments, fields
+        )
         with suppress(Exception):  # `__str__` may fail on attributes that were converted to text
-            if type(twin) is kind:
-                return pack_answer(Raised(twin))
-    return pack_answer(Raised(RaftError(_text(error))))
+            if type(rebuilt) is error_class:
+                return pack_answer(Raised(rebuilt))
+    return pack_answer(Raised(RaftError(_truncated_text(error))))
 
 
 def _plain_or_text(value: object) -> Any:
     with suppress(ValueError):
-        if len(pack(value)) <= _MOST_OF_ERROR:
+        if len(pack(value)) <= _MAX_ERROR_FIELD_BYTES:
             return value
-    return _text(value)
+    return _truncated_text(value)
 
 
-def _text(value: object) -> str:
+def _truncated_text(value: object) -> str:
     try:
         text = value if isinstance(value, str) else repr(value)
     except Exception:  # noqa: BLE001 - a user-defined `__repr__` may raise anything
         text = type(value).__name__
-    return text.encode(errors="backslashreplace")[:_MOST_OF_ERROR].decode(errors="ignore")
+    return text.encode(errors="backslashreplace")[:_MAX_ERROR_FIELD_BYTES].decode(errors="ignore")
 
 
 def describe_failure(error: BaseException) -> str:
     """Return a one-line summary of an exception, followed by the end of its traceback."""
     lines = traceback.format_exception(error)
     summary = traceback.format_exception_only(error)[0].strip().partition("\n")[0]
-    text = f"{summary[:_MOST_OF_ERROR]}\n{''.join(lines)[-_LONGEST_TRACEBACK:]}"
+    text = f"{summary[:_MAX_ERROR_FIELD_BYTES]}\n{''.join(lines)[-_MAX_TRACEBACK_CHARS:]}"
     return text.encode(errors="backslashreplace").decode()
 
 
-def open_result(packed: bytes) -> Any:
+def unpack_result(packed: bytes) -> Any:
     """Decode a recorded outcome: return its value, or raise its exception."""
-    found = unpack_answer(packed)
-    if isinstance(found, Raised):
-        raise found.error
-    return found
+    outcome = decode_result(packed)
+    if isinstance(outcome, Raised):
+        raise outcome.error
+    return outcome

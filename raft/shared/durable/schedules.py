@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from raft.errors import InvalidConfigError
 from raft.shared.client.validation import check_seconds
 
-_SHORTEST = 0.1  # minimum value of `every`, in seconds
+_MIN_INTERVAL = 0.1  # minimum value of `every`, in seconds
 
 
 class Schedule:
@@ -19,10 +19,10 @@ class Schedule:
         if every is not None and cron:
             raise InvalidConfigError("every= and cron= cannot be used together: pass only one")
         self._every = 0.0 if every is None else check_seconds("every", every)
-        if 0.0 < self._every < _SHORTEST:
-            raise InvalidConfigError(f"every must be at least {_SHORTEST} seconds, not {every}")
+        if 0.0 < self._every < _MIN_INTERVAL:
+            raise InvalidConfigError(f"every must be at least {_MIN_INTERVAL} seconds, not {every}")
         self._cron = cron
-        self._known = 0.0, 0.0  # cached result of `around`
+        self._cached_times = 0.0, 0.0  # cached result of `previous_and_next`
         self.zone = find_zone(zone)
         self.text = f"{cron} {zone}" if cron else f"every {self._every}"
         """Identifies this schedule in the log, so that a changed schedule counts as a new one."""
@@ -44,23 +44,23 @@ class Schedule:
                 ' day, month and weekday, as in "30 2 * * mon-fri"'
             ) from None
 
-    def around(self, now: float) -> tuple[float, float]:
+    def previous_and_next(self, now: float) -> tuple[float, float]:
         """Return the last scheduled time at or before `now`, and the first one after `now`."""
         if self._every:
             count = now // self._every
             return count * self._every, (count + 1) * self._every
-        if not self._known[0] <= now < self._known[1]:
+        if not self._cached_times[0] <= now < self._cached_times[1]:
             # When daylight saving time ends, an hour repeats, and a search from `now` can skip a
             # scheduled time in either direction. So search backward, and then forward from there.
-            latest = next(each for each in self._times(now, reverse=True) if each <= now)
-            for following in self._times(latest, reverse=False):
+            latest = next(each for each in self._cron_times(now, reverse=True) if each <= now)
+            for following in self._cron_times(latest, reverse=False):
                 if following > now:
                     break
                 latest = following
-            self._known = latest, following
-        return self._known
+            self._cached_times = latest, following
+        return self._cached_times
 
-    def _times(self, begin: float, *, reverse: bool) -> Iterator[float]:
+    def _cron_times(self, begin: float, *, reverse: bool) -> Iterator[float]:
         from cronsim import CronSim
 
         at = datetime.fromtimestamp(int(begin), self.zone)

@@ -9,24 +9,24 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar, overload
 
 from raft.shared.client.validation import Value, check_delay
-from raft.shared.durable.context import Place, here
+from raft.shared.durable.context import ExecutionContext, current_context
 from raft.shared.durable.execution import Attempt
-from raft.shared.durable.results import StepError, open_result
+from raft.shared.durable.results import StepError, unpack_result
 from raft.types import check_name
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-ANSWER = "answer "  # prefix of the names of signals sent with `Run.answer`
+ANSWER_SIGNAL_PREFIX = "answer "  # prefix of the names of signals sent with `Run.answer`
 
 
-def _place(called: str) -> Place:
-    if (place := here.get()) is None:
+def _require_context(function_name: str) -> ExecutionContext:
+    if (context := current_context.get()) is None:
         raise StepError(
-            f"{called}() was called outside a durable function. Mark the function with"
+            f"{function_name}() was called outside a durable function. Mark the function with"
             " @shared.durable. Threads that it starts have no steps: start them inside a step"
         )
-    return place
+    return context
 
 
 @overload
@@ -47,7 +47,11 @@ def step(function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
             f"step() takes a function, not its result ({type(function).__name__}): write"
             " step(charge, order) in place of step(charge(order))"
         )
-    place, name, work = _place("step"), name_of(function), partial(_call, function, args, named)
+    place, name, work = (
+        _require_context("step"),
+        recorded_name(function),
+        partial(_call, function, args, named),
+    )
     if isinstance(place, Attempt):
         return place.step(name, work)
     return place.call_unrecorded(name, work)
@@ -58,7 +62,7 @@ def _call(function: Callable[..., Any], args: Any, named: Any) -> Any:
     return asyncio.run(result) if inspect.iscoroutine(result) else result
 
 
-def name_of(function: Callable[..., Any]) -> str:
+def recorded_name(function: Callable[..., Any]) -> str:
     """Return the name under which a function is recorded. Raise `StepError` if it has none."""
     while isinstance(function, partial):
         function = function.func
@@ -73,18 +77,18 @@ def name_of(function: Callable[..., Any]) -> str:
 
 def step_key() -> str:
     """Return the current step's idempotency key, which is unique and the same for each try."""
-    place = here.get()
-    if place is None or not place.is_step:
+    context = current_context.get()
+    if context is None or not context.is_step:
         raise StepError(
             "step_key() was called outside a step. Call it inside the function that you give to"
             " step(), as in step(charge, order)"
         )
-    return place.prefix
+    return context.key_prefix
 
 
 def sleep(seconds: float) -> None:
     """Suspend the durable function for `seconds`, without occupying a thread."""
-    _place("sleep").wait("sleep", check_delay("the time to sleep", seconds))
+    _require_context("sleep").wait("sleep", check_delay("the time to sleep", seconds))
 
 
 def wait_for(name: str, timeout: float | None = None) -> Value:
@@ -94,5 +98,7 @@ def wait_for(name: str, timeout: float | None = None) -> Value:
     """
     check_name("the name of an answer", name)
     seconds = None if timeout is None else check_delay("timeout", timeout)
-    packed = _place("wait_for").wait(f"wait_for {name}", seconds, ANSWER + name)
-    return None if packed is None else open_result(packed)
+    packed = _require_context("wait_for").wait(
+        f"wait_for {name}", seconds, ANSWER_SIGNAL_PREFIX + name
+    )
+    return None if packed is None else unpack_result(packed)

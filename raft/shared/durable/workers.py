@@ -29,10 +29,10 @@ from raft.runtime import (
     frozen_time_ns,
     start_thread,
 )
-from raft.shared.client.connection import Parts
+from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, nanoseconds
 from raft.shared.durable.execution import Attempt
-from raft.shared.durable.functions import Function, functions_at
+from raft.shared.durable.functions import Function, functions_for_node
 from raft.shared.fsm.commands import (
     ClaimRun,
     RemoveWorker,
@@ -44,31 +44,35 @@ from raft.shared.fsm.run_store import RunRecord
 
 _log = get_logger(__name__)
 
-_TTL = 15.0  # seconds without a heartbeat after which the cluster considers a worker dead
+_WORKER_LEASE_TTL = (
+    15.0  # seconds without a heartbeat after which the cluster considers a worker dead
+)
 # Seconds after which an idle worker polls for runs again. The cluster wakes only one worker per
 # run, and that worker may be paused.
-_LOOK = 5.0
-_PAUSE = 0.2  # seconds to wait before retrying a failed request to the node
-_TICK = 1.0  # maximum seconds between schedule checks, because the wall clock may be changed
+_RUN_POLL_TIMEOUT = 5.0
+_RETRY_DELAY = 0.2  # seconds to wait before retrying a failed request to the node
+_SCHEDULE_CHECK_INTERVAL = (
+    1.0  # maximum seconds between schedule checks, because the wall clock may be changed
+)
 # Seconds between schedule checks under freezegun, where a test waits for each clock change to take
 # effect.
-_FROZEN_TICK = 0.02
-_LAST_WORD = 2.0  # seconds that a stopping worker spends trying to deregister
-_REPORT = 10.0  # minimum seconds between warnings that the cluster is unavailable
+_FROZEN_SCHEDULE_CHECK_INTERVAL = 0.02
+_DEREGISTER_TIMEOUT = 2.0  # seconds that a stopping worker spends trying to deregister
+_WARNING_INTERVAL = 10.0  # minimum seconds between warnings that the cluster is unavailable
 # A random id that distinguishes this process from earlier processes that ran the same node.
-_HOME = 1 + int.from_bytes(os.urandom(7), "big")
+_PROCESS_NONCE = 1 + int.from_bytes(os.urandom(7), "big")
 
-BETWEEN_RUNS: list[Callable[[], object]] = []
+BETWEEN_RUN_HOOKS: list[Callable[[], object]] = []
 """Hooks called on a run's thread before and after the run, like Django's request signals."""
 
 
 class Worker:
     """Executes the durable functions defined in this process. `Shared.work` creates one."""
 
-    def __init__(self, parts: Parts, threads: int) -> None:
+    def __init__(self, parts: SharedConnection, threads: int) -> None:
         self._parts = parts
         self._threads = check_count("threads", threads, 1)
-        self.functions = functions_at(parts)
+        self.functions = functions_for_node(parts)
         if not self.functions:
             raise InvalidConfigError(
                 "this process has no durable function yet: import the modules with"
@@ -77,28 +81,28 @@ class Worker:
         self.failure: Exception | None = None
         """The permanent error that stopped the worker, if any, such as a closed connection."""
         self._stopping = threading.Event()
-        self._throttle = Throttle(THREADS, _REPORT)
-        self._begin()
-        after_fork_in_child(self._begin_in_child)
+        self._throttle = Throttle(THREADS, _WARNING_INTERVAL)
+        self._start_threads()
+        after_fork_in_child(self._restart_after_fork)
 
-    def _begin(self) -> None:
-        self._number = -1 - int.from_bytes(os.urandom(7), "big")
-        self._is_known = threading.Event()  # set once the cluster has registered the worker
-        self._has_quit = threading.Event()
-        self._looking = threading.Lock()  # only one thread at a time polls for a run
-        self._changed = threading.Condition()  # guards `_busy`
+    def _start_threads(self) -> None:
+        self._worker_id = -1 - int.from_bytes(os.urandom(7), "big")
+        self._registered = threading.Event()  # set once the cluster has registered the worker
+        self._deregistered = threading.Event()
+        self._poll_lock = threading.Lock()  # only one thread at a time polls for a run
+        self._state_changed = threading.Condition()  # guards `_active_runs`
         # Thread id -> run number, or 0 while the thread is claiming a run.
-        self._busy: dict[int, int] = {}
+        self._active_runs: dict[int, int] = {}
         _log.info(
             "this process runs durable functions threads=%d functions=%s",
             *(self._threads, ",".join(self.functions)),
         )
-        start_thread("raft-worker-lives", self._live)
-        start_thread("raft-worker-clock", partial(self._follow_clock, calendar_time()))
+        start_thread("raft-worker-lives", self._heartbeat_loop)
+        start_thread("raft-worker-clock", partial(self._schedule_loop, calendar_time()))
         for number in range(self._threads):
-            start_thread(f"raft-worker-{number}", self._work)
+            start_thread(f"raft-worker-{number}", self._run_loop)
 
-    def _begin_in_child(self) -> None:
+    def _restart_after_fork(self) -> None:
         """Restart the worker's threads in a forked child.
 
         Stay stopped if the worker was stopping, or if the fork came from a durable function,
@@ -106,24 +110,28 @@ class Worker:
         """
         callers = [each.frame.f_globals.get("__name__", "") for each in inspect.stack(0)]
         is_helper = any(name.startswith(("multiprocessing.", "subprocess")) for name in callers)
-        goes_on = not (is_helper or Attempt.__module__ in callers or self._stopping.is_set())
+        should_restart = not (is_helper or Attempt.__module__ in callers or self._stopping.is_set())
         self._stopping = threading.Event()
-        if goes_on:
-            self._begin()
+        if should_restart:
+            self._start_threads()
         else:  # mark the worker as stopped, so that `stop` returns at once in the child
-            self._changed, self._busy, self._has_quit = threading.Condition(), {}, self._stopping
+            self._state_changed, self._active_runs, self._deregistered = (
+                threading.Condition(),
+                {},
+                self._stopping,
+            )
 
     def stop(self, timeout: float | None = 25.0) -> bool:
         """Stop starting new steps, and wait up to `timeout` seconds for running steps to finish.
 
         Return True if they finished in time. Other workers resume the unfinished runs.
         """
-        with self._changed:
+        with self._state_changed:
             self._stopping.set()
-            self._changed.notify_all()
-            has_ended = self._changed.wait_for(self._has_stopped, timeout)
+            self._state_changed.notify_all()
+            has_ended = self._state_changed.wait_for(self._has_stopped, timeout)
         if has_ended:
-            self._has_quit.wait(_LAST_WORD)
+            self._deregistered.wait(_DEREGISTER_TIMEOUT)
         return has_ended
 
     def __enter__(self) -> Worker:
@@ -132,168 +140,184 @@ class Worker:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _complain(self, error: Exception) -> None:
+    def _handle_cluster_error(self, error: Exception) -> None:
         """Log a failed request and pause before the retry. Stop the worker if the error is
         permanent.
         """
-        if self._parts.has_ended(error):
+        if self._parts.is_permanent_error(error):
             if not self._stopping.is_set():
                 self.failure = error
                 _log.error("worker stopped after a permanent error cause=%s", error)
             self._stopping.set()
-        elif self._throttle.admits():
+        elif self._throttle.allow():
             _log.warning("worker request to the cluster failed, retrying cause=%s", error)
         # Do not wait on `_stopping`: steps in progress keep retrying after it is set, and would
         # spin.
-        self._has_quit.wait(_PAUSE)
+        self._deregistered.wait(_RETRY_DELAY)
 
     # ---- worker lease ----
 
-    def _greet(self) -> None:
-        about = f"{socket.gethostname()} process {os.getpid()}"
-        home = _HOME if isinstance(self._parts.node, Raft) else 0
-        mosts = {name: each.most for name, each in self.functions.items()}
-        has = list(self._busy.values())
+    def _renew_lease(self) -> None:
+        description = f"{socket.gethostname()} process {os.getpid()}"
+        node_process = _PROCESS_NONCE if isinstance(self._parts.node, Raft) else 0
+        concurrency_limits = {name: each.most for name, each in self.functions.items()}
+        active_runs = list(self._active_runs.values())
         command = RenewWorker(
-            self._number, about, mosts, nanoseconds(_TTL), node_process=home, active_runs=has
+            self._worker_id,
+            description,
+            concurrency_limits,
+            nanoseconds(_WORKER_LEASE_TTL),
+            node_process=node_process,
+            active_runs=active_runs,
         )
-        self._parts.do_runs(command)
-        self._is_known.set()
+        self._parts.apply_run_command(command)
+        self._registered.set()
 
     def _has_stopped(self) -> bool:
-        return self._stopping.is_set() and not self._busy
+        return self._stopping.is_set() and not self._active_runs
 
-    def _live(self) -> None:
+    def _heartbeat_loop(self) -> None:
         """Renew the worker's lease until it stops and its last step is done, then deregister."""
         while not self._has_stopped():
             try:
                 # Pick up durable functions from modules that were imported after the worker
                 # started.
-                self.functions = self.functions | functions_at(self._parts)
-                self._greet()
-                with self._changed:
-                    self._changed.wait_for(self._has_stopped, _TTL / 3)
+                self.functions = self.functions | functions_for_node(self._parts)
+                self._renew_lease()
+                with self._state_changed:
+                    self._state_changed.wait_for(self._has_stopped, _WORKER_LEASE_TTL / 3)
             except (RaftError, TimeoutError) as error:
-                self._complain(error)
+                self._handle_cluster_error(error)
         with suppress(RaftError, TimeoutError):  # on failure, the lease simply expires
-            self._parts.do_runs(RemoveWorker(self._number), within=_LAST_WORD)
-        self._has_quit.set()
+            self._parts.apply_run_command(RemoveWorker(self._worker_id), within=_DEREGISTER_TIMEOUT)
+        self._deregistered.set()
 
     # ---- schedules ----
 
-    def _follow_clock(self, started_at: float) -> None:
+    def _schedule_loop(self, started_at: float) -> None:
         """Report each schedule's due times to the cluster until the worker stops.
 
         Every worker reports them, and only the first report of a due time starts a run. The very
         first report for a schedule only registers it, so it is made as of `started_at`. Otherwise a
         due time that passed before this thread began would start no run.
         """
-        told: dict[str, float] = {}
+        reported: dict[str, float] = {}
         now = started_at
         while not self._stopping.is_set():
-            pause = _TICK
+            pause = _SCHEDULE_CHECK_INTERVAL
             for function in self.functions.values():
                 try:
-                    pause = min(pause, self._tell_due(function, told, now))
+                    pause = min(pause, self._report_due_time(function, reported, now))
                 except (RaftError, TimeoutError) as error:
-                    self._complain(error)
+                    self._handle_cluster_error(error)
             self._stopping.wait(pause)
             now = calendar_time()
 
-    def _tell_due(self, function: Function[..., Any], told: dict[str, float], now: float) -> float:
+    def _report_due_time(
+        self, function: Function[..., Any], reported: dict[str, float], now: float
+    ) -> float:
         """Report a function's latest due time once, and return the seconds until the next check."""
         if (schedule := function.schedule) is None:
             return inf
-        due, following = schedule.around(now)
-        if told.get(function.name) != due:
+        due, following = schedule.previous_and_next(now)
+        if reported.get(function.name) != due:
             key, data = datetime.fromtimestamp(due, UTC).isoformat(), dump_value([[], {}, due])
             command = StartScheduledRun(
                 function.name, schedule.text, key, data, scheduled_at=nanoseconds(due)
             )
             # Seconds until the run is due by the leader's clock.
-            if early := self._parts.do_runs(command):
+            if early := self._parts.apply_run_command(command):
                 return float(early / 1e9)
-            told[function.name] = due
+            reported[function.name] = due
         pause = max(0.0, following - calendar_time())
-        return pause if frozen_time_ns() is None else min(pause, _FROZEN_TICK)
+        return pause if frozen_time_ns() is None else min(pause, _FROZEN_SCHEDULE_CHECK_INTERVAL)
 
     # ---- runs ----
 
-    def _work(self) -> None:
+    def _run_loop(self) -> None:
         while not self._stopping.is_set():
             try:
-                with self._looking:
-                    found = self._wait_for_run()
-                if found is not None:
-                    self._stay_busy(found)
+                with self._poll_lock:
+                    attempt = self._wait_for_run()
+                if attempt is not None:
+                    self._execute_runs(attempt)
             except (RaftError, TimeoutError) as error:
-                self._complain(error)
+                self._handle_cluster_error(error)
 
     def _wait_for_run(self) -> Attempt | None:
         """Poll for a run, claim it and mark this thread busy. Return None if there is no run."""
-        if self._stopping.is_set() or not self._is_known.wait(_PAUSE):
+        if self._stopping.is_set() or not self._registered.wait(_RETRY_DELAY):
             return None
-        if not self._parts.await_answer(_LOOK, "look", self._number, is_consistent=False):
+        if not self._parts.long_poll(
+            _RUN_POLL_TIMEOUT, "look", self._worker_id, is_consistent=False
+        ):
             return None
-        with self._changed:
+        with self._state_changed:
             if self._stopping.is_set():
                 return None
-            self._busy[threading.get_ident()] = 0
+            self._active_runs[threading.get_ident()] = 0
         attempt = None
         try:
-            attempt = self._next(None)
+            attempt = self._claim_run(None)
         finally:
             if attempt is None:
-                self._rest()
+                self._mark_idle()
         return attempt
 
-    def _rest(self) -> None:
-        with self._changed:
-            del self._busy[threading.get_ident()]
-            self._changed.notify_all()
+    def _mark_idle(self) -> None:
+        with self._state_changed:
+            del self._active_runs[threading.get_ident()]
+            self._state_changed.notify_all()
 
-    def _stay_busy(self, attempt: Attempt | None) -> None:
+    def _execute_runs(self, attempt: Attempt | None) -> None:
         """Execute runs back to back, for as long as reporting one outcome claims another run."""
         try:
             while attempt is not None:
-                _between_runs()
-                report = attempt.make()
-                _between_runs()
-                attempt = self._report(report)
+                _call_between_run_hooks()
+                report = attempt.execute()
+                _call_between_run_hooks()
+                attempt = self._report_outcome(report)
         finally:
-            self._rest()
+            self._mark_idle()
 
-    def _report(self, report: ReportRun | None) -> Attempt | None:
+    def _report_outcome(self, report: ReportRun | None) -> Attempt | None:
         """Report a run's outcome, with retries. Return the next claimed run, if any."""
         while True:
             try:
                 if not self._stopping.is_set():
-                    return self._next(report)
+                    return self._claim_run(report)
                 if report is not None:
-                    self._parts.do_runs(report)
+                    self._parts.apply_run_command(report)
                 return None
             except (RaftError, TimeoutError) as error:
-                if self._parts.has_ended(error):
+                if self._parts.is_permanent_error(error):
                     raise
-                self._complain(error)
+                self._handle_cluster_error(error)
 
-    def _next(self, report: ReportRun | None) -> Attempt | None:
-        asked_at = THREADS.elapsed()
+    def _claim_run(self, report: ReportRun | None) -> Attempt | None:
+        requested_at = THREADS.elapsed()
         # Wait without a timeout: a claim whose response is abandoned would still use up one of the
         # run's attempts.
-        found = self._parts.do_runs(ClaimRun(self._number, report), within=inf)
-        if found is False:  # the worker's lease has expired, so register again
-            self._greet()
-        if isinstance(found, bool):
+        result = self._parts.apply_run_command(ClaimRun(self._worker_id, report), within=inf)
+        if result is False:  # the worker's lease has expired, so register again
+            self._renew_lease()
+        if isinstance(result, bool):
             return None
-        run = RunRecord(*found)
-        self._busy[threading.get_ident()] = run.number
+        run = RunRecord(*result)
+        self._active_runs[threading.get_ident()] = run.number
         function = self.functions[run.function]
-        return Attempt(run, function, asked_at, self._parts, self._complain, self._stopping.is_set)
+        return Attempt(
+            run,
+            function,
+            requested_at,
+            self._parts,
+            self._handle_cluster_error,
+            self._stopping.is_set,
+        )
 
 
-def _between_runs() -> None:
-    for call in BETWEEN_RUNS:
+def _call_between_run_hooks() -> None:
+    for call in BETWEEN_RUN_HOOKS:
         try:
             call()
         except Exception:  # noqa: BLE001 - hooks are user code

@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 from raft.encoding.values import dump_value, load_value
 
 READY, RUNNING, WAITING, DONE, FAILED = STATES = "ready", "running", "waiting", "done", "failed"
-ENDED = DONE, FAILED
+FINAL_STATES = DONE, FAILED
 
-_OVERHEAD = 1000  # estimated bytes of memory per run, in addition to its data
-_OF_STEP = 200  # estimated bytes of memory per step or signal, in addition to its data
-_FEW = 100  # stale entries tolerated in a heap before it is rebuilt
+_RUN_OVERHEAD_BYTES = 1000  # estimated bytes of memory per run, in addition to its data
+_STEP_OVERHEAD_BYTES = 200  # estimated bytes of memory per step or signal, in addition to its data
+_HEAP_SLACK = 100  # stale entries tolerated in a heap before it is rebuilt
 
 
 class RunRecord(NamedTuple):
@@ -48,12 +48,12 @@ class RunRecord(NamedTuple):
     steps: tuple[tuple[str, int, bytes], ...] = ()  # name, version and result of each step
     answers: Mapping[str, bytes] = {}  # received signals by name; never modified in place
 
-    def weight(self) -> int:
+    def estimated_size(self) -> int:
         """Return the run's estimated memory use in bytes."""
-        kept = [len(name) + len(value) for name, _, value in self.steps]
-        kept += [len(name) + len(value) for name, value in self.answers.items()]
+        sizes = [len(name) + len(value) for name, _, value in self.steps]
+        sizes += [len(name) + len(value) for name, value in self.answers.items()]
         own = len(self.id) + len(self.data) + len(self.result) + len(self.error)
-        return _OVERHEAD + own + sum(kept) + _OF_STEP * len(kept)
+        return _RUN_OVERHEAD_BYTES + own + sum(sizes) + _STEP_OVERHEAD_BYTES * len(sizes)
 
 
 class WorkerRecord(NamedTuple):
@@ -69,7 +69,7 @@ class WorkerRecord(NamedTuple):
     due: int = 0
 
 
-class Agenda:
+class IndexedHeap:
     """A priority queue of run or worker numbers that supports updates and removal.
 
     Numbers are ordered by rank, with ties broken by the number itself. The order does not depend on
@@ -99,32 +99,32 @@ class Agenda:
         if self.ranks.get(number) != rank:
             self.ranks[number] = rank
             heapq.heappush(self._heap, (rank, number))
-            self._tidy()
+            self._prune()
 
-    def drop(self, number: int) -> None:
+    def discard(self, number: int) -> None:
         """Remove a number if it is present."""
         if self.ranks.pop(number, None) is not None:
-            self._tidy()
+            self._prune()
 
-    def _tidy(self) -> None:
-        if len(self._heap) > 2 * len(self.ranks) + _FEW:
+    def _prune(self) -> None:
+        if len(self._heap) > 2 * len(self.ranks) + _HEAP_SLACK:
             self._heap = sorted([(rank, number) for number, rank in self.ranks.items()])
         while self._heap and self.ranks.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
 
 
-class Line:
+class FunctionIndex:
     """The runs of one function, indexed by state.
 
     Ready runs are ranked by priority, and all other runs by the version of their last state change.
     """
 
     def __init__(self) -> None:
-        self.by_state = {state: Agenda() for state in STATES}
+        self.by_state = {state: IndexedHeap() for state in STATES}
         self.events: Counter[str] = Counter()  # for metrics; local to this server
 
 
-class Register:
+class RunStore:
     """Stores all runs and workers. Only the FSM thread may modify the store."""
 
     def __init__(self) -> None:
@@ -133,63 +133,67 @@ class Register:
         # The remaining attributes are derived from the records, so that no command has to scan
         # them.
         self.bytes = 0
-        self.lines: dict[str, Line] = {}
-        self.timers = Agenda()  # deadlines of both runs and workers
-        self.taken: defaultdict[int, set[int]] = defaultdict(set)  # run numbers by worker number
+        self.by_function: dict[str, FunctionIndex] = {}
+        self.timers = IndexedHeap()  # deadlines of both runs and workers
+        self.runs_by_worker: defaultdict[int, set[int]] = defaultdict(
+            set
+        )  # run numbers by worker number
 
     def put(self, run: RunRecord) -> None:
         """Insert or replace a run, and update the indexes."""
         old = self.runs.get(run.number)
         self.runs[run.number] = run
-        self.bytes += run.weight() - (old.weight() if old else 0)
+        self.bytes += run.estimated_size() - (old.estimated_size() if old else 0)
         if old is not None and (old.state, old.version) == (run.state, run.version):
             return
         if old is not None:
-            self._unlist(old)
-        line = self.lines.get(run.function) or self.lines.setdefault(run.function, Line())
-        line.by_state[run.state].put(
+            self._remove_from_indexes(old)
+        index = self.by_function.get(run.function) or self.by_function.setdefault(
+            run.function, FunctionIndex()
+        )
+        index.by_state[run.state].put(
             run.number, -run.priority if run.state == READY else run.version
         )
         if run.due:
             self.timers.put(run.number, run.due)
         if run.worker:
-            self.taken[run.worker].add(run.number)
+            self.runs_by_worker[run.worker].add(run.number)
 
-    def forget(self, number: int) -> None:
+    def delete(self, number: int) -> None:
         """Delete a run and its index entries."""
         run = self.runs.pop(number)
-        self.bytes -= run.weight()
-        self._unlist(run)
-        if not any(self.lines[run.function].by_state.values()):
-            del self.lines[run.function]
+        self.bytes -= run.estimated_size()
+        self._remove_from_indexes(run)
+        if not any(self.by_function[run.function].by_state.values()):
+            del self.by_function[run.function]
 
-    def _unlist(self, run: RunRecord) -> None:
-        self.lines[run.function].by_state[run.state].drop(run.number)
-        self.timers.drop(run.number)
+    def _remove_from_indexes(self, run: RunRecord) -> None:
+        self.by_function[run.function].by_state[run.state].discard(run.number)
+        self.timers.discard(run.number)
         if run.worker:
-            self.taken[run.worker].remove(run.number)
-            if not self.taken[run.worker]:
-                del self.taken[run.worker]
+            self.runs_by_worker[run.worker].remove(run.number)
+            if not self.runs_by_worker[run.worker]:
+                del self.runs_by_worker[run.worker]
 
     def put_worker(self, worker: WorkerRecord) -> None:
         """Insert or replace a worker, and schedule the expiry of its lease."""
         self.workers[worker.number] = worker
         self.timers.put(worker.number, worker.due)
 
-    def first(self, functions: Mapping[str, int]) -> int:
+    def next_ready_run(self, functions: Mapping[str, int]) -> int:
         """Return the number of the next ready run among `functions`, or 0 if there is none.
 
         A function that has reached its concurrency limit is skipped.
         """
         heads = [
             head
-            for function, most in functions.items()
-            if (line := self.lines.get(function)) and (head := line.by_state[READY].first())
-            if not 0 < most <= len(line.by_state[RUNNING])
+            for function, limit in functions.items()
+            if (index := self.by_function.get(function)) and (head := index.by_state[READY].first())
+            if not 0 < limit <= len(index.by_state[RUNNING])
         ]
         return min(heads)[1] if heads else 0
 
-    def rows(self) -> Callable[[], Iterator[list[Any]]]:
+    def snapshot_rows(self) -> Callable[[], Iterator[list[Any]]]:
         """Capture the current records, and return a function that yields them as snapshot rows.
 
         The returned function can be called from any thread. Each row starts with an integer, which
@@ -198,7 +202,7 @@ class Register:
         records: list[WorkerRecord | RunRecord] = [*self.workers.values(), *self.runs.values()]
         return lambda: ([record.number, dump_value(record)] for record in records)
 
-    def restore(self, number: int, data: bytes) -> None:
+    def restore_row(self, number: int, data: bytes) -> None:
         """Restore one run or worker from a snapshot row."""
         if number < 0:
             self.put_worker(WorkerRecord(*load_value(data)))

@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 from raft.futures import Future
 from raft.runtime import start_thread
-from raft.util.lockfree import take_out
+from raft.util.lockfree import drain
 
-_MOST_CHANGES = 10_000
-_MOST_BYTES = 16 << 20  # size limit of the history, counting namespaces, keys and values
+_MAX_CHANGES = 10_000
+_MAX_HISTORY_BYTES = 16 << 20  # size limit of the history, counting namespaces, keys and values
 # Seconds to delay notifications, so that the writer gets its response before the watchers do.
-_PAUSE = 0.002
+_NOTIFY_DELAY = 0.002
 
-HELD = ("lock/", "semaphore/", "queue/")
+LEASED_NAMESPACES = ("lock/", "semaphore/", "queue/")
 """Prefixes of the namespaces whose keys are leased. Watchers there are waiting for a lease."""
 
 
@@ -40,7 +40,7 @@ class DictChange(NamedTuple):
     """
 
 
-class History:
+class ChangeHistory:
     """Retains recent key changes for watchers that lag, and notifies watchers that are waiting.
 
     Owned by the FSM thread. A short-lived helper thread completes the watchers' futures.
@@ -48,29 +48,31 @@ class History:
 
     def __init__(self, version: int = 0) -> None:
         """Start an empty history for a state at `version`. Earlier changes are unknown."""
-        self._since = version  # the history holds every change after this version
-        self._told = version  # watchers have been notified up to this version
-        self._first = 0  # version of the first command applied since this history was created
+        self._start_version = version  # the history holds every change after this version
+        self._notified_version = version  # watchers have been notified up to this version
+        self._first_applied_version = (
+            0  # version of the first command applied since this history was created
+        )
         self._changes: deque[tuple[str, DictChange]] = deque()  # (namespace, change), oldest first
         self._bytes = 0
         # Waiting watchers by namespace and key prefix. Futures that have completed or were
-        # cancelled are queued in `_gone`, and removed by the next call of `wait`.
-        self._waiting: dict[str, dict[str, dict[Future[Any], None]]] = {}
-        self._gone: deque[tuple[str, str, Future[Any]]] = deque()
+        # cancelled are queued in `_finished_watchers`, and removed by the next call of `wait`.
+        self._watchers: dict[str, dict[str, dict[Future[Any], None]]] = {}
+        self._finished_watchers: deque[tuple[str, str, Future[Any]]] = deque()
         # Responses for the helper thread to deliver.
-        self._answers: list[tuple[Future[Any], Any]] = []
-        self._is_telling = False
+        self._pending_responses: list[tuple[Future[Any], Any]] = []
+        self._is_delivery_scheduled = False
 
-    def note(self, part: str, change: DictChange) -> None:
+    def record(self, part: str, change: DictChange) -> None:
         self._changes.append((part, change))
-        self._bytes += _weigh(part, change)
+        self._bytes += _change_size(part, change)
 
-    def after(self, version: int, part: str, prefix: str) -> list[DictChange] | None:
+    def changes_after(self, version: int, part: str, prefix: str) -> list[DictChange] | None:
         """Return the changes after `version`, or None if the history does not have them all."""
         # A version in this range was issued before a backup was restored, so it is not part of the
         # current state's history.
-        is_of_ended_past = self._since < version < self._first
-        if version < self._since or is_of_ended_past:
+        predates_restore = self._start_version < version < self._first_applied_version
+        if version < self._start_version or predates_restore:
             return None
         new = takewhile(lambda each: each[1].version > version, reversed(self._changes))
         return [each for where, each in new if where == part and each.key.startswith(prefix)][::-1]
@@ -82,72 +84,73 @@ class History:
         watcher should try again to acquire a lease.
         """
         future: Future[Any] = Future()
-        for left in take_out(self._gone):
-            self._let_go(*left)
-        self._waiting.setdefault(part, {}).setdefault(prefix, {})[future] = None
-        future.add_done_callback(lambda _: self._gone.append((part, prefix, future)))
+        for finished in drain(self._finished_watchers):
+            self._remove_watcher(*finished)
+        self._watchers.setdefault(part, {}).setdefault(prefix, {})[future] = None
+        future.add_done_callback(lambda _: self._finished_watchers.append((part, prefix, future)))
         return future
 
-    def _let_go(self, part: str, prefix: str, future: Future[Any]) -> None:
-        prefixes = self._waiting.get(part, {})
+    def _remove_watcher(self, part: str, prefix: str, future: Future[Any]) -> None:
+        prefixes = self._watchers.get(part, {})
         waiting = prefixes.get(prefix, {})
         waiting.pop(future, None)
         if not waiting:
             prefixes.pop(prefix, None)
         if not prefixes:
-            self._waiting.pop(part, None)
+            self._watchers.pop(part, None)
 
-    def answer(self, future: Future[Any], answer: Any) -> None:
-        """Queue the response to another kind of long poll. The next `tell` delivers it."""
-        self._answers.append((future, answer))
+    def queue_response(self, future: Future[Any], response: Any) -> None:
+        """Queue the response to another kind of long poll, for the next `notify_watchers`."""
+        self._pending_responses.append((future, response))
 
-    def tell(self, version: int) -> None:
+    def notify_watchers(self, version: int) -> None:
         """Notify watchers of the changes up to `version`, and trim the history to its limits."""
         new: dict[tuple[str, str], list[DictChange]] = {}
-        before, self._told = self._told, version
+        before, self._notified_version = self._notified_version, version
         for part, change in takewhile(lambda at: at[1].version > before, reversed(self._changes)):
             if part.startswith("queue/") and change.value is None:
                 continue  # deleting a finished queue item frees nothing for waiting consumers
             # Clients before 0.1.0 could send keys that are not strings.
-            for prefix in _beginnings(str(change.key), self._waiting.get(part, {})):
+            for prefix in _matching_prefixes(str(change.key), self._watchers.get(part, {})):
                 new.setdefault((part, prefix), []).append(change)
         for (part, prefix), changes in new.items():
-            waiting = self._waiting[part][prefix]
-            told, some = changes[::-1], [each for each in waiting if not each.done()]
-            # Only one waiter can acquire each freed key, so wake one per change. See `Parts.take`.
-            if part.startswith(HELD):
-                told, some = [], some[: len(changes)]
-            for future in some:
+            waiting = self._watchers[part][prefix]
+            payload, futures = changes[::-1], [each for each in waiting if not each.done()]
+            # Only one waiter can acquire each freed key, so wake one per change. See
+            # `SharedConnection.acquire_lease`.
+            if part.startswith(LEASED_NAMESPACES):
+                payload, futures = [], futures[: len(changes)]
+            for future in futures:
                 del waiting[future]
-                self._answers.append((future, ["changes", version, told]))
-        self._first = self._first or version
-        while len(self._changes) > _MOST_CHANGES or self._bytes > _MOST_BYTES:
+                self._pending_responses.append((future, ["changes", version, payload]))
+        self._first_applied_version = self._first_applied_version or version
+        while len(self._changes) > _MAX_CHANGES or self._bytes > _MAX_HISTORY_BYTES:
             part, oldest = self._changes.popleft()
-            self._bytes -= _weigh(part, oldest)
-            self._since = oldest.version
-        if self._answers and not self._is_telling:
-            self._is_telling = True
-            start_thread("raft-shared-news", self._give_answers)
+            self._bytes -= _change_size(part, oldest)
+            self._start_version = oldest.version
+        if self._pending_responses and not self._is_delivery_scheduled:
+            self._is_delivery_scheduled = True
+            start_thread("raft-shared-news", self._deliver_responses)
 
-    def _give_answers(self) -> None:
-        time.sleep(_PAUSE)
+    def _deliver_responses(self) -> None:
+        time.sleep(_NOTIFY_DELAY)
         # Clear the flag before draining, so that a response queued later starts a new thread.
-        self._is_telling = False
-        for future, answer in take_out(self._answers):
-            future.respond(answer)
+        self._is_delivery_scheduled = False
+        for future, response in drain(self._pending_responses):
+            future.respond(response)
 
-    def end(self) -> None:
+    def fail_watchers(self) -> None:
         """Fail all watches after a snapshot restore, so that their clients poll again."""
-        for prefixes in self._waiting.values():
+        for prefixes in self._watchers.values():
             for future in [each for waiting in prefixes.values() for each in waiting]:
                 future.fail(TimeoutError("the state was restored from a snapshot: retry the query"))
 
 
-def _weigh(part: str, change: DictChange) -> int:
+def _change_size(part: str, change: DictChange) -> int:
     return len(part) + len(change.key) + len(change.value or b"")
 
 
-def _beginnings(key: str, prefixes: dict[str, Any]) -> list[str]:
+def _matching_prefixes(key: str, prefixes: dict[str, Any]) -> list[str]:
     """Return the members of `prefixes` that `key` starts with."""
     if len(prefixes) <= len(key):
         return [each for each in prefixes if key.startswith(each)]

@@ -26,19 +26,21 @@ from raft.logs import write_directly
 from raft.runtime import THREADS
 from raft.testing.simulation.nemesis import Topic
 from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.scenario import SECONDS, Result, run_seed
+from raft.testing.simulation.scenario import DEFAULT_FAULT_SECONDS, Result, run_seed
 
 # Initial voter counts, indexed by the seed modulo 7. No other choice that is derived from the seed
 # number has a period of 7, so the cluster size is independent of those choices.
-_NODES = (3, 5, 2, 3, 5, 1, 4)
-_TOPICS = {
+_DEFAULT_CLUSTER_SIZES = (3, 5, 2, 3, 5, 1, 4)
+_TOPIC_HELP = {
     "service": "also simulate slow state machines, small disks, slow backups and rolling upgrades",
     "forgetting": "also simulate disk rollbacks, data loss with two voters, and mistaken removals",
 }
 _HASH_SEEDS = ("1", "2")  # PYTHONHASHSEED values used by --verify-determinism
-_MANY = 50  # With --strict, every fault must occur at least once in a campaign of this many seeds.
+_MIN_SEEDS_FOR_COVERAGE = (
+    50  # With --strict, every fault must occur at least once in a campaign of this many seeds.
+)
 # Minimum averages per seed that --strict requires.
-_BUSY = {"faults": 10.0, "leader_changes": 2.0, "acknowledged": 200.0}
+_MIN_AVERAGES = {"faults": 10.0, "leader_changes": 2.0, "acknowledged": 200.0}
 
 
 class Run(NamedTuple):
@@ -60,11 +62,11 @@ class Outcome(NamedTuple):
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the seeds selected on the command line, and return the exit status."""
-    given = list(sys.argv[1:] if arguments is None else arguments)
-    options = _parser().parse_args(given)
+    argv = list(sys.argv[1:] if arguments is None else arguments)
+    options = _parser().parse_args(argv)
     if options.verify_determinism:
-        given.remove("--verify-determinism")
-        return 0 if verify_determinism(given) else 1
+        argv.remove("--verify-determinism")
+        return 0 if verify_determinism(argv) else 1
     _log_to_stdout(options.verbose)
     seeds = range(options.seed, options.seed + options.count)
     runs = [
@@ -73,7 +75,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     ]
     began = THREADS.monotonic()
     results, failed = [], 0
-    for outcome in _outcomes(runs, options.jobs):
+    for outcome in _run_seeds(runs, options.jobs):
         if outcome.result is None:
             failed += 1
             print(f"FAILED seed={outcome.run.seed}\n{outcome.failure}", flush=True)
@@ -81,10 +83,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
             results.append(outcome.result)
             print(outcome.result.line(), flush=True)
     print(summary(results, failed, THREADS.monotonic() - began), flush=True)
-    quiet = too_quiet(results) if options.strict else []
-    for text in quiet:
+    gaps = find_coverage_gaps(results) if options.strict else []
+    for text in gaps:
         print(f"FAILED: too little activity: {text}")
-    return 1 if failed or quiet else 0
+    return 1 if failed or gaps else 0
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -99,14 +101,21 @@ def _parser() -> argparse.ArgumentParser:
         "--nodes",
         type=int,
         nargs="+",
-        default=list(_NODES),
+        default=list(_DEFAULT_CLUSTER_SIZES),
         help="initial number of voters; with several values, seeds cycle through them",
     )
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="virtual seconds of faults")
+    parser.add_argument(
+        "--seconds", type=float, default=DEFAULT_FAULT_SECONDS, help="virtual seconds of faults"
+    )
     topics = parser.add_mutually_exclusive_group()
-    for topic, more in _TOPICS.items():
+    for topic, help_text in _TOPIC_HELP.items():
         topics.add_argument(
-            f"--{topic}", action="store_const", const=topic, default="", dest="about", help=more
+            f"--{topic}",
+            action="store_const",
+            const=topic,
+            default="",
+            dest="about",
+            help=help_text,
         )
     parser.add_argument("--jobs", type=int, default=1, help="number of worker processes")
     parser.add_argument(
@@ -129,7 +138,7 @@ def _log_to_stdout(is_verbose: bool) -> None:
     write_directly(is_verbose)  # log synchronously, so no record is dropped or reordered
 
 
-def _outcomes(runs: Sequence[Run], jobs: int) -> Iterator[Outcome]:
+def _run_seeds(runs: Sequence[Run], jobs: int) -> Iterator[Outcome]:
     """Run the seeds in `jobs` processes, and yield their outcomes in the order of `runs`."""
     if jobs == 1:
         yield from map(_run, runs)
@@ -166,26 +175,28 @@ def summary(results: Sequence[Result], failed: int, seconds: float) -> str:
     )
 
 
-def too_quiet(results: Iterable[Result]) -> list[str]:
+def find_coverage_gaps(results: Iterable[Result]) -> list[str]:
     """Return a message for each sign that the runs exercised the cluster too little.
 
     Reports averages below their minimum and, in a large campaign, faults that never occurred.
     """
-    found = list(results)
-    means = {name: sum(getattr(r, name) for r in found) / max(len(found), 1) for name in _BUSY}
-    quiet = [
-        f"{name} is {means[name]:.1f} on average, expected at least {least:g}"
-        for name, least in _BUSY.items()
-        if means[name] < least
+    runs = list(results)
+    means = {
+        name: sum(getattr(r, name) for r in runs) / max(len(runs), 1) for name in _MIN_AVERAGES
+    }
+    gaps = [
+        f"{name} is {means[name]:.1f} on average, expected at least {minimum:g}"
+        for name, minimum in _MIN_AVERAGES.items()
+        if means[name] < minimum
     ]
-    if len(found) >= _MANY:
-        names = dict.fromkeys(name for result in found for name in result.strikes)
-        quiet += [
-            f"fault {name} was never injected in {len(found)} seeds"
+    if len(runs) >= _MIN_SEEDS_FOR_COVERAGE:
+        names = dict.fromkeys(name for result in runs for name in result.strikes)
+        gaps += [
+            f"fault {name} was never injected in {len(runs)} seeds"
             for name in names
-            if not any(result.strikes.get(name) for result in found)
+            if not any(result.strikes.get(name) for result in runs)
         ]
-    return quiet
+    return gaps
 
 
 def verify_determinism(arguments: Sequence[str]) -> bool:

@@ -13,34 +13,38 @@ from functools import partial
 
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.disk import Content
-from raft.testing.simulation.fault_limits import configurations, is_whole, may_harm
-from raft.testing.simulation.faults import Faults
+from raft.testing.simulation.disk import DiskContent
+from raft.testing.simulation.fault_limits import (
+    can_tolerate_loss_of,
+    is_fully_intact,
+    possible_configurations,
+)
+from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.operations import Action, Operations, add_voter, transfer_to
 from raft.types import Configuration, ServerID
 
-_HEARD = 4.0  # fault-free seconds until all servers know of a restart or a new leader
-_ARRANGING = 4.0  # seconds allowed for one setup step before the trial is abandoned
+_PROPAGATION_SECONDS = 4.0  # fault-free seconds until all servers know of a restart or a new leader
+_SETUP_TIMEOUT = 4.0  # seconds allowed for one setup step before the trial is abandoned
 # Seconds allowed for the cluster to commit again. Covers the ten heartbeat timeouts of the
 # non-member check, and many contested elections.
-_SERVICE = 30.0
-_WRITES = 0.6  # seconds that a trial waits so that clients can write
-_ELECTIONS = 3.0  # seconds given to servers to attempt an election that must fail
-_SILENT = 1.5  # seconds until the other servers have noticed a crash
-_BOOT = 1.5  # maximum seconds between the restarts of two machines
-_MOMENT = 0.001
+_RECOVERY_TIMEOUT = 30.0
+_WRITE_SECONDS = 0.6  # seconds that a trial waits so that clients can write
+_ELECTION_SECONDS = 3.0  # seconds given to servers to attempt an election that must fail
+_CRASH_DETECTION_SECONDS = 1.5  # seconds until the other servers have noticed a crash
+_MAX_BOOT_DELAY = 1.5  # maximum seconds between the restarts of two machines
+_FAST_POLL_INTERVAL = 0.001
 
 
 @dataclass(frozen=True, slots=True)
-class _Copy:
+class _DiskCopy:
     """A copy of a server's disk, and the set of voters when the copy was made."""
 
     server: SimServer
-    content: Content
+    content: DiskContent
     voters: frozenset[ServerID]
 
 
-class Stage:
+class TrialSetup:
     """Puts a cluster into the state that a trial requires. Any step may time out."""
 
     def __init__(
@@ -50,7 +54,7 @@ class Stage:
         self._operations = operations
         self._repair = repair
 
-    def set(self, count: int) -> SimServer | None:
+    def resize_cluster(self, count: int) -> SimServer | None:
         """Resize the cluster to `count` healthy voters, and wipe all running non-members.
 
         Return the leader, or None if the setup failed. It always fails if a second cluster shares
@@ -59,61 +63,61 @@ class Stage:
         cluster = self._cluster
         self._repair()
         for _ in range(2 * len(cluster.servers) + 2):
-            leader = self.peace()
-            if leader is None or cluster.network.strangers:
+            leader = self.wait_until_stable()
+            if leader is None or cluster.network.foreign_servers:
                 return None
-            members = _members(leader)
+            members = _latest_configuration(leader)
             voters = [cluster.servers[each.id] for each in members.voters()]
-            outside = [s for s in cluster.up() if members.server(s.id) is None]
+            outside = [s for s in cluster.live_servers() if members.server(s.id) is None]
             if len(voters) == count:
                 for server in outside:
-                    server.blank()
+                    server.reset_disk()
                     server.start()
                 return leader
             if len(voters) > count:
                 leaver = next(each for each in voters if each is not leader)
-                leader.call(_remove(leaver), _ARRANGING)
+                leader.call(_remove_server_action(leaver), _SETUP_TIMEOUT)
             else:
-                leader.call(add_voter(self.spare(voters)), _ARRANGING)
+                leader.call(add_voter(self.spare_server(voters)), _SETUP_TIMEOUT)
         return None
 
-    def spare(self, voters: Collection[SimServer]) -> SimServer:
+    def spare_server(self, voters: Collection[SimServer]) -> SimServer:
         """Return a running server that is not in `voters`, creating one if necessary."""
-        others = [each for each in self._cluster.up() if each not in voters]
+        others = [each for each in self._cluster.live_servers() if each not in voters]
         server = others[0] if others else self._cluster.add()
         server.start()
         return server
 
-    def peace(self, seconds: float = 0.0) -> SimServer | None:
+    def wait_until_stable(self, seconds: float = 0.0) -> SimServer | None:
         """Wait until the cluster is healthy, then for another `seconds`, and return the leader.
 
         Return None if the leader changed or a member failed to catch up.
         """
         cluster, scheduler = self._cluster, self._cluster.scheduler
-        if not self.until(self._is_well) or (leader := cluster.leader()) is None:
+        if not self.wait_until(self._is_healthy) or (leader := cluster.leader()) is None:
             return None
-        term, end = leader.last_led, leader.disk.last_entry()
+        term, end = leader.last_leader_term, leader.disk.last_entry()
         scheduler.sleep(seconds)
-        members = [cluster.servers[each.id] for each in _members(leader).servers]
-        have_it = self.until(lambda: all(s.disk.last_entry() >= end for s in members))
-        is_same = cluster.leader() is leader and leader.last_led == term
-        return leader if have_it and is_same and self._is_well() else None
+        members = [cluster.servers[each.id] for each in _latest_configuration(leader).servers]
+        have_it = self.wait_until(lambda: all(s.disk.last_entry() >= end for s in members))
+        is_same = cluster.leader() is leader and leader.last_leader_term == term
+        return leader if have_it and is_same and self._is_healthy() else None
 
-    def _is_well(self) -> bool:
+    def _is_healthy(self) -> bool:
         cluster, leader = self._cluster, self._cluster.leader()
-        if leader is None or not self._operations.is_quiet() or self._operations.lost():
+        if leader is None or not self._operations.is_idle() or self._operations.lost():
             return False
-        members = [cluster.servers[each.id] for each in _members(leader).servers]
+        members = [cluster.servers[each.id] for each in _latest_configuration(leader).servers]
         return (
-            all(each == _members(leader) for each in configurations(cluster))
-            and all(s.is_up() and s.is_running() and is_whole(s) for s in members)
-            and all(s.disk.last_entry().term == leader.last_led for s in members)
+            all(each == _latest_configuration(leader) for each in possible_configurations(cluster))
+            and all(s.is_up() and s.is_running() and is_fully_intact(s) for s in members)
+            and all(s.disk.last_entry().term == leader.last_leader_term for s in members)
         )
 
-    def until(self, predicate: Callable[[], object], period: float = 0.05) -> bool:
+    def wait_until(self, predicate: Callable[[], object], period: float = 0.05) -> bool:
         """Poll `predicate` every `period` seconds. Return False if the setup step times out."""
         scheduler = self._cluster.scheduler
-        give_up = scheduler.now + _ARRANGING
+        give_up = scheduler.now + _SETUP_TIMEOUT
         while not predicate():
             if scheduler.now > give_up:
                 return False
@@ -121,7 +125,7 @@ class Stage:
         return True
 
 
-class Forgetting(Faults):
+class DataLossTrials(FaultGroup):
     """Trials in which a member loses data or is removed by mistake. Run on the nemesis task."""
 
     def __init__(
@@ -134,10 +138,12 @@ class Forgetting(Faults):
         """`repair` undoes all faults, and `commits` returns True if a test write commits."""
         super().__init__(cluster)
         self._operations = operations
-        self._stage = Stage(cluster, operations, repair)
+        self._setup = TrialSetup(cluster, operations, repair)
         self._commits = commits
-        self._known: list[_Copy] = []  # disk copies that every voter can recognize as outdated
-        self.deck = [
+        self._outdated_copies: list[
+            _DiskCopy
+        ] = []  # disk copies that every voter can recognize as outdated
+        self.weighted_faults = [
             (30, self.let_copy_decide),
             (30, self.go_back),
             (20, self.lose_one_of_two),
@@ -147,12 +153,12 @@ class Forgetting(Faults):
             (15, self.remove_the_wrong_one),
         ]
 
-    def _copy(self, server: SimServer) -> _Copy:
-        voters = frozenset(each.id for each in _members(server).voters())
-        return _Copy(server, server.disk.content.copy(), voters)
+    def _copy_disk(self, server: SimServer) -> _DiskCopy:
+        voters = frozenset(each.id for each in _latest_configuration(server).voters())
+        return _DiskCopy(server, server.disk.content.copy(), voters)
 
     def _expect_service(self, what: str) -> None:
-        self._cluster.wait_for(self._commits, _SERVICE, f"service {what}")
+        self._cluster.wait_for(self._commits, _RECOVERY_TIMEOUT, f"service {what}")
 
     # ---- rolled-back disks in clusters of three or five ----
 
@@ -162,46 +168,54 @@ class Forgetting(Faults):
         After the disk copy is made, either its server restarts or the leader changes.
         """
         cluster, pick = self._cluster, self._scheduler.pick
-        leader = None if cluster.keeps_states else self._stage.set(3 if pick(4) else 5)
+        leader = (
+            None if cluster.has_durable_fsms else self._setup.resize_cluster(3 if pick(4) else 5)
+        )
         if leader is None:
             return False
         voters = self._targets.voters(leader)
         victim = voters[pick(len(voters))]
-        copy = self._copy(victim)
+        copy = self._copy_disk(victim)
         if pick(2):
             victim.crash()
             victim.start()
         else:
-            term = leader.last_led
-            leader.call(transfer_to(voters[voters.index(leader) - 1]), _ARRANGING)
-            if not self._stage.until(lambda: any(s.last_led > term for s in voters)):
+            term = leader.last_leader_term
+            leader.call(transfer_to(voters[voters.index(leader) - 1]), _SETUP_TIMEOUT)
+            if not self._setup.wait_until(lambda: any(s.last_leader_term > term for s in voters)):
                 return False
-        if (leader := self._stage.peace(_HEARD)) is None:
+        if (leader := self._setup.wait_until_stable(_PROPAGATION_SECONDS)) is None:
             return False
-        self._known.append(copy)
+        self._outdated_copies.append(copy)
         others = [each for each in voters if each not in (leader, victim)]
         having = [*dict.fromkeys([leader, victim, *others])][: len(voters) // 2 + 1]
         cluster.cut_off(having)
-        self._scheduler.sleep(_WRITES)
+        self._scheduler.sleep(_WRITE_SECONDS)
         for server in having:
             server.crash()
         cluster.network.heal()
-        victim.forget(copy.content)
-        self._scheduler.sleep(_ELECTIONS)
+        victim.restart_with_data_loss(copy.content)
+        self._scheduler.sleep(_ELECTION_SECONDS)
         return True
 
     def go_back(self) -> bool:
         """Roll a server back to an older disk copy while other faults remain active."""
         cluster = self._cluster
-        if not self._known or not self._operations.is_quiet():
+        if not self._outdated_copies or not self._operations.is_idle():
             return False
-        copy = self._known[self._scheduler.pick(len(self._known))]
-        in_force = {frozenset(s.id for s in each.voters()) for each in configurations(cluster)}
-        if copy.server.lost or in_force != {copy.voters} or not may_harm(cluster, copy.server):
+        copy = self._outdated_copies[self._scheduler.pick(len(self._outdated_copies))]
+        in_force = {
+            frozenset(s.id for s in each.voters()) for each in possible_configurations(cluster)
+        }
+        if (
+            copy.server.lost
+            or in_force != {copy.voters}
+            or not can_tolerate_loss_of(cluster, copy.server)
+        ):
             return False
         if self._scheduler.pick(2):
             cluster.cut_off([self._targets.leader()])
-        copy.server.forget(copy.content)
+        copy.server.restart_with_data_loss(copy.content)
         return True
 
     # ---- two voters ----
@@ -209,19 +223,19 @@ class Forgetting(Faults):
     def lose_one_of_two(self) -> bool:
         """Wipe or roll back one of two voters. The other keeps its data, but often restarts."""
         cluster, pick = self._cluster, self._scheduler.pick
-        if (leader := self._stage.set(2)) is None:
+        if (leader := self._setup.resize_cluster(2)) is None:
             return False
-        victim, other = self._scheduler.chance.sample(self._targets.voters(leader), 2)
-        copy = self._copy(victim).content if pick(2) and not cluster.keeps_states else None
-        self._scheduler.sleep(_WRITES)
+        victim, other = self._scheduler.rng.sample(self._targets.voters(leader), 2)
+        copy = self._copy_disk(victim).content if pick(2) and not cluster.has_durable_fsms else None
+        self._scheduler.sleep(_WRITE_SECONDS)
         if pick(3):
             other.crash()
-        victim.forget(copy)
+        victim.restart_with_data_loss(copy)
         other.start()
-        self._expect_both(victim, f"after {victim} has forgotten")
+        self._expect_pair_recovers(victim, f"after {victim} has forgotten")
         return True
 
-    def _expect_both(self, victim: SimServer, what: str) -> None:
+    def _expect_pair_recovers(self, victim: SimServer, what: str) -> None:
         """Wait until a two-voter cluster commits again, and mark `victim` as recovered."""
         self._expect_service(what)
         victim.disk.content.was_replaced = False
@@ -233,23 +247,25 @@ class Forgetting(Faults):
         without it.
         """
         cluster = self._cluster
-        if (leader := self._stage.set(2)) is None:
+        if (leader := self._setup.resize_cluster(2)) is None:
             return False
         voters = self._targets.voters(leader)
-        unheard, third = voters[voters.index(leader) - 1], self._stage.spare(voters)
-        leader.call(lambda node: node.add_nonvoter(third.id, third.address).result(2), _ARRANGING)
-        if self._stage.peace() is not leader:
+        unheard, third = voters[voters.index(leader) - 1], self._setup.spare_server(voters)
+        leader.call(
+            lambda node: node.add_nonvoter(third.id, third.address).result(2), _SETUP_TIMEOUT
+        )
+        if self._setup.wait_until_stable() is not leader:
             return False
-        term = leader.last_led
+        term = leader.last_leader_term
         cluster.cut_off([unheard])
-        leader.call(lambda node: node.add_voter(third.id, third.address), _ARRANGING)
-        self._scheduler.sleep(_WRITES / 2)
-        if not leader.is_leader() or leader.last_led != term:
+        leader.call(lambda node: node.add_voter(third.id, third.address), _SETUP_TIMEOUT)
+        self._scheduler.sleep(_WRITE_SECONDS / 2)
+        if not leader.is_leader() or leader.last_leader_term != term:
             return False
         third.crash()
         cluster.network.heal()
-        leader.forget()
-        self._expect_both(leader, f"by {unheard} and the emptied {leader}")
+        leader.restart_with_data_loss()
+        self._expect_pair_recovers(leader, f"by {unheard} and the emptied {leader}")
         third.start()
         return True
 
@@ -261,29 +277,31 @@ class Forgetting(Faults):
         shorter.
         """
         pick = self._scheduler.pick
-        if (leader := self._stage.set(2 if pick(2) else 3)) is None:
+        if (leader := self._setup.resize_cluster(2 if pick(2) else 3)) is None:
             return False
-        voters, term = self._targets.voters(leader), leader.last_led
+        voters, term = self._targets.voters(leader), leader.last_leader_term
         pair = [leader, voters[voters.index(leader) - 1]]
-        self.tasks.append(self._world.spawn("operator", partial(_hand_over, *pair)))
-        if not self._stage.until(
-            lambda: all(each.disk.content.vote().term > term for each in pair), _MOMENT
+        self.tasks.append(
+            self._driver_process.spawn("operator", partial(_transfer_leadership, *pair))
+        )
+        if not self._setup.wait_until(
+            lambda: all(each.disk.content.vote().term > term for each in pair), _FAST_POLL_INTERVAL
         ):
             return False
-        self._scheduler.sleep(pick(2) * 20 * _MOMENT * self._scheduler.chance.random())
+        self._scheduler.sleep(pick(2) * 20 * _FAST_POLL_INTERVAL * self._scheduler.rng.random())
         for server in voters:
             server.crash()
-        victim, whole = self._scheduler.chance.sample(pair, 2)
+        victim, whole = self._scheduler.rng.sample(pair, 2)
         is_longer = victim.disk.last_entry() > whole.disk.last_entry()
         logs = victim.disk.content.logs
         if not logs or (is_longer and len(voters) > 2):
             return False
         if is_longer or pick(2):
-            victim.disk.spoil(max(logs))
+            victim.disk.corrupt_entry(max(logs))
         elif victim.disk.content.snapshots:
             victim.disk.lose_snapshots()  # this usually loses the configuration too
         else:
-            victim.disk.spoil(min(logs))  # typically the bootstrap configuration
+            victim.disk.corrupt_entry(min(logs))  # typically the bootstrap configuration
         for server in pair:
             server.start()
         self._expect_service(f"by {whole} and the damaged {victim}")
@@ -297,22 +315,22 @@ class Forgetting(Faults):
         Half of the time, all servers crash together and the others restart later.
         """
         cluster, pick = self._cluster, self._scheduler.pick
-        if cluster.keeps_states or (first := self._stage.set(1)) is None:
+        if cluster.has_durable_fsms or (first := self._setup.resize_cluster(1)) is None:
             return False
-        copy, count = self._copy(first), 2 + pick(2)
-        leader = self._stage.set(count)
-        if leader is None or self._stage.peace(_WRITES) is None:
+        copy, count = self._copy_disk(first), 2 + pick(2)
+        leader = self._setup.resize_cluster(count)
+        if leader is None or self._setup.wait_until_stable(_WRITE_SECONDS) is None:
             return False
         others = [each for each in self._targets.voters(leader) if each is not first]
         for server in others if pick(2) else ():
             server.crash()
-        first.forget(copy.content)
-        self._scheduler.sleep(_BOOT * self._scheduler.chance.random())
+        first.restart_with_data_loss(copy.content)
+        self._scheduler.sleep(_MAX_BOOT_DELAY * self._scheduler.rng.random())
         for server in others:
             server.start()
-        self._scheduler.sleep(_ELECTIONS)
+        self._scheduler.sleep(_ELECTION_SECONDS)
         if count == 2:
-            self._expect_both(first, f"by {others[0]} and the old {first}")
+            self._expect_pair_recovers(first, f"by {others[0]} and the old {first}")
         return True
 
     # ---- operator mistakes ----
@@ -320,18 +338,21 @@ class Forgetting(Faults):
     def remove_the_wrong_one(self) -> bool:
         """Try to remove healthy voters while another is down, often just after an election."""
         cluster, pick = self._cluster, self._scheduler.pick
-        if (leader := self._stage.set(3 + pick(2))) is None:
+        if (leader := self._setup.resize_cluster(3 + pick(2))) is None:
             return False
         others = [each for each in self._targets.voters(leader) if each is not leader]
-        down, *healthy = self._scheduler.chance.sample(others, len(others))
+        down, *healthy = self._scheduler.rng.sample(others, len(others))
         down.crash()
-        self._scheduler.sleep(_SILENT)
+        self._scheduler.sleep(_CRASH_DETECTION_SECONDS)
         if pick(2):
-            leader.call(transfer_to(healthy[0]), _ARRANGING)
-            self._stage.until(lambda: cluster.leader() is healthy[0], _MOMENT)
+            leader.call(transfer_to(healthy[0]), _SETUP_TIMEOUT)
+            self._setup.wait_until(lambda: cluster.leader() is healthy[0], _FAST_POLL_INTERVAL)
             leader, healthy[0] = healthy[0], leader
         asking = [
-            self._world.spawn("operator", partial(_ask, leader, _remove(each))) for each in healthy
+            self._driver_process.spawn(
+                "operator", partial(_call_node, leader, _remove_server_action(each))
+            )
+            for each in healthy
         ]
         for task in asking:
             task.join()
@@ -339,20 +360,20 @@ class Forgetting(Faults):
         return True
 
 
-def _members(server: SimServer) -> Configuration:
+def _latest_configuration(server: SimServer) -> Configuration:
     return Configuration() if server.node is None else server.node._core.membership.latest
 
 
-def _remove(server: SimServer) -> Action:
+def _remove_server_action(server: SimServer) -> Action:
     def remove(node: Raft) -> object:
-        return node.remove_server(server.id, 0, _ARRANGING / 2).result(_ARRANGING / 2)
+        return node.remove_server(server.id, 0, _SETUP_TIMEOUT / 2).result(_SETUP_TIMEOUT / 2)
 
     return remove
 
 
-def _ask(server: SimServer, action: Action) -> None:
-    server.call(action, _ARRANGING)
+def _call_node(server: SimServer, action: Action) -> None:
+    server.call(action, _SETUP_TIMEOUT)
 
 
-def _hand_over(leader: SimServer, target: SimServer) -> None:
-    _ask(leader, transfer_to(target))
+def _transfer_leadership(leader: SimServer, target: SimServer) -> None:
+    _call_node(leader, transfer_to(target))

@@ -13,7 +13,7 @@ from raft.testing.simulation.network import Witness
 from raft.types import NO_INDEX, EntryID, Log, LogType, RaftState, ServerID
 
 
-class Seen(Protocol):
+class ObservedServer(Protocol):
     """The attributes of a simulated server that the durability checks read."""
 
     disk: SimDisk
@@ -24,11 +24,11 @@ class Seen(Protocol):
 class ServerWitness(Witness):
     """A `Witness` that answers the network's checks by inspecting the servers' disks and nodes."""
 
-    def __init__(self, servers: Mapping[ServerID, Seen], invariants: Invariants) -> None:
+    def __init__(self, servers: Mapping[ServerID, ObservedServer], invariants: Invariants) -> None:
         self._servers = servers
         self._invariants = invariants
 
-    def sends(self, server_id: ServerID) -> None:
+    def before_send(self, server_id: ServerID) -> None:
         """Report a leader's latest commit before it sends a request that may depend on it."""
         server = self._servers[server_id]
         if server.node is not None:
@@ -53,7 +53,7 @@ class ServerWitness(Witness):
         """Return the last entry on the server's disk."""
         return self._servers[server_id].disk.last_entry()
 
-    def stored_own(self, leader_id: ServerID, index: int, term: int) -> None:
+    def on_current_term_ack(self, leader_id: ServerID, index: int, term: int) -> None:
         """Report an entry of the leader's term as committed once a quorum has stored it (§5.4.2).
 
         The leader may not know this yet. During a membership change, the entry must be on a quorum
@@ -70,7 +70,7 @@ class ServerWitness(Witness):
         ):
             self._invariants.replicated(EntryID(term, index))
 
-    def wrong_members(self, server_id: ServerID, index: int) -> str:
+    def configuration_error(self, server_id: ServerID, index: int) -> str:
         """Check that the server uses the latest configuration on its disk (§4.1).
 
         Return a description of the mismatch, or an empty string if there is none.
@@ -81,21 +81,21 @@ class ServerWitness(Witness):
         core = server.node._core
         used = core.membership.latest_index
         log = server.disk.content.logs.get(used)
-        latest = max(index, self._latest_members(server))
+        latest = max(index, self._latest_configuration_index(server))
         if used < latest:
             return f"uses the configuration of entry {used}, and has that of {latest}"
         if log is None:
             # The entry may also be missing because it is known to be committed on other servers, or
             # because it was dropped together with a corrupt entry.
-            known = max(core.state.commit_index, server.disk.damaged_end().index)
-            is_there = server.disk.covers(used) or used <= known
+            known = max(core.state.commit_index, server.disk.last_entry_before_corruption().index)
+            is_there = server.disk.snapshot_covers(used) or used <= known
         else:
             is_there = log.type is LogType.CONFIGURATION or not log.is_intact()
         return (
             "" if is_there else f"uses the configuration of entry {used}, which is not on its disk"
         )
 
-    def _latest_members(self, server: Seen) -> int:
+    def _latest_configuration_index(self, server: ObservedServer) -> int:
         """Return the index of the latest configuration on a disk."""
         logs = server.disk.content.logs
         there = [
@@ -108,10 +108,10 @@ class ServerWitness(Witness):
     def deleted(self, server_id: ServerID, logs: Sequence[Log]) -> None:
         """Report deleted entries to the invariant checker, which looks for other copies."""
         own = self._servers[server_id].disk
-        if own.covers(logs[-1].index):
+        if own.snapshot_covers(logs[-1].index):
             return  # compacted
 
         def is_kept(log: Log) -> bool:
-            return any(server.disk.has_whole(log) for server in self._servers.values())
+            return any(server.disk.has_intact_entry(log) for server in self._servers.values())
 
         self._invariants.deleted(server_id, logs, is_kept)

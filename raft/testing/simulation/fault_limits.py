@@ -10,44 +10,44 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from raft.codec import decode_configuration, loads
-from raft.engine.disk_loss.incarnations import NOTES_KEY
+from raft.engine.disk_loss.incarnations import INCARNATION_RECORDS_KEY
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.disk import Content
+from raft.testing.simulation.disk import DiskContent
 from raft.types import EMPTY_CONFIGURATION, NO_INDEX, Configuration, LogType, ServerID
 
 
-def is_lacking(server: SimServer) -> bool:
+def has_missing_data(server: SimServer) -> bool:
     """Return True if the server lost its disk or a snapshot, or has an uncommitted user restore."""
     disk = server.disk
     return bool(server.lost) or (
-        disk.content.was_replaced or disk.lacks_snapshot() or disk.has_unsettled()
+        disk.content.was_replaced or disk.lacks_snapshot() or disk.has_uncommitted_restore()
     )
 
 
-def is_whole(server: SimServer) -> bool:
+def is_fully_intact(server: SimServer) -> bool:
     """Return True if the server still has all the data it acknowledged, without corruption."""
     return (
-        not is_lacking(server)
+        not has_missing_data(server)
         and not server.disk.is_damaged()
         and all(log.is_intact() for log in server.disk.content.logs.values())
     )
 
 
-def is_any_lacking(cluster: SimCluster) -> bool:
+def any_has_missing_data(cluster: SimCluster) -> bool:
     """Return True if any server needs rebuilding or has an uncommitted user restore."""
-    return any(is_lacking(server) for server in cluster.servers.values())
+    return any(has_missing_data(server) for server in cluster.servers.values())
 
 
-def may_harm(cluster: SimCluster, victim: SimServer) -> bool:
+def can_tolerate_loss_of(cluster: SimCluster, victim: SimServer) -> bool:
     """Return True if a majority of every possible configuration is intact without `victim`."""
-    whole = [s.id for s in cluster.servers.values() if s is not victim and is_whole(s)]
+    whole = [s.id for s in cluster.servers.values() if s is not victim and is_fully_intact(s)]
     return all(
         sum(voter.id in whole for voter in configuration.voters()) * 2 > len(configuration.voters())
-        for configuration in configurations(cluster)
+        for configuration in possible_configurations(cluster)
     )
 
 
-def can_go_on(cluster: SimCluster, left: Collection[SimServer]) -> bool:
+def can_elect_leader(cluster: SimCluster, left: Collection[SimServer]) -> bool:
     """Return True if the servers in `left` can elect a leader that has all committed entries.
 
     The leader needs an intact log that is at least as up to date as those of a majority. A voter
@@ -55,10 +55,10 @@ def can_go_on(cluster: SimCluster, left: Collection[SimServer]) -> bool:
     voters, the corrupt one can always vote, because an entry that the other lacks was never
     committed.
     """
-    there = {server.id: server for server in left if not is_lacking(server)}
-    in_force = configurations(cluster)
+    there = {server.id: server for server in left if not has_missing_data(server)}
+    in_force = possible_configurations(cluster)
     return bool(in_force) and any(
-        is_whole(leader)
+        is_fully_intact(leader)
         and all(
             each.has_vote(leader.id)
             and each.quorum()
@@ -75,16 +75,19 @@ def can_go_on(cluster: SimCluster, left: Collection[SimServer]) -> bool:
 def _would_vote(voter: SimServer, leader: SimServer, configuration: Configuration) -> bool:
     if voter.disk.last_entry() <= leader.disk.last_entry():
         return True
-    logs, index = voter.disk.content.logs.values(), _latest_on_disk(voter.disk.content)[0]
+    logs, index = (
+        voter.disk.content.logs.values(),
+        _latest_stored_configuration(voter.disk.content)[0],
+    )
     return (
         len(configuration.voters()) == 2
-        and not is_whole(voter)
-        and NO_INDEX < index == _latest_on_disk(leader.disk.content)[0]
+        and not is_fully_intact(voter)
+        and NO_INDEX < index == _latest_stored_configuration(leader.disk.content)[0]
         and not any(log.type is LogType.CONFIGURATION and log.index > index for log in logs)
     )
 
 
-def may_forget(cluster: SimCluster, victim: SimServer) -> bool:
+def would_detect_disk_loss(cluster: SimCluster, victim: SimServer) -> bool:
     """Return True if disk-loss detection would catch `victim` restarting with an empty disk.
 
     Every server that counts the victim as a voter must have an incarnation record for it, and must
@@ -93,25 +96,27 @@ def may_forget(cluster: SimCluster, victim: SimServer) -> bool:
     join it.
     """
 
-    def knows(content: Content) -> bool:
-        members = _latest_on_disk(content)[1]
-        is_noted = _has_heard_of(content, victim.id) and len(members.voters()) > 2
+    def knows(content: DiskContent) -> bool:
+        members = _latest_stored_configuration(content)[1]
+        is_noted = _has_incarnation_record(content, victim.id) and len(members.voters()) > 2
         return is_noted or not members.has_vote(victim.id)
 
     others = [server for server in cluster.servers.values() if server is not victim]
-    return not cluster.network.strangers and all(knows(each.disk.content) for each in others)
+    return not cluster.network.foreign_servers and all(knows(each.disk.content) for each in others)
 
 
-def _has_heard_of(content: Content, voter: ServerID) -> bool:
+def _has_incarnation_record(content: DiskContent, voter: ServerID) -> bool:
     """Return True if the disk has an incarnation record from the voter's current membership."""
-    notes = loads(content.values.get(NOTES_KEY, b"\x80"))
+    notes = loads(content.values.get(INCARNATION_RECORDS_KEY, b"\x80"))
     since = next((note[2] for note in notes if note[0] == voter), None)
     return since is not None and all(
-        members.has_vote(voter) for index, members in _on_disk(content) if index > since
+        members.has_vote(voter)
+        for index, members in _stored_configurations(content)
+        if index > since
     )
 
 
-def configurations(cluster: SimCluster) -> list[Configuration]:
+def possible_configurations(cluster: SimCluster) -> list[Configuration]:
     """Return every configuration that may be in effect now or may take effect later."""
     committed_index = NO_INDEX
     found: list[tuple[int, Configuration]] = []
@@ -123,20 +128,24 @@ def configurations(cluster: SimCluster) -> list[Configuration]:
             committed_index = max(committed_index, members.committed_index)
             found.append((members.latest_index, members.latest))
             found.append((members.committed_index, members.committed))
-        found.append(_latest_on_disk(server.disk.content))
+        found.append(_latest_stored_configuration(server.disk.content))
     # A configuration older than a committed one can never take effect again.
     return [configuration for index, configuration in found if index >= max(committed_index, 1)]
 
 
-def _latest_on_disk(content: Content) -> tuple[int, Configuration]:
+def _latest_stored_configuration(content: DiskContent) -> tuple[int, Configuration]:
     """Return the latest configuration on a disk, with its index.
 
     It may be in the snapshot, because a crash can leave a stale log next to an installed snapshot.
     """
-    return max(_on_disk(content), key=lambda each: each[0], default=(NO_INDEX, EMPTY_CONFIGURATION))
+    return max(
+        _stored_configurations(content),
+        key=lambda each: each[0],
+        default=(NO_INDEX, EMPTY_CONFIGURATION),
+    )
 
 
-def _on_disk(content: Content) -> Iterator[tuple[int, Configuration]]:
+def _stored_configurations(content: DiskContent) -> Iterator[tuple[int, Configuration]]:
     """Yield (index, configuration) from the log, newest first, then from the newest snapshot."""
     for log in sorted(content.logs.values(), key=lambda log: log.index, reverse=True):
         if log.type is LogType.CONFIGURATION and log.is_intact():

@@ -1,8 +1,8 @@
 """Faults and trials for `--service` runs: one server's problem must not affect the others.
 
-`Troubles` slows down state machines and shrinks disks while other faults are active, and relies on
-the usual invariant checks. `ServiceTrials` injects such faults into an otherwise healthy cluster,
-and checks that clients are still served in time.
+`ResourceFaults` slows down state machines and shrinks disks while other faults are active, and
+relies on the usual invariant checks. `ServiceTrials` injects such faults into an otherwise healthy
+cluster, and checks that clients are still served in time.
 """
 
 from __future__ import annotations
@@ -15,25 +15,29 @@ from functools import partial
 
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import can_go_on, is_any_lacking, is_whole
-from raft.testing.simulation.faults import Faults
+from raft.testing.simulation.fault_limits import (
+    any_has_missing_data,
+    can_elect_leader,
+    is_fully_intact,
+)
+from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.sizes import KEPT_FREE, MIB, Volume
+from raft.testing.simulation.sizes import LOG_RESERVE_BYTES, MIB, Volume
 
-_LOOK_PERIOD = 0.1  # seconds
-_SETTLING = 6.0  # seconds for the cluster to recover from earlier faults before a trial
-_PROMPT = 1.5  # seconds allowed for a response while the leader does not change
-RECOVERY = 12.0  # seconds allowed for a response, including elections and log compaction
-_WATCHED = 6.0  # seconds for which a trial checks that clients are served
-_SLOW_COMMAND = 1.0  # seconds to apply one command; slower than clients send them
-_SLOW_MEMBER = 100.0  # disk slowdown factor: about a quarter of a second per write
-_HANGING_DISK = 2000.0  # disk slowdown factor: about five seconds per write
+_POLL_INTERVAL = 0.1  # seconds
+_SETTLE_TIMEOUT = 6.0  # seconds for the cluster to recover from earlier faults before a trial
+_RESPONSE_TIMEOUT = 1.5  # seconds allowed for a response while the leader does not change
+RECOVERY_TIMEOUT = 12.0  # seconds allowed for a response, including elections and log compaction
+_OBSERVATION_SECONDS = 6.0  # seconds for which a trial checks that clients are served
+_SLOW_APPLY_SECONDS = 1.0  # seconds to apply one command; slower than clients send them
+_SLOW_DISK_FACTOR = 100.0  # disk slowdown factor: about a quarter of a second per write
+_STALLED_DISK_FACTOR = 2000.0  # disk slowdown factor: about five seconds per write
 _LARGE_VALUE = 4 * MIB
 _LARGE_STATE = 400 * MIB
-_SLOW_SNAPSHOT = 4.0  # transfer slowdown factor: about four seconds for a large state
+_SLOW_SNAPSHOT_FACTOR = 4.0  # transfer slowdown factor: about four seconds for a large state
 _WRITERS = 2
-_WRITERS_PAUSE = 0.05  # seconds between writes; the writers total over 100 MiB per second
+_WRITE_INTERVAL = 0.05  # seconds between writes; the writers total over 100 MiB per second
 
 
 def delay(servers: Sequence[SimServer], seconds: float) -> None:
@@ -43,48 +47,58 @@ def delay(servers: Sequence[SimServer], seconds: float) -> None:
             server.fsm.delay = seconds
 
 
-class Troubles(Faults):
+class ResourceFaults(FaultGroup):
     """Faults that slow down state machines or limit disk space until the next repair."""
 
     def __init__(self, cluster: SimCluster) -> None:
         super().__init__(cluster)
-        self.deck = [(6, self.delay_machine), (2, self.delay_all_machines), (4, self.shrink_disk)]
+        self.weighted_faults = [
+            (6, self.delay_machine),
+            (2, self.delay_all_machines),
+            (4, self.shrink_disk),
+        ]
 
     def repair(self) -> None:
         """Remove the FSM delays, the snapshot padding and the disk size limits."""
         for server in self._cluster.servers.values():
             server.disk.volume = None
             if server.fsm is not None:
-                server.fsm.delay, server.fsm.ballast = 0.0, 0
+                server.fsm.delay, server.fsm.padding_bytes = 0.0, 0
 
-    def _draw_delay(self) -> float:
-        return math.inf if self._scheduler.pick(2) else self._scheduler.chance.random()
+    def _random_delay(self) -> float:
+        return math.inf if self._scheduler.pick(2) else self._scheduler.rng.random()
 
     def delay_machine(self) -> None:
         """Make one state machine hang or run slowly."""
-        server = self._targets.leader() if self._scheduler.pick(2) else self._targets.one()
-        delay([server], self._draw_delay())
+        server = (
+            self._targets.leader() if self._scheduler.pick(2) else self._targets.random_server()
+        )
+        delay([server], self._random_delay())
 
     def delay_all_machines(self) -> None:
         """Make all state machines hang or run slowly."""
-        delay(self._cluster.up(), self._draw_delay())
+        delay(self._cluster.live_servers(), self._random_delay())
 
     def shrink_disk(self) -> None:
         """Leave the leader's disk, or every disk, space for at most a few seconds of commands."""
-        servers = self._cluster.up() if self._scheduler.pick(2) else [self._targets.leader()]
+        servers = (
+            self._cluster.live_servers() if self._scheduler.pick(2) else [self._targets.leader()]
+        )
         for server in servers:
             is_small = self._scheduler.pick(2) > 0
-            used = server.disk.used(has_small_state=is_small)
-            server.disk.volume = Volume(used + self._scheduler.pick(2 * KEPT_FREE), is_small)
+            used = server.disk.used_bytes(has_small_state=is_small)
+            server.disk.volume = Volume(
+                used + self._scheduler.pick(2 * LOG_RESERVE_BYTES), is_small
+            )
 
 
-class Callers(Faults):
+class ClientTrials(FaultGroup):
     """Base class for trials that send client requests to specific servers.
 
     The trials run on the nemesis task, and fail the run if a request is not served in time.
     """
 
-    _name = b"s"  # prefix of the commands that these trials send
+    _command_prefix = b"s"  # prefix of the commands that these trials send
 
     def __init__(
         self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
@@ -97,9 +111,10 @@ class Callers(Faults):
 
     def write(self, server: SimServer, size: int = 0) -> bool:
         """Send a command padded with `size` bytes. Return True if it succeeded in time."""
-        command = b"%s-%d" % (self._name, next(self._numbers))
+        command = b"%s-%d" % (self._command_prefix, next(self._numbers))
         _, answer = server.call(
-            lambda node: node.call(command, _PROMPT, extensions=bytes(size)), 2 * _PROMPT
+            lambda node: node.call(command, _RESPONSE_TIMEOUT, extensions=bytes(size)),
+            2 * _RESPONSE_TIMEOUT,
         )
         return isinstance(answer, int)
 
@@ -107,9 +122,9 @@ class Callers(Faults):
         """Return True if a linearizable read on `server` succeeds in time."""
 
         def read(node: Raft) -> int:
-            return node.read_barrier(_PROMPT).result(_PROMPT)
+            return node.read_barrier(_RESPONSE_TIMEOUT).result(_RESPONSE_TIMEOUT)
 
-        return isinstance(server.call(read, 2 * _PROMPT)[1], int)
+        return isinstance(server.call(read, 2 * _RESPONSE_TIMEOUT)[1], int)
 
     def expect_service(self, servers: Sequence[SimServer], seconds: float, why: str) -> None:
         """Read and write on each server for `seconds`. Only a leader change may delay a request."""
@@ -127,21 +142,21 @@ class Callers(Faults):
                 text = f"{what} on {server}, while {why}"
                 if is_known and cluster.leader() is leader and cluster.leader_changes == changes:
                     raise SimulationError(f"no answer to {text}: {cluster.describe()}")
-                cluster.wait_for(partial(request, server), RECOVERY, text)
-            self._scheduler.sleep(_LOOK_PERIOD)
+                cluster.wait_for(partial(request, server), RECOVERY_TIMEOUT, text)
+            self._scheduler.sleep(_POLL_INTERVAL)
 
     @contextmanager
-    def writing(self, servers: Sequence[SimServer]) -> Iterator[None]:
+    def background_writes(self, servers: Sequence[SimServer]) -> Iterator[None]:
         """Write large values to `servers` in the background for the duration of the block."""
         is_over = False
 
         def run() -> None:
             while not is_over:
                 self.write(servers[self._scheduler.pick(len(servers))], _LARGE_VALUE)
-                self._scheduler.sleep(_WRITERS_PAUSE)
+                self._scheduler.sleep(_WRITE_INTERVAL)
 
         for number in range(_WRITERS):
-            self.tasks.append(self._world.spawn(f"writer-{number}", run))
+            self.tasks.append(self._driver_process.spawn(f"writer-{number}", run))
         try:
             yield
         finally:
@@ -153,17 +168,17 @@ class Callers(Faults):
         Return the members with the leader first, or an empty list if the cluster does not recover.
         """
         self._repair()
-        until = self._scheduler.now + _SETTLING
-        while self._scheduler.now < until and not is_any_lacking(self._cluster):
+        until = self._scheduler.now + _SETTLE_TIMEOUT
+        while self._scheduler.now < until and not any_has_missing_data(self._cluster):
             members = self._members()
             if (
-                self._operations.is_quiet()
-                and all(is_whole(server) and self.write(server) for server in members)
+                self._operations.is_idle()
+                and all(is_fully_intact(server) and self.write(server) for server in members)
                 and members
                 and members == self._members()
             ):
                 return members
-            self._scheduler.sleep(_LOOK_PERIOD)
+            self._scheduler.sleep(_POLL_INTERVAL)
         return []
 
     def _members(self) -> list[SimServer]:
@@ -173,27 +188,27 @@ class Callers(Faults):
         listed = leader.node.get_configuration().result().servers
         return [leader, *(self._cluster.servers[s.id] for s in listed if s.id != leader.id)]
 
-    def _draw(self, servers: Sequence[SimServer]) -> SimServer:
+    def _pick_server(self, servers: Sequence[SimServer]) -> SimServer:
         return servers[self._scheduler.pick(len(servers))]
 
-    def _dispensable(self, members: list[SimServer]) -> list[SimServer]:
+    def _expendable_members(self, members: list[SimServer]) -> list[SimServer]:
         """Return each member whose loss would leave the others able to elect a leader."""
         cluster = self._cluster
-        return [s for s in members if can_go_on(cluster, [m for m in members if m is not s])]
+        return [s for s in members if can_elect_leader(cluster, [m for m in members if m is not s])]
 
 
 def _follows(server: SimServer, leader: SimServer) -> bool:
     return server.node is not None and server.node.leader_with_id()[1] == leader.id
 
 
-class ServiceTrials(Callers):
+class ServiceTrials(ClientTrials):
     """Trials that check availability with slow state machines, small disks and slow snapshots."""
 
     def __init__(
         self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
     ) -> None:
         super().__init__(cluster, operations, repair)
-        self.deck = [
+        self.weighted_faults = [
             (5, self.serve_beside_late_machine),
             (4, self.lead_with_late_machines),
             (7, self.serve_with_small_disks),
@@ -209,15 +224,15 @@ class ServiceTrials(Callers):
         members = self._settle()
         if len(members) < 2:
             return False
-        late = members[0] if self._scheduler.pick(4) else self._draw(members)
+        late = members[0] if self._scheduler.pick(4) else self._pick_server(members)
         others = [server for server in members if server is not late]
         is_any_better = any(voter is not late for voter in self._targets.voters(members[0]))
-        delay([late], math.inf if self._scheduler.pick(2) else _SLOW_COMMAND)
-        why, until = f"the state machine of {late} is slow", self._scheduler.now + RECOVERY
-        with self.writing(others):
+        delay([late], math.inf if self._scheduler.pick(2) else _SLOW_APPLY_SECONDS)
+        why, until = f"the state machine of {late} is slow", self._scheduler.now + RECOVERY_TIMEOUT
+        with self.background_writes(others):
             while is_any_better and late.is_leader() and self._scheduler.now < until:
-                self.expect_service(others, _LOOK_PERIOD, why)
-        self.expect_service(others, _WATCHED, why)
+                self.expect_service(others, _POLL_INTERVAL, why)
+        self.expect_service(others, _OBSERVATION_SECONDS, why)
         if is_any_better and late.is_leader():
             raise SimulationError(
                 f"{late} is still leader although {why}: {self._cluster.describe()}"
@@ -229,19 +244,19 @@ class ServiceTrials(Callers):
         members, cluster = self._settle(), self._cluster
         if len(members) < 2:
             return False
-        delay(members, math.inf if self._scheduler.pick(2) else _SLOW_COMMAND)
-        with self.writing(members):
-            self._scheduler.sleep(_WATCHED)
+        delay(members, math.inf if self._scheduler.pick(2) else _SLOW_APPLY_SECONDS)
+        with self.background_writes(members):
+            self._scheduler.sleep(_OBSERVATION_SECONDS)
         leader = cluster.leader()
         left = [server for server in members if server is not leader]
-        if leader is not None and self._scheduler.pick(2) and can_go_on(cluster, left):
+        if leader is not None and self._scheduler.pick(2) and can_elect_leader(cluster, left):
             leader.crash()
             cluster.wait_for(
-                cluster.leader, RECOVERY, "a leader, while all state machines are slow"
+                cluster.leader, RECOVERY_TIMEOUT, "a leader, while all state machines are slow"
             )
             return True
         changes = cluster.leader_changes
-        self._scheduler.sleep(RECOVERY)
+        self._scheduler.sleep(RECOVERY_TIMEOUT)
         if cluster.leader_changes > changes + 1:
             raise SimulationError("the leader keeps changing while all state machines are slow")
         return True
@@ -257,40 +272,46 @@ class ServiceTrials(Callers):
         if not members:
             return False
         is_small = self._scheduler.pick(2) > 0
-        state = max(server.disk.used(has_small_state=False, has_log=False) for server in members)
+        state = max(
+            server.disk.used_bytes(has_small_state=False, has_log=False) for server in members
+        )
         # A large state needs room for three snapshots, and for the log between two of them.
         size = (50 + self._scheduler.pick(100)) * MIB if is_small else 300 * MIB + 3 * state
         for server in members:
-            used = server.disk.used(has_small_state=is_small)
-            own = max(size, used + KEPT_FREE)
+            used = server.disk.used_bytes(has_small_state=is_small)
+            own = max(size, used + LOG_RESERVE_BYTES)
             # Compacting the uncovered entries requires a new snapshot, so leave space for one.
             logs = server.disk.content.logs.values()
-            covered = sum(log.size() for log in logs if server.disk.covers(log.index))
-            is_hopeless = not is_small and used - covered + state + KEPT_FREE > own
+            covered = sum(log.size() for log in logs if server.disk.snapshot_covers(log.index))
+            is_hopeless = not is_small and used - covered + state + LOG_RESERVE_BYTES > own
             server.disk.volume = Volume(used + size if is_hopeless else own, is_small)
-        dispensable = [server for server in self._dispensable(members) if server is not members[0]]
-        late = [self._draw(dispensable)] if dispensable and self._scheduler.pick(3) else []
+        dispensable = [
+            server for server in self._expendable_members(members) if server is not members[0]
+        ]
+        late = [self._pick_server(dispensable)] if dispensable and self._scheduler.pick(3) else []
         if late and is_small and self._scheduler.pick(2):
             delay(late, math.inf)
         elif late:
-            late[0].disk.slowness = _SLOW_MEMBER
+            late[0].disk.slowness = _SLOW_DISK_FACTOR
         others = [server for server in members if server not in late]
-        with self.writing(others):
-            until = self._scheduler.now + _WATCHED
+        with self.background_writes(others):
+            until = self._scheduler.now + _OBSERVATION_SECONDS
             while self._scheduler.now < until:
-                self._expect_write(self._draw(others))
-                self._scheduler.sleep(_LOOK_PERIOD)
+                self._expect_write(self._pick_server(others))
+                self._scheduler.sleep(_POLL_INTERVAL)
         for server in late:
             server.disk.slowness = 1.0
         delay(late, 0.0)
         for server in members:
             self._expect_write(server)
-            cluster.wait_for(server.disk.has_room, RECOVERY, f"{server} to make room on its disk")
+            cluster.wait_for(
+                server.disk.has_room, RECOVERY_TIMEOUT, f"{server} to make room on its disk"
+            )
         return True
 
     def _expect_write(self, server: SimServer) -> None:
         what = f"a write on {server}, while disks are small"
-        self._cluster.wait_for(partial(self.write, server), RECOVERY, what)
+        self._cluster.wait_for(partial(self.write, server), RECOVERY_TIMEOUT, what)
 
     def bound_memory(self) -> bool:
         """Stall the leader's disk while followers commit, and check that its memory is bounded."""
@@ -300,13 +321,13 @@ class ServiceTrials(Callers):
         leader, config = members[0], members[0].config
         # The limit covers the recent-entry cache, the pending commands, and the same amount again
         # for entries that are queued for the disk.
-        most = config.recent_log_bytes + 2 * (config.max_pending_bytes + config.max_command_bytes)
-        leader.disk.slowness = _HANGING_DISK
-        with self.writing(members), self.writing(members):
-            until = self._scheduler.now + _WATCHED
+        limit = config.recent_log_bytes + 2 * (config.max_pending_bytes + config.max_command_bytes)
+        leader.disk.slowness = _STALLED_DISK_FACTOR
+        with self.background_writes(members), self.background_writes(members):
+            until = self._scheduler.now + _OBSERVATION_SECONDS
             while leader.is_leader() and self._scheduler.now < until:
-                self._scheduler.sleep(_LOOK_PERIOD)
-                if (held := node._core.raft_log._recent.bytes) > most:
+                self._scheduler.sleep(_POLL_INTERVAL)
+                if (held := node._core.raft_log._recent.bytes) > limit:
                     self._cluster.invariants.fail(
                         f"memory: {leader} holds {held // MIB} MiB of entries while its disk hangs"
                     )
@@ -321,33 +342,39 @@ class ServiceTrials(Callers):
         members = self._settle()
         if not members:
             return False
-        ask = self._operations.plan_restore(members[0], seconds=_WATCHED)
+        ask = self._operations.plan_restore(members[0], seconds=_OBSERVATION_SECONDS)
         if ask is not None:
             ask()
-            self.expect_service(members, _WATCHED - 2 * _PROMPT, "a backup is being read")
+            self.expect_service(
+                members, _OBSERVATION_SECONDS - 2 * _RESPONSE_TIMEOUT, "a backup is being read"
+            )
         return ask is not None
 
     def catch_up_with_large_state(self) -> bool:
         """Check that a follower catches up from a large snapshot under heavy write load."""
         members, cluster = self._settle(), self._cluster
-        dispensable = [server for server in self._dispensable(members) if server is not members[0]]
+        dispensable = [
+            server for server in self._expendable_members(members) if server is not members[0]
+        ]
         if not dispensable:
             return False
-        leader, laggard = members[0], self._draw(dispensable)
+        leader, laggard = members[0], self._pick_server(dispensable)
         for server in members:
             if server.fsm is not None:
-                server.fsm.ballast = _LARGE_STATE
+                server.fsm.padding_bytes = _LARGE_STATE
         laggard.crash()
         self.write(leader)
         self._operations.compact(leader, threshold=4)
-        self._scheduler.sleep(_PROMPT)
-        cluster.network.snapshot_slowness = _SLOW_SNAPSHOT
+        self._scheduler.sleep(_RESPONSE_TIMEOUT)
+        cluster.network.snapshot_slowness = _SLOW_SNAPSHOT_FACTOR
         changes = cluster.leader_changes
         laggard.start()
 
         def is_over() -> bool:
             return cluster.leader_changes > changes or self.read(laggard)
 
-        with self.writing([leader]):
-            cluster.wait_for(is_over, 2 * RECOVERY, f"{laggard} to catch up with a large state")
+        with self.background_writes([leader]):
+            cluster.wait_for(
+                is_over, 2 * RECOVERY_TIMEOUT, f"{laggard} to catch up with a large state"
+            )
         return True

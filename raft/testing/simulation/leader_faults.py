@@ -6,51 +6,53 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import may_forget, may_harm
-from raft.testing.simulation.faults import Faults, ServerFaults
+from raft.testing.simulation.fault_limits import can_tolerate_loss_of, would_detect_disk_loss
+from raft.testing.simulation.faults import FaultGroup, ServerFaults
 from raft.testing.simulation.operations import Action, Operations
 from raft.types import EntryID
 
-_LONGEST_SUCCESSION = 3.0  # seconds to wait for the other servers to elect a leader
-_LONGEST_STORING = 1.0  # seconds to wait for a snapshot or an entry to be stored
-_LONGEST_SHOW = 0.2  # maximum seconds between storing uncommitted data and losing the leader
-_MOST_BARRIERS = 6  # barrier entries submitted to extend the leader's log
-_LONGEST_ANSWER = 3.0
-_LONGEST_DELUSION = 1.0  # maximum seconds that a stale leader coexists with its successor
-_FAST, _SLOW = 2.0, 0.2  # clock rate multipliers
-_LONGEST_LEASE = 0.4  # seconds
-_HASTE = 0.1  # election timeout in seconds; shorter than the earlier lease promise
-_LATE = 0.15  # extra message latency in seconds; shorter than a lease
-_LOOK_PERIOD = 0.02  # seconds between checks of a condition
+_NEW_LEADER_TIMEOUT = 3.0  # seconds to wait for the other servers to elect a leader
+_STORE_TIMEOUT = 1.0  # seconds to wait for a snapshot or an entry to be stored
+_MAX_UNCOMMITTED_SECONDS = (
+    0.2  # maximum seconds between storing uncommitted data and losing the leader
+)
+_BARRIER_COUNT = 6  # barrier entries submitted to extend the leader's log
+_CALL_TIMEOUT = 3.0
+_MAX_STALE_LEADER_SECONDS = 1.0  # maximum seconds that a stale leader coexists with its successor
+_FAST_CLOCK, _SLOW_CLOCK = 2.0, 0.2  # clock rate multipliers
+_MAX_LEASE_SECONDS = 0.4  # seconds
+_SHORT_ELECTION_TIMEOUT = 0.1  # election timeout in seconds; shorter than the earlier lease promise
+_EXTRA_LATENCY = 0.15  # extra message latency in seconds; shorter than a lease
+_POLL_INTERVAL = 0.02  # seconds between checks of a condition
 
 
-class Succession(Faults):
+class LeaderChangeFaultGroup(FaultGroup):
     """Base class with helpers for faults that force a leader change."""
 
     def __init__(self, cluster: SimCluster, operations: Operations) -> None:
         super().__init__(cluster)
         self._operations = operations
 
-    def _ask_soon(self, server: SimServer, action: Action) -> None:
+    def _call_in_background(self, server: SimServer, action: Action) -> None:
         """Run `action` on the server's node in the background."""
 
         def ask() -> None:
-            server.call(action, _LONGEST_ANSWER)
+            server.call(action, _CALL_TIMEOUT)
 
-        self._world.spawn("nemesis-ask", ask)
+        self._driver_process.spawn("nemesis-ask", ask)
 
     def _minority(self, leader: SimServer) -> list[SimServer]:
         """Return the leader and random other voters, too few to elect a leader by themselves."""
         voters = self._targets.voters(leader)
         others = [voter for voter in voters if voter is not leader]
-        most = max(1, (len(voters) - 1) // 2)
-        count = max(self._scheduler.pick(most), self._scheduler.pick(most))
-        return [leader, *self._scheduler.chance.sample(others, count)]
+        max_size = max(1, (len(voters) - 1) // 2)
+        count = max(self._scheduler.pick(max_size), self._scheduler.pick(max_size))
+        return [leader, *self._scheduler.rng.sample(others, count)]
 
     def _others(self, side: list[SimServer]) -> list[SimServer]:
         return [server for server in self._cluster.servers.values() if server not in side]
 
-    def _lose(self, side: list[SimServer]) -> None:
+    def _partition_or_crash(self, side: list[SimServer]) -> None:
         """Either partition or crash the servers in `side`, chosen at random."""
         if self._scheduler.pick(2):
             self._cluster.cut_off(side)
@@ -75,10 +77,10 @@ class Succession(Faults):
     def _wait(self, predicate: Callable[[], bool], seconds: float) -> None:
         until = self._scheduler.now + seconds
         while not predicate() and self._scheduler.now < until:
-            self._scheduler.sleep(_LOOK_PERIOD)
+            self._scheduler.sleep(_POLL_INTERVAL)
 
 
-class Successions(Succession):
+class LeaderFaults(LeaderChangeFaultGroup):
     """Multi-step leader faults. The nemesis injects no other fault until one has finished."""
 
     def __init__(
@@ -92,16 +94,16 @@ class Successions(Succession):
         """`is_forgetful` enables the fault that wipes a voter's disk during a leader change."""
         super().__init__(cluster, operations)
         self._servers = servers
-        self.deck = [
+        self.weighted_faults = [
             (4, self.restore_in_vain),
             (2, self.outdate_leader),
             (2, self.delude_leader),
             (3, self.lose_needed_snapshots),
         ]
-        if cluster.leases is not None:
-            self.deck += [(4, self.break_promises), (4, self.succeed_unheard)]
+        if cluster.lease_rng is not None:
+            self.weighted_faults += [(4, self.break_promises), (4, self.succeed_unheard)]
         if is_forgetful:
-            self.deck.append((6, self.forget_what_counted))
+            self.weighted_faults.append((6, self.forget_what_counted))
 
     def restore_in_vain(self) -> bool:
         """Remove the leader after it stores a user restore but before the restore commits.
@@ -110,28 +112,28 @@ class Successions(Succession):
         it, because the leader is partitioned or the transfer is dropped or slow. The removed
         servers return afterwards, sometimes with a restart.
         """
-        leader, chance = self._cluster.leader(), self._scheduler.chance.random
+        leader, rand = self._cluster.leader(), self._scheduler.rng.random
         plan = self._operations.plan_restore
         restore = None if leader is None else plan(leader, may_fail=False)
         if leader is None or restore is None:
             return False
         side = self._minority(leader)
         if len(side) > 1:  # the majority gets the leader's heartbeats, but not its snapshot
-            ways = self._cluster.network.ways
+            ways = self._cluster.network.links
             for other in self._others(side):
-                ways.swallowing[leader.address, other.address] = None
+                ways.dropping_large[leader.address, other.address] = None
         elif self._scheduler.pick(2):
             self._cluster.cut_off(side)
         else:
-            self._cluster.network.snapshot_slowness = 10.0 ** (1.0 + 2.0 * chance())
+            self._cluster.network.snapshot_slowness = 10.0 ** (1.0 + 2.0 * rand())
         restore()
-        self._wait(leader.disk.has_unsettled, _LONGEST_STORING)
-        self._wait(lambda: all(_holds_what(leader, each) for each in side), _LONGEST_STORING)
-        self._scheduler.sleep(_LONGEST_SHOW * chance())
-        self._lose(side)
-        self._cluster.network.ways.swallowing.clear()
-        self._wait(lambda: self._successor(side) is not None, _LONGEST_SUCCESSION)
-        self._scheduler.sleep(0.5 * chance())
+        self._wait(leader.disk.has_uncommitted_restore, _STORE_TIMEOUT)
+        self._wait(lambda: all(_has_leaders_restore(leader, each) for each in side), _STORE_TIMEOUT)
+        self._scheduler.sleep(_MAX_UNCOMMITTED_SECONDS * rand())
+        self._partition_or_crash(side)
+        self._cluster.network.links.dropping_large.clear()
+        self._wait(lambda: self._successor(side) is not None, _NEW_LEADER_TIMEOUT)
+        self._scheduler.sleep(0.5 * rand())
         self._bring_back(side)
         return True
 
@@ -147,19 +149,19 @@ class Successions(Succession):
             return False
         side = self._minority(leader)
         self._cluster.cut_off(side)
-        for _ in range(_MOST_BARRIERS):
-            self._ask_soon(leader, lambda node: node.barrier(1.0).result(1.0))
-        self._wait(lambda: self._successor(side) is not None, _LONGEST_SUCCESSION)
+        for _ in range(_BARRIER_COUNT):
+            self._call_in_background(leader, lambda node: node.barrier(1.0).result(1.0))
+        self._wait(lambda: self._successor(side) is not None, _NEW_LEADER_TIMEOUT)
         successor = self._successor(side)
         if successor is not None:
-            self._wait(lambda: _has_committed(successor), _LONGEST_STORING)
+            self._wait(lambda: _has_committed(successor), _STORE_TIMEOUT)
             for server in self._others(side):
                 self._operations.compact(server)
-        self._scheduler.sleep(0.2 * self._scheduler.chance.random())
+        self._scheduler.sleep(0.2 * self._scheduler.rng.random())
         if self._scheduler.pick(2):
             self._servers.crash_at_next_snapshot(leader)
         elif leader.fsm is not None:
-            leader.fsm.fails_to_restore = self._scheduler.pick(2)
+            leader.fsm.restores_to_fail = self._scheduler.pick(2)
         network.duplication = 0.5 * self._scheduler.pick(2)
         network.heal()
         return True
@@ -169,16 +171,16 @@ class Successions(Succession):
 
         The followers elect a new leader before their earlier responses reach the old one.
         """
-        leader, chance = self._cluster.leader(), self._scheduler.chance.random
+        leader, rand = self._cluster.leader(), self._scheduler.rng.random
         if leader is None:
             return False
         for server in self._others([leader]):
-            server.run_clock(_FAST)
-        leader.run_clock(_SLOW)
-        self._cluster.network.ways.lag[leader.address] = 0.8 + 0.6 * chance()
-        self._wait(lambda: self._successor([leader]) is not None, _LONGEST_SUCCESSION)
-        self._scheduler.sleep(_LONGEST_DELUSION * chance())
-        self._cluster.network.ways.lag.clear()
+            server.set_clock_speed(_FAST_CLOCK)
+        leader.set_clock_speed(_SLOW_CLOCK)
+        self._cluster.network.links.lag[leader.address] = 0.8 + 0.6 * rand()
+        self._wait(lambda: self._successor([leader]) is not None, _NEW_LEADER_TIMEOUT)
+        self._scheduler.sleep(_MAX_STALE_LEADER_SECONDS * rand())
+        self._cluster.network.links.lag.clear()
         return True
 
     def lose_needed_snapshots(self) -> bool:
@@ -187,18 +189,22 @@ class Successions(Succession):
         In runs without automatic snapshots, the follower cannot catch up in any other way.
         """
         leader = self._cluster.leader()
-        if leader is None or not self._operations.is_quiet() or not may_harm(self._cluster, leader):
+        if (
+            leader is None
+            or not self._operations.is_idle()
+            or not can_tolerate_loss_of(self._cluster, leader)
+        ):
             return False
         others = self._others([leader])
         laggard = others[self._scheduler.pick(len(others))]
         self._cluster.cut_off([laggard])
-        for _ in range(_MOST_BARRIERS):
-            self._ask_soon(leader, lambda node: node.barrier(1.0).result(1.0))
+        for _ in range(_BARRIER_COUNT):
+            self._call_in_background(leader, lambda node: node.barrier(1.0).result(1.0))
         # The leader retains the entries that a follower needs until it finds the follower
         # unreachable.
-        self._wait(lambda: _misses(leader, laggard), _LONGEST_SUCCESSION)
+        self._wait(lambda: _knows_unreachable(leader, laggard), _NEW_LEADER_TIMEOUT)
         self._operations.compact(leader)
-        self._wait(lambda: _lacks_what_follows(leader, laggard), _LONGEST_STORING)
+        self._wait(lambda: _needs_snapshot(leader, laggard), _STORE_TIMEOUT)
         leader.disk.lose_snapshots()
         self._cluster.network.heal()
         return True
@@ -215,22 +221,24 @@ class Successions(Succession):
         others = self._others([leader])
         self._cluster.cut_off([leader])
         for server in others:
-            _restart(server, _HASTE)
-            self._scheduler.sleep(_LOOK_PERIOD)  # a starting node asks running peers for the voters
-        self._scheduler.sleep(_LONGEST_LEASE)
+            _restart(server, _SHORT_ELECTION_TIMEOUT)
+            self._scheduler.sleep(
+                _POLL_INTERVAL
+            )  # a starting node asks running peers for the voters
+        self._scheduler.sleep(_MAX_LEASE_SECONDS)
         for server in others:
             _restart(server, server.config.heartbeat_timeout)
         return True
 
     def succeed_unheard(self) -> bool:
         """Transfer leadership while messages to the old leader, and so the outcome, are delayed."""
-        leader, lag = self._cluster.leader(), self._cluster.network.ways.lag
+        leader, lag = self._cluster.leader(), self._cluster.network.links.lag
         if leader is None:
             return False
-        lag[leader.address] = _LATE
-        self._ask_soon(leader, lambda node: node.leadership_transfer().result(1.0))
-        self._wait(lambda: self._successor([leader]) is not None, _LONGEST_SUCCESSION)
-        self._scheduler.sleep(_LATE)
+        lag[leader.address] = _EXTRA_LATENCY
+        self._call_in_background(leader, lambda node: node.leadership_transfer().result(1.0))
+        self._wait(lambda: self._successor([leader]) is not None, _NEW_LEADER_TIMEOUT)
+        self._scheduler.sleep(_EXTRA_LATENCY)
         lag.clear()
         return True
 
@@ -241,7 +249,7 @@ class Successions(Succession):
         detection must prevent them from electing a leader.
         """
         leader, cluster = self._cluster.leader(), self._cluster
-        if leader is None or leader.node is None or not self._operations.is_quiet():
+        if leader is None or leader.node is None or not self._operations.is_idle():
             return False
         voters = self._targets.voters(leader)
         others = [voter for voter in voters if voter is not leader]
@@ -249,15 +257,19 @@ class Successions(Succession):
             others[: len(voters) // 2],
             others[len(voters) // 2 :] or [leader],
         )
-        if victim is leader or not may_harm(cluster, victim) or not may_forget(cluster, victim):
+        if (
+            victim is leader
+            or not can_tolerate_loss_of(cluster, victim)
+            or not would_detect_disk_loss(cluster, victim)
+        ):
             return False
         cluster.cut_off(lacking)
-        for _ in range(_MOST_BARRIERS):
-            self._ask_soon(leader, lambda node: node.barrier(1.0).result(1.0))
-        self._scheduler.sleep(_LONGEST_SHOW)
+        for _ in range(_BARRIER_COUNT):
+            self._call_in_background(leader, lambda node: node.barrier(1.0).result(1.0))
+        self._scheduler.sleep(_MAX_UNCOMMITTED_SECONDS)
         cluster.cut_off([leader, *rest])
-        victim.forget()
-        self._wait(lambda: self._successor([leader, *rest]) is not None, _LONGEST_SUCCESSION)
+        victim.restart_with_data_loss()
+        self._wait(lambda: self._successor([leader, *rest]) is not None, _NEW_LEADER_TIMEOUT)
         cluster.network.heal()
         return True
 
@@ -276,20 +288,20 @@ def _restart(server: SimServer, timeout: float) -> None:
     server.config = usual
 
 
-def _misses(leader: SimServer, other: SimServer) -> bool:
+def _knows_unreachable(leader: SimServer, other: SimServer) -> bool:
     """Return True if the leader has recorded failed requests to `other`."""
     peers = leader.node.peers() if leader.node is not None else ()
     return any(peer.failures for peer in peers if peer.id == other.id)
 
 
-def _lacks_what_follows(leader: SimServer, laggard: SimServer) -> bool:
+def _needs_snapshot(leader: SimServer, laggard: SimServer) -> bool:
     """Return True if `laggard` is so far behind that the leader must send it a snapshot."""
     content = leader.disk.content
     first = min(content.logs, default=leader.disk.last_entry().index + 1)
     return bool(content.snapshots) and first > laggard.disk.last_entry().index + 1
 
 
-def _holds_what(leader: SimServer, other: SimServer) -> bool:
+def _has_leaders_restore(leader: SimServer, other: SimServer) -> bool:
     """Return True if `other` has the leader's uncommitted user restore, or there is none."""
     ends = [(m.term, m.index) for m, _ in other.disk.content.snapshots.values() if m.unsettled]
     given = [(m.term, m.index) for m, _ in leader.disk.content.snapshots.values() if m.unsettled]

@@ -25,9 +25,9 @@ FATAL_MARK = b"fatal"
 """The mark of a backup that crashes every process that restores it."""
 
 _READ_BYTES = 4096
-_DELAY_STEP = 0.1  # seconds between checks of whether the injected delay has ended
+_DELAY_POLL_INTERVAL = 0.1  # seconds between checks of whether the injected delay has ended
 # Matches the one in ten client commands for which the state machine raises an exception.
-_REFUSED = re.compile(rb"[cd]\d+-\d*7")
+_FAILING_COMMAND = re.compile(rb"[cd]\d+-\d*7")
 
 
 class CommandRefusedError(Exception):
@@ -41,10 +41,10 @@ class Program(NamedTuple):
     has_sessions: bool = True  # whether the FSM is wrapped in `ExactlyOnce`, in runs with sessions
 
 
-def pack_state(mark: bytes, logs: Sequence[Log], ballast: int = 0) -> bytes:
-    """Serialize a state for a snapshot, adding `ballast` bytes of padding."""
+def pack_state(mark: bytes, logs: Sequence[Log], padding_bytes: int = 0) -> bytes:
+    """Serialize a state for a snapshot, adding `padding_bytes` bytes of padding."""
     state = [mark, [[log.index, log.term, log.data] for log in logs]]
-    return dumps([*state, bytes(ballast)] if ballast else state)
+    return dumps([*state, bytes(padding_bytes)] if padding_bytes else state)
 
 
 def unpack_state(data: bytes) -> tuple[bytes, list[Log]]:
@@ -72,32 +72,34 @@ class MarkedFSM(RecordingFSM):
         on_disorder: Callable[[str], None],
     ) -> None:
         super().__init__(on_apply, on_restore)
-        self.fails_to_restore = 0  # number of upcoming restores that fail halfway
-        self._is_whole = True  # False if the next restore may legitimately move the state back
+        self.restores_to_fail = 0  # number of upcoming restores that fail halfway
+        self._is_state_current = (
+            True  # False if the next restore may legitimately move the state back
+        )
         self._on_mark = on_mark
-        self._on_disorder = on_disorder
+        self._on_violation = on_disorder
         self.mark = NO_MARK
-        self.wrecked = 0  # number of restores that failed and left a partial state
+        self.failed_restores = 0  # number of restores that failed and left a partial state
         self.end_process: Callable[[], None] = lambda: None
         self._is_durable = False  # if True, already applied commands may be replayed
         self.version_in_use = 0
-        self.ballast = 0  # bytes of padding added to each snapshot
+        self.padding_bytes = 0  # bytes of padding added to each snapshot
         self.delay = 0.0  # seconds per apply, snapshot and restore; infinity makes them hang
         self.sleep: Callable[[float], None] = lambda _: None
 
-    def _take_time(self) -> None:
+    def _sleep_for_delay(self) -> None:
         taken = 0.0
         while taken < self.delay:
-            step = min(_DELAY_STEP, self.delay - taken)
+            step = min(_DELAY_POLL_INTERVAL, self.delay - taken)
             self.sleep(step)
             taken += step
 
-    def go_on_from(self, former: MarkedFSM | None) -> None:
+    def resume_from(self, former: MarkedFSM | None) -> None:
         """Act as a durable FSM, starting from the state of the previous incarnation's FSM.
 
         The node does not know how recent that state is, so it may restore an older snapshot.
         """
-        self._is_durable, self._is_whole = True, False
+        self._is_durable, self._is_state_current = True, False
         if former is not None:
             self._logs, self.mark = former._logs, former.mark
 
@@ -111,45 +113,48 @@ class MarkedFSM(RecordingFSM):
 
     def apply(self, log: Log) -> int:
         """Record a command."""
-        self._take_time()
+        self._sleep_for_delay()
         if self._is_durable and log.index <= self.last_index():
             return sum(each.index <= log.index for each in self._logs)
         if log.index <= self.last_index():
-            self._on_disorder(f"applied {log.index} after {self.last_index()}")
+            self._on_violation(f"applied {log.index} after {self.last_index()}")
         count = super().apply(log)
-        if _REFUSED.fullmatch(log.data):
+        if _FAILING_COMMAND.fullmatch(log.data):
             raise CommandRefusedError(f"command {log.data!r} is the {count}th")
         return count
 
     def snapshot(self) -> FSMSnapshot:
         """Return a snapshot of the current state."""
-        self._take_time()
-        return MarkedSnapshot(self.mark, list(self._logs), self.ballast)
+        self._sleep_for_delay()
+        return MarkedSnapshot(self.mark, list(self._logs), self.padding_bytes)
 
     def restore(self, reader: SnapshotReader) -> None:
         """Replace the state with a snapshot, or simulate a failure partway through."""
-        self._take_time()
+        self._sleep_for_delay()
         pieces = []
         while piece := reader.read(_READ_BYTES):
             pieces.append(piece)
         try:
             mark, logs = unpack_state(b"".join(pieces))
         except (ValueError, RaftError):
-            self._logs, self._is_whole = [], False  # worst case: the previous state is lost too
-            self.wrecked += 1
+            self._logs, self._is_state_current = (
+                [],
+                False,
+            )  # worst case: the previous state is lost too
+            self.failed_restores += 1
             raise
         if mark == FATAL_MARK:
             self._logs = logs[: len(logs) // 2]  # leaves a durable FSM half restored
             self.end_process()
-        if self.fails_to_restore:
-            self.fails_to_restore -= 1
+        if self.restores_to_fail:
+            self.restores_to_fail -= 1
             self._logs = logs[: len(logs) // 2]
-            self._is_whole, self.wrecked = False, self.wrecked + 1
+            self._is_state_current, self.failed_restores = False, self.failed_restores + 1
             raise OSError("simulated failure of a restore")
         newest = logs[-1].index if logs else NO_INDEX
-        if self._is_whole and mark == self.mark and newest < self.last_index():
-            self._on_disorder(f"went back from index {self.last_index()} to {newest} in a restore")
-        self._is_whole = True
+        if self._is_state_current and mark == self.mark and newest < self.last_index():
+            self._on_violation(f"went back from index {self.last_index()} to {newest} in a restore")
+        self._is_state_current = True
         self._on_mark(mark)
         for log in logs:
             self._on_restore(log)
@@ -158,7 +163,7 @@ class MarkedFSM(RecordingFSM):
         self.restores += 1
 
 
-MakeMachine = Callable[
+FSMFactory = Callable[
     [
         Callable[[Log], None],
         Callable[[Log], None],
@@ -192,7 +197,7 @@ class VersionedMarkedFSM(MarkedFSM, VersionedFSM):
     def use_version(self, version: int) -> None:
         """Switch to `version` for later commands. Reports a violation if it is unsupported."""
         if version > self.version:
-            self._on_disorder(
+            self._on_violation(
                 f"was told to use version {version}, but supports only {self.version}"
             )
         self.version_in_use = version
@@ -205,14 +210,14 @@ class VersionedBatchingFSM(VersionedMarkedFSM, MarkedBatchingFSM):
 class MarkedSnapshot:
     """A point-in-time snapshot of a `MarkedFSM`."""
 
-    def __init__(self, mark: bytes, logs: list[Log], ballast: int = 0) -> None:
+    def __init__(self, mark: bytes, logs: list[Log], padding_bytes: int = 0) -> None:
         self._mark = mark
-        self._ballast = ballast
+        self._padding_bytes = padding_bytes
         self._logs = logs
 
     def persist(self, sink: SnapshotSink) -> None:
         """Write the snapshot in two chunks, so that other tasks can run in between."""
-        data = pack_state(self._mark, self._logs, self._ballast)
+        data = pack_state(self._mark, self._logs, self._padding_bytes)
         sink.write(data[: len(data) // 2])
         sink.write(data[len(data) // 2 :])
 

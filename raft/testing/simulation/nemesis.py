@@ -8,24 +8,30 @@ from __future__ import annotations
 from typing import Literal, TypeAlias
 
 from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.data_loss import Forgetting
-from raft.testing.simulation.fault_limits import configurations
-from raft.testing.simulation.faults import DiskFaults, Fault, Faults, NetworkFaults, ServerFaults
-from raft.testing.simulation.isolation import ServiceTrials, Troubles
-from raft.testing.simulation.leader_faults import Successions
-from raft.testing.simulation.liveness import Trials
-from raft.testing.simulation.membership_faults import Newcomers
+from raft.testing.simulation.data_loss import DataLossTrials
+from raft.testing.simulation.fault_limits import possible_configurations
+from raft.testing.simulation.faults import (
+    DiskFaults,
+    Fault,
+    FaultGroup,
+    NetworkFaults,
+    ServerFaults,
+)
+from raft.testing.simulation.isolation import ResourceFaults, ServiceTrials
+from raft.testing.simulation.leader_faults import LeaderFaults
+from raft.testing.simulation.liveness import LivenessTrials
+from raft.testing.simulation.membership_faults import MembershipFaults
 from raft.testing.simulation.operations import Operations
-from raft.testing.simulation.rogue_servers import Intruders
+from raft.testing.simulation.rogue_servers import RogueServerFaults
 from raft.testing.simulation.runtime import SimulationError
-from raft.testing.simulation.upgrades import Programs
+from raft.testing.simulation.upgrades import UpgradeTrials
 
 Topic: TypeAlias = Literal["", "service", "forgetting"]
 """Selects extra faults: "service" adds `isolation` and `upgrades`, "forgetting" `data_loss`."""
 
-_LONGEST_PEACE = 1.0  # maximum seconds between two faults
-_REPAIR_CHANCE = 0.45  # probability that all faults are repaired before the next one
-_SLOWEST_BACKUP = 3.0  # maximum seconds to read a backup, in `--service` runs
+_MAX_FAULT_INTERVAL = 1.0  # maximum seconds between two faults
+_REPAIR_PROBABILITY = 0.45  # probability that all faults are repaired before the next one
+_MAX_BACKUP_READ_SECONDS = 3.0  # maximum seconds to read a backup, in `--service` runs
 _REBUILD_SECONDS = 60.0  # seconds allowed for the final repair and rebuilding
 
 
@@ -39,36 +45,42 @@ class Nemesis:
         self._scheduler = cluster.scheduler
         self._operations = Operations(cluster)
         servers = ServerFaults(cluster)
-        trials = Trials(cluster, self._operations, self._repair_all)
-        self._programs: Programs | None = None
-        self._groups: tuple[Faults, ...] = (
+        trials = LivenessTrials(cluster, self._operations, self._repair_all)
+        self._upgrades: UpgradeTrials | None = None
+        self._groups: tuple[FaultGroup, ...] = (
             servers,
             NetworkFaults(cluster),
-            DiskFaults(cluster, self._operations.is_quiet),
+            DiskFaults(cluster, self._operations.is_idle),
             self._operations,
-            Successions(cluster, self._operations, servers, is_forgetful=is_forgetful),
-            Newcomers(cluster, self._operations, trials.do_without_some),
-            Intruders(cluster),
+            LeaderFaults(cluster, self._operations, servers, is_forgetful=is_forgetful),
+            MembershipFaults(cluster, self._operations, trials.do_without_some),
+            RogueServerFaults(cluster),
             trials,
         )
         if about == "forgetting":
-            cluster.given = lambda: {each.id: each.address for each in cluster.servers.values()}
-            self._groups += (Forgetting(cluster, self._operations, self.repair, trials.commits),)
+            cluster.known_addresses = lambda: {
+                each.id: each.address for each in cluster.servers.values()
+            }
+            self._groups += (
+                DataLossTrials(cluster, self._operations, self.repair, trials.can_commit),
+            )
         elif about == "service":
-            self._operations.backup_seconds = self._draw_backup_seconds
-            self._programs = Programs(cluster, self._operations, self._repair_all)
+            self._operations.backup_seconds = self._random_backup_seconds
+            self._upgrades = UpgradeTrials(cluster, self._operations, self._repair_all)
             self._groups = (
                 # These two groups must be repaired before `ServerFaults` restarts the servers.
-                Troubles(cluster),
-                self._programs,
+                ResourceFaults(cluster),
+                self._upgrades,
                 *self._groups,
                 ServiceTrials(cluster, self._operations, self._repair_all),
             )
         # Number of times each fault was injected, by name.
-        self.counts = {fault.__name__: 0 for group in self._groups for _, fault in group.deck}
+        self.counts = {
+            fault.__name__: 0 for group in self._groups for _, fault in group.weighted_faults
+        }
 
-    def _draw_backup_seconds(self) -> float:
-        return self._scheduler.pick(2) * _SLOWEST_BACKUP * self._scheduler.chance.random()
+    def _random_backup_seconds(self) -> float:
+        return self._scheduler.pick(2) * _MAX_BACKUP_READ_SECONDS * self._scheduler.rng.random()
 
     @property
     def count(self) -> int:
@@ -84,20 +96,23 @@ class Nemesis:
         """Inject faults until the virtual time `until`."""
         scheduler = self._scheduler
         deck = [
-            fault for group in self._groups for weight, fault in group.deck for _ in range(weight)
+            fault
+            for group in self._groups
+            for weight, fault in group.weighted_faults
+            for _ in range(weight)
         ]
         while scheduler.now < until:
-            scheduler.sleep(scheduler.chance.random() * _LONGEST_PEACE)
-            if scheduler.chance.random() < _REPAIR_CHANCE or self._are_all_lost():
+            scheduler.sleep(scheduler.rng.random() * _MAX_FAULT_INTERVAL)
+            if scheduler.rng.random() < _REPAIR_PROBABILITY or self._are_all_lost():
                 self.repair()
-                scheduler.sleep(scheduler.chance.random() * _LONGEST_PEACE)
+                scheduler.sleep(scheduler.rng.random() * _MAX_FAULT_INTERVAL)
             if not self._are_all_lost():
-                self._strike(deck[scheduler.pick(len(deck))])
+                self._inject(deck[scheduler.pick(len(deck))])
 
     def _are_all_lost(self) -> bool:
         return all(server.lost for server in self._cluster.servers.values())
 
-    def _strike(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         name = fault.__name__
         self._scheduler.note(f"fault {name}")
         if fault() is not False:
@@ -111,8 +126,8 @@ class Nemesis:
 
     def _repair_all(self) -> None:
         """Undo all faults, and finish any rolling upgrade."""
-        if self._programs is not None:
-            self._programs.finish()
+        if self._upgrades is not None:
+            self._upgrades.finish()
         self.repair()
 
     def end(self) -> None:
@@ -127,7 +142,7 @@ class Nemesis:
                 )
             self.repair()
             self._join()
-            self._scheduler.sleep(_LONGEST_PEACE)
+            self._scheduler.sleep(_MAX_FAULT_INTERVAL)
         self.repair()
 
     def _join(self) -> None:
@@ -139,9 +154,9 @@ class Nemesis:
 
         Corrupt logs are not checked, because nodes must repair those themselves during recovery.
         """
-        members = {s.id for c in configurations(self._cluster) for s in c.servers}
+        members = {s.id for c in possible_configurations(self._cluster) for s in c.servers}
         return not self._operations.lost() and not any(
-            server.disk.has_unsettled()
+            server.disk.has_uncommitted_restore()
             for i, server in self._cluster.servers.items()
             if i in members
         )

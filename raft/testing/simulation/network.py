@@ -31,11 +31,11 @@ from raft.testing.simulation.runtime import ProcessState, Scheduler, SimRuntime
 from raft.transport.delivery import describe, error_kind, remote_error
 from raft.types import NO_INDEX, EntryID, Log, ServerAddress, ServerID
 
-_SHORTEST_DELAY = 0.0003  # minimum one-way latency, in seconds
-_USUAL_DELAY = 0.004
-_LONGEST_DELAY = 0.15
-_LONG_DELAY_CHANCE = 0.02
-_LATEST = 3.0  # a late message takes up to 4 ** (1 + this) times the normal latency
+_MIN_DELAY = 0.0003  # minimum one-way latency, in seconds
+_MAX_NORMAL_DELAY = 0.004
+_MAX_LONG_DELAY = 0.15
+_LONG_DELAY_PROBABILITY = 0.02
+_LATE_DELAY_EXPONENT = 3.0  # a late message takes up to 4 ** (1 + this) times the normal latency
 
 
 class Frame(NamedTuple):
@@ -44,9 +44,9 @@ class Frame(NamedTuple):
     code: int
     payload: bytes
     cluster_id: str | None = None
-    wanted: ServerID = ""
+    target_id: ServerID = ""
     is_large: bool = False  # True if the request carries entries or starts a snapshot transfer
-    may_repeat: bool = True  # False for forwarded commands, which must not be duplicated
+    may_duplicate: bool = True  # False for forwarded commands, which must not be duplicated
 
     def request(self) -> Request:
         """Decode the frame as a request, or raise `ProtocolError`."""
@@ -96,7 +96,7 @@ class Host(Protocol):
 class Witness:
     """Hooks for checking messages against their sender's disk. The defaults accept everything."""
 
-    def sends(self, _server_id: ServerID) -> None:
+    def before_send(self, _server_id: ServerID) -> None:
         """Called just before a server sends a request."""
 
     def has_term(self, _server_id: ServerID, _term: int) -> bool:
@@ -115,10 +115,10 @@ class Witness:
         """Return the last entry on the server's disk."""
         return EntryID()
 
-    def stored_own(self, _leader_id: ServerID, _index: int, _term: int) -> None:
+    def on_current_term_ack(self, _leader_id: ServerID, _index: int, _term: int) -> None:
         """Called when a follower acknowledges an entry from the leader's current term."""
 
-    def wrong_members(self, _server_id: ServerID, _index: int) -> str:
+    def configuration_error(self, _server_id: ServerID, _index: int) -> str:
         """Describe what is wrong with the server's configuration, or return an empty string.
 
         Called after the server accepts entries or a snapshot. For a snapshot, the index is that of
@@ -133,17 +133,17 @@ class Witness:
 class Stream(SnapshotReader, Protocol):
     """The data of a snapshot that is being transferred."""
 
-    def again(self) -> SnapshotReader:
+    def duplicate(self) -> SnapshotReader:
         """Return a second reader of the same data. Must be called before any data is sent."""
 
 
-class Ways:
+class LinkConditions:
     """Per-server network conditions: extra latency, bandwidth limits and loss of large messages."""
 
     def __init__(self) -> None:
         self.lag: dict[ServerAddress, float] = {}  # extra latency in seconds, by destination
         # Sources, or (source, target) pairs, whose large messages are dropped.
-        self.swallowing: dict[ServerAddress | tuple[ServerAddress, ServerAddress], None] = {}
+        self.dropping_large: dict[ServerAddress | tuple[ServerAddress, ServerAddress], None] = {}
         self.rates: dict[ServerAddress, float] = {}  # bytes per second on each link, by source
         # The time at which each link finishes sending its queued messages.
         self._free_at: dict[tuple[ServerAddress, ServerAddress], float] = {}
@@ -151,12 +151,12 @@ class Ways:
     def clear(self) -> None:
         """Remove all latency, bandwidth and message-size faults."""
         self.lag.clear()
-        self.swallowing.clear()
+        self.dropping_large.clear()
         self.rates.clear()
 
-    def swallow(self, source: ServerAddress, target: ServerAddress) -> bool:
+    def drops_large_messages(self, source: ServerAddress, target: ServerAddress) -> bool:
         """Return True if large messages from `source` to `target` are dropped."""
-        return source in self.swallowing or (source, target) in self.swallowing
+        return source in self.dropping_large or (source, target) in self.dropping_large
 
     def queue(self, source: ServerAddress, target: ServerAddress, size: int, now: float) -> float:
         """Queue `size` bytes on a link, and return the seconds until they have been sent."""
@@ -175,17 +175,19 @@ class SimNetwork:
         self.scheduler = scheduler
         self.invariants = invariants
         self.hosts: dict[ServerAddress, Host] = {}
-        self.closed_ways: dict[tuple[ServerAddress, ServerAddress], None] = {}
+        self.blocked_links: dict[tuple[ServerAddress, ServerAddress], None] = {}
         self.loss = 0.0  # probability that a message is dropped
         # Probability that a non-pipelined request is duplicated, or delayed if it must not be
         # duplicated.
         self.duplication = 0.0
         self.slowness = 1.0  # multiplies every delay
-        self.ways = Ways()
+        self.links = LinkConditions()
         self.snapshot_slowness = 1.0  # multiplies the duration of snapshot transfers
         self.witness = Witness()
         self.on_vote: Callable[[ServerID], None] = lambda _: None
-        self.strangers: dict[ServerID, None] = {}  # servers of another cluster, exempt from checks
+        self.foreign_servers: dict[
+            ServerID, None
+        ] = {}  # servers of another cluster, exempt from checks
         self.messages = 0
         self.lost = 0
         self.installs = 0  # snapshots acknowledged
@@ -199,7 +201,7 @@ class SimNetwork:
         for side in sides:
             for other in sides:
                 if other is not side:
-                    self.closed_ways.update({(a, b): None for a in side for b in other})
+                    self.blocked_links.update({(a, b): None for a in side for b in other})
 
     def bridge(
         self, middle: ServerAddress, left: Iterable[ServerAddress], right: Iterable[ServerAddress]
@@ -207,19 +209,19 @@ class SimNetwork:
         """Partition `left` from `right`, leaving `middle` connected to both."""
         self.partition([side for side in left if side != middle], [s for s in right if s != middle])
 
-    def close_way(self, source: ServerAddress, target: ServerAddress) -> None:
+    def block_link(self, source: ServerAddress, target: ServerAddress) -> None:
         """Block messages from `source` to `target`, but not in the reverse direction."""
-        self.closed_ways[source, target] = None
+        self.blocked_links[source, target] = None
 
     def heal(self) -> None:
         """Unblock all links."""
-        self.closed_ways.clear()
+        self.blocked_links.clear()
 
     def is_open(self, source: ServerAddress, target: ServerAddress) -> bool:
         """Return True if the link from `source` to `target` is not blocked."""
-        return (source, target) not in self.closed_ways
+        return (source, target) not in self.blocked_links
 
-    def gets_through(self, source: ServerAddress, target: ServerAddress) -> bool:
+    def is_lossless(self, source: ServerAddress, target: ServerAddress) -> bool:
         """Return True if the link is not blocked and random message loss is off."""
         return self.is_open(source, target) and not self.loss
 
@@ -232,22 +234,24 @@ class SimNetwork:
 
     def delay(self, target: ServerAddress) -> float:
         """Return a random latency, in seconds, for a message to `target`."""
-        chance = self.scheduler.chance.random
-        longest = _LONGEST_DELAY if chance() < _LONG_DELAY_CHANCE else _USUAL_DELAY
-        return (_SHORTEST_DELAY + (longest - _SHORTEST_DELAY) * chance()) * self.slowness + (
-            self.ways.lag.get(target, 0.0)
+        rand = self.scheduler.rng.random
+        longest = _MAX_LONG_DELAY if rand() < _LONG_DELAY_PROBABILITY else _MAX_NORMAL_DELAY
+        return (_MIN_DELAY + (longest - _MIN_DELAY) * rand()) * self.slowness + (
+            self.links.lag.get(target, 0.0)
         )
 
-    def travel(self, source: ServerAddress, target: ServerAddress, size: int) -> float:
+    def transit_time(self, source: ServerAddress, target: ServerAddress, size: int) -> float:
         """Return the seconds until a message of `size` bytes arrives, including queueing."""
-        queued = self.ways.queue(source, target, size, self.scheduler.now)
+        queued = self.links.queue(source, target, size, self.scheduler.now)
         return queued + self.delay(target)
 
     def is_lost(self, source: ServerAddress, target: ServerAddress, *, large: bool = False) -> bool:
         """Count a message, and return True if a blocked link or an injected loss drops it."""
         self.messages += 1
-        passes = self.is_open(source, target) and not (large and self.ways.swallow(source, target))
-        if passes and (not self.loss or self.scheduler.chance.random() >= self.loss):
+        passes = self.is_open(source, target) and not (
+            large and self.links.drops_large_messages(source, target)
+        )
+        if passes and (not self.loss or self.scheduler.rng.random() >= self.loss):
             return False
         self.lost += 1
         return True
@@ -281,11 +285,13 @@ class SimNetwork:
             else:
                 self.start(host, source, lambda: host.receive(frame, respond, reader))
 
-        way = self.travel(source.address, target, len(frame.payload))
-        if self.duplication and self.scheduler.chance.random() < self.duplication:
-            late = self.delay(target) * 4.0 ** (1.0 + _LATEST * self.scheduler.chance.random())
-            if frame.may_repeat:
-                echo = None if stream is None else stream.again()
+        way = self.transit_time(source.address, target, len(frame.payload))
+        if self.duplication and self.scheduler.rng.random() < self.duplication:
+            late = self.delay(target) * 4.0 ** (
+                1.0 + _LATE_DELAY_EXPONENT * self.scheduler.rng.random()
+            )
+            if frame.may_duplicate:
+                echo = None if stream is None else stream.duplicate()
                 self.scheduler.call_later(late, partial(arrive, echo))
             else:
                 way = late  # by then, the sender may have retried
@@ -298,8 +304,8 @@ class SimNetwork:
 
     def pack(self, request: Request, wanted: ServerID, cluster_id: str | None) -> Frame:
         """Encode an outgoing request, and report it to the invariant checker."""
-        if request.header.id not in self.strangers:
-            self.witness.sends(request.header.id)
+        if request.header.id not in self.foreign_servers:
+            self.witness.before_send(request.header.id)
             self.invariants.sent(request)
             if isinstance(request, RequestVoteRequest):
                 last = EntryID(request.last_log_term, request.last_log_index)
@@ -310,7 +316,7 @@ class SimNetwork:
         may_repeat = not isinstance(request, ForwardRequest)
         return Frame(*encode_message(request), cluster_id, wanted, is_large, may_repeat)
 
-    def answered(
+    def pack_response(
         self,
         host: ServerID,
         wanted: ServerID,
@@ -319,13 +325,13 @@ class SimNetwork:
         error: Exception | None,
     ) -> Answer:
         """Encode an outgoing response, and report it to the invariant checker."""
-        if host not in self.strangers and response is not None:
+        if host not in self.foreign_servers and response is not None:
             if wanted and wanted != host:
                 self.invariants.fail(f"identity: {host} answered a request meant for {wanted}")
-            self._look(host, request, response)
+            self._check_response(host, request, response)
         return Answer.of(response, error)
 
-    def _look(self, host: ServerID, request: Request, response: Response) -> None:
+    def _check_response(self, host: ServerID, request: Request, response: Response) -> None:
         """Check a granted vote or an acknowledgement against the responder's disk."""
         if isinstance(request, RequestVoteRequest):
             if isinstance(response, RequestVoteResponse) and response.granted:
@@ -338,13 +344,13 @@ class SimNetwork:
                     text = f"{host} follows a leader of term {request.term}, not on its disk"
                     self.invariants.fail(text)
                 if not request.is_heartbeat():
-                    self._look_at_entries(host, request)
+                    self._check_acknowledged_entries(host, request)
         elif isinstance(response, InstallSnapshotResponse) and response.success:
             self.installs += 1
             if isinstance(request, InstallSnapshotRequest):
-                self._look_at_members(host, request.configuration_index)
+                self._check_configuration(host, request.configuration_index)
 
-    def _look_at_entries(self, host: ServerID, request: AppendEntriesRequest) -> None:
+    def _check_acknowledged_entries(self, host: ServerID, request: AppendEntriesRequest) -> None:
         index, term = request.prev_log_index, request.prev_log_term
         if request.entries:
             index, term = request.entries[-1].index, request.entries[-1].term
@@ -355,9 +361,9 @@ class SimNetwork:
             if not self.witness.has_durably(host, index, term):
                 self.invariants.fail(f"{host} acknowledged entry {index}, not on its disk")
             if term == request.term:
-                self.witness.stored_own(request.header.id, index, term)
-        self._look_at_members(host, NO_INDEX)
+                self.witness.on_current_term_ack(request.header.id, index, term)
+        self._check_configuration(host, NO_INDEX)
 
-    def _look_at_members(self, host: ServerID, index: int) -> None:
-        if wrong := self.witness.wrong_members(host, index):
+    def _check_configuration(self, host: ServerID, index: int) -> None:
+        if wrong := self.witness.configuration_error(host, index):
             self.invariants.fail(f"membership: {host} {wrong}")

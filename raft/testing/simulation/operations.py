@@ -16,18 +16,18 @@ from raft.engine.state import HARD_STATE_KEY
 from raft.errors import NotAppliedError, OutcomeUnknownError, SnapshotError
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.fault_limits import is_any_lacking, may_forget
-from raft.testing.simulation.faults import Faults
+from raft.testing.simulation.fault_limits import any_has_missing_data, would_detect_disk_loss
+from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.machine import FATAL_MARK, pack_state
 from raft.testing.simulation.runtime import Scheduler, SimulationError
 from raft.types import Configuration, ServerID, SnapshotMeta
 
 _CALL_SECONDS = 4.0
 _CATCH_UP_SECONDS = 8.0
-MOST_VOTERS = 6
-_STRANGE_TERM = 50  # initial term of the second cluster; higher than most runs reach
-_LONGEST_SWAP = 2.0  # maximum seconds for which two servers have swapped addresses
-_LARGEST_LEAP = 40  # maximum distance of a user restore's index past the end of the log
+MAX_VOTERS = 6
+_FOREIGN_CLUSTER_TERM = 50  # initial term of the second cluster; higher than most runs reach
+_MAX_ADDRESS_SWAP_SECONDS = 2.0  # maximum seconds for which two servers have swapped addresses
+_MAX_RESTORE_INDEX_GAP = 40  # maximum distance of a user restore's index past the end of the log
 
 Action = Callable[[Raft], object]
 
@@ -50,7 +50,7 @@ class _SlowBackup(io.BytesIO):
         return super().read(size)
 
 
-class Operations(Faults):
+class Operations(FaultGroup):
     """Operator actions that the nemesis injects like faults. They run on the nemesis task.
 
     Lost servers are rebuilt before any other membership change, and no disk is wiped during a
@@ -59,16 +59,20 @@ class Operations(Faults):
 
     def __init__(self, cluster: SimCluster) -> None:
         super().__init__(cluster)
-        self._changing = 0  # number of operator requests in progress
+        self._pending_requests = 0  # number of operator requests in progress
         self._restores = 0
         self._reloaded: dict[ServerID, None] = {}
-        self._given_up: dict[ServerID, None] = {}  # lost servers that were replaced under a new id
-        self._stranger: SimServer | None = None
-        self._mistaken: dict[ServerID, None] = {}  # members that the second cluster tried to add
+        self._replaced_ids: dict[
+            ServerID, None
+        ] = {}  # lost servers that were replaced under a new id
+        self._foreign_leader: SimServer | None = None
+        self._added_to_foreign_cluster: dict[
+            ServerID, None
+        ] = {}  # members that the second cluster tried to add
         self.rebuilt = 0
         # Returns the number of seconds that reading the next backup takes.
         self.backup_seconds: Callable[[], float] = lambda: 0.0
-        self.deck = [
+        self.weighted_faults = [
             (6, self.change_membership),
             (2, self.take_snapshot),
             (3, self.transfer_leadership),
@@ -83,33 +87,37 @@ class Operations(Faults):
         for server_id in self._reloaded:
             server = self._cluster.servers[server_id]
             if server.is_up():
-                self._spawn(partial(settings_back, server))
+                self._spawn(partial(reset_settings, server))
         self._reloaded.clear()
-        if self._changing == 0 and self.lost():
+        if self._pending_requests == 0 and self.lost():
             self._spawn(lambda: self.rebuild(self.lost()[0]))
 
-    def is_quiet(self) -> bool:
+    def is_idle(self) -> bool:
         """Return True if no operator request is in progress."""
-        return self._changing == 0
+        return self._pending_requests == 0
 
     def lost(self) -> list[SimServer]:
         """Return the servers that must be rebuilt."""
-        return [s for s in self._cluster.servers.values() if s.lost and s.id not in self._given_up]
+        return [
+            s for s in self._cluster.servers.values() if s.lost and s.id not in self._replaced_ids
+        ]
 
     # ---- sending requests ----
 
     def _spawn(self, target: Callable[[], object]) -> None:
-        self._changing += 1
+        self._pending_requests += 1
 
         def run() -> None:
             try:
                 target()
             finally:
-                self._changing -= 1
+                self._pending_requests -= 1
 
-        self.tasks.append(self._world.spawn("operator", run))
+        self.tasks.append(self._driver_process.spawn("operator", run))
 
-    def _ask(self, server: SimServer, action: Action, seconds: float = _CALL_SECONDS) -> object:
+    def _call_node(
+        self, server: SimServer, action: Action, seconds: float = _CALL_SECONDS
+    ) -> object:
         """Run `action` on a node and return its result or exception.
 
         Return an `OutcomeUnknownError` if the server crashes or does not respond in time.
@@ -125,18 +133,20 @@ class Operations(Faults):
     def change_membership(self) -> bool:
         """Request one or two concurrent random membership changes from the leader."""
         leader = self._cluster.leader()
-        if leader is None or leader.node is None or is_any_lacking(self._cluster):
+        if leader is None or leader.node is None or any_has_missing_data(self._cluster):
             return False
         configuration = leader.node.get_configuration().result()
         changes = [
-            draw_change(configuration, target, self._scheduler.pick(3), self._scheduler.pick(2) > 0)
-            for target in self._targets.some(1 if self._scheduler.pick(3) else 2)
+            membership_change_action(
+                configuration, target, self._scheduler.pick(3), self._scheduler.pick(2) > 0
+            )
+            for target in self._targets.random_servers(1 if self._scheduler.pick(3) else 2)
         ]
         if not self._scheduler.pick(4):
             self._cluster.cut_off([leader])  # so the change is appended, but later truncated
         for change in changes:
             if change is not None:
-                self._spawn(partial(self._ask, leader, change, _CATCH_UP_SECONDS))
+                self._spawn(partial(self._call_node, leader, change, _CATCH_UP_SECONDS))
         return any(changes)
 
     def rebuild(self, server: SimServer) -> bool:
@@ -150,44 +160,48 @@ class Operations(Faults):
             return False
         seconds = _CALL_SECONDS / 2
 
-        comes_back = may_forget(self._cluster, server) and self._scheduler.pick(2)
+        comes_back = would_detect_disk_loss(self._cluster, server) and self._scheduler.pick(2)
 
         def dismiss(node: Raft) -> object:
             if comes_back and self._scheduler.pick(2):
                 return node.demote_voter(server.id, 0, seconds).result(4)
             return node.remove_server(server.id, 0, seconds).result(4)
 
-        if isinstance(self._ask(leader, dismiss), Exception):
+        if isinstance(self._call_node(leader, dismiss), Exception):
             return False
         self.rebuilt += 1
         fresh = server
         if comes_back:
-            server.blank()
+            server.reset_disk()
         else:
-            self._given_up[server.id] = None
+            self._replaced_ids[server.id] = None
             # Often reuse the address, to check that the replacement rejects requests meant for the
             # old server. Do not reuse one that the second cluster knows, because an empty server
             # would legitimately join that cluster.
-            same = server.id not in self._mistaken and self._scheduler.pick(2)
+            same = server.id not in self._added_to_foreign_cluster and self._scheduler.pick(2)
             fresh = self._cluster.add(server.address if same else "")
         fresh.start()
-        self._ask(leader, add_voter(fresh, catch_up=self._scheduler.pick(2) > 0), _CATCH_UP_SECONDS)
+        self._call_node(
+            leader, add_voter(fresh, catch_up=self._scheduler.pick(2) > 0), _CATCH_UP_SECONDS
+        )
         return True
 
     # ---- other operations ----
 
     def take_snapshot(self) -> None:
         """Request a snapshot on a random server."""
-        server = self._targets.one()
-        self._spawn(lambda: self._ask(server, lambda node: node.snapshot().result(_CALL_SECONDS)))
+        server = self._targets.random_server()
+        self._spawn(
+            lambda: self._call_node(server, lambda node: node.snapshot().result(_CALL_SECONDS))
+        )
 
     def transfer_leadership(self) -> bool:
         """Request a leadership transfer, with or without a specific target."""
-        leader, target = self._cluster.leader(), self._targets.one()
+        leader, target = self._cluster.leader(), self._targets.random_server()
         if leader is None:
             return False
         action = transfer_to(target) if self._scheduler.pick(2) else transfer_to_anybody
-        self._spawn(lambda: self._ask(leader, action))
+        self._spawn(lambda: self._call_node(leader, action))
         return True
 
     def restore(self) -> bool:
@@ -206,10 +220,10 @@ class Operations(Faults):
         Return None if a restore is not possible now. Reading the backup takes `seconds`. If
         `may_fail` is True, the backup or its restore is sometimes made to fail.
         """
-        source = self._targets.one()
+        source = self._targets.random_server()
         if leader.node is None or source.fsm is None:
             return None
-        if not self.is_quiet() or is_any_lacking(self._cluster):
+        if not self.is_idle() or any_has_missing_data(self._cluster):
             return None
         self._restores += 1
         mark = b"restore-%d" % self._restores
@@ -218,7 +232,7 @@ class Operations(Faults):
         if self._cluster.oracle.is_exactly_once:
             count = 0  # the backup has no sessions, so a retried command would apply twice
         data = pack_state(mark, logs[:count])
-        index = leader.node.last_index() + self._scheduler.pick(_LARGEST_LEAP)
+        index = leader.node.last_index() + self._scheduler.pick(_MAX_RESTORE_INDEX_GAP)
         flaw = self._scheduler.pick(7)
         if not may_fail:
             pass
@@ -227,7 +241,7 @@ class Operations(Faults):
         elif flaw == 2 and leader.fsm is not None:
             # Fail only once. The backup is readable afterwards, so a leftover copy would be
             # detected.
-            leader.fsm.fails_to_restore = 1
+            leader.fsm.restores_to_fail = 1
         elif flaw == 3:
             data = pack_state(FATAL_MARK, logs)  # imitates a backup that exhausts memory
         meta = SnapshotMeta("by-user", index, 1, Configuration(), 0, len(data))
@@ -239,7 +253,7 @@ class Operations(Faults):
     ) -> None:
         oracle, is_spoilt = self._cluster.oracle, data.startswith(b"\xff")
         backup = _SlowBackup(data, self._scheduler, delay)
-        outcome = self._ask(leader, lambda node: node.restore(meta, backup), 8.0 + delay)
+        outcome = self._call_node(leader, lambda node: node.restore(meta, backup), 8.0 + delay)
         if outcome is None and not is_spoilt:
             oracle.restored(mark)
         elif isinstance(outcome, NotAppliedError | SnapshotError):
@@ -264,14 +278,14 @@ class Operations(Faults):
             return node.snapshot().result(_CALL_SECONDS)
 
         self._reloaded[server.id] = None
-        self._spawn(partial(self._ask, server, compact))
+        self._spawn(partial(self._call_node, server, compact))
 
     def reload_settings(self) -> None:
         """Reload a random server's configuration with random timeouts and snapshot settings."""
-        server, chance = self._targets.one(), self._scheduler.chance
-        heartbeat = server.config.heartbeat_timeout * (0.8 + 0.8 * chance.random())
-        election = heartbeat * (1.0 + 0.5 * chance.random())
-        threshold, trailing = chance.choice((4, 30)), chance.choice((0, 1, 20))
+        server, rng = self._targets.random_server(), self._scheduler.rng
+        heartbeat = server.config.heartbeat_timeout * (0.8 + 0.8 * rng.random())
+        election = heartbeat * (1.0 + 0.5 * rng.random())
+        threshold, trailing = rng.choice((4, 30)), rng.choice((0, 1, 20))
 
         def reload(node: Raft) -> None:
             node.reload_config(
@@ -285,24 +299,24 @@ class Operations(Faults):
             )
 
         self._reloaded[server.id] = None
-        self._spawn(lambda: self._ask(server, reload))
+        self._spawn(lambda: self._call_node(server, reload))
 
     def mistake(self) -> bool:
         """Make the leader of a second cluster add one of this cluster's servers by mistake."""
-        victim = self._targets.one()
-        if not victim.disk.content.logs or self._stranger is not None:
+        victim = self._targets.random_server()
+        if not victim.disk.content.logs or self._foreign_leader is not None:
             return False
-        self._stranger = stranger = start_stranger(self._cluster)
-        self._mistaken[victim.id] = None
-        self._spawn(partial(self._let_in, stranger, victim))
+        self._foreign_leader = stranger = start_foreign_cluster(self._cluster)
+        self._added_to_foreign_cluster[victim.id] = None
+        self._spawn(partial(self._add_to_foreign_cluster, stranger, victim))
         return True
 
     def swap_addresses(self) -> bool:
         """Restart two servers with each other's addresses, then swap them back."""
-        pair = self._targets.some(2)
-        if len(pair) < 2 or not self.is_quiet() or self.lost():
+        pair = self._targets.random_servers(2)
+        if len(pair) < 2 or not self.is_idle() or self.lost():
             return False  # a concurrent membership change could record a swapped address
-        for seconds in (_LONGEST_SWAP * self._scheduler.chance.random(), 0.0):
+        for seconds in (_MAX_ADDRESS_SWAP_SECONDS * self._scheduler.rng.random(), 0.0):
             for server in pair:
                 server.crash()
             pair[0].address, pair[1].address = pair[1].address, pair[0].address
@@ -311,23 +325,25 @@ class Operations(Faults):
             self._scheduler.sleep(seconds)
         return True
 
-    def _let_in(self, stranger: SimServer, victim: SimServer) -> None:
+    def _add_to_foreign_cluster(self, stranger: SimServer, victim: SimServer) -> None:
         self._scheduler.sleep(1.0)  # wait for the second cluster to elect its leader
-        self._ask(stranger, lambda node: node.add_nonvoter(victim.id, victim.address).result(4))
+        self._call_node(
+            stranger, lambda node: node.add_nonvoter(victim.id, victim.address).result(4)
+        )
 
 
-def start_stranger(cluster: SimCluster) -> SimServer:
+def start_foreign_cluster(cluster: SimCluster) -> SimServer:
     """Start a separate single-server cluster on the same network, with a much higher term."""
     other = SimCluster(cluster.scheduler, cluster.configure, "stranger", cluster.network)
     stranger = other.add()
-    cluster.network.strangers[stranger.id] = None
+    cluster.network.foreign_servers[stranger.id] = None
     other.bootstrap([stranger], "another cluster")
-    stranger.disk.content.values[HARD_STATE_KEY] = encode_hard_state(_STRANGE_TERM, "", "")
+    stranger.disk.content.values[HARD_STATE_KEY] = encode_hard_state(_FOREIGN_CLUSTER_TERM, "", "")
     stranger.start()
     return stranger
 
 
-def settings_back(server: SimServer) -> None:
+def reset_settings(server: SimServer) -> None:
     """Reset a node's reloadable settings to the values that it started with."""
 
     def reload(node: Raft) -> None:
@@ -357,7 +373,7 @@ def add_voter(server: SimServer, *, catch_up: bool = True) -> Action:
     ).result(_CATCH_UP_SECONDS)
 
 
-def draw_change(
+def membership_change_action(
     configuration: Configuration, target: SimServer, kind: int, catch_up: bool = False
 ) -> Action | None:
     """Return an action that adds, demotes or removes `target`, or None if it is the only voter.
@@ -368,7 +384,7 @@ def draw_change(
     voters = len(configuration.voters())
     is_voter = configuration.has_vote(target.id)
     if configuration.server(target.id) is None or (kind == 0 and not is_voter):
-        if kind == 2 or voters >= MOST_VOTERS:
+        if kind == 2 or voters >= MAX_VOTERS:
             return lambda n: n.add_nonvoter(target.id, target.address, 0, seconds).result(4)
         return add_voter(target, catch_up=catch_up)
     if voters == 1 and is_voter:

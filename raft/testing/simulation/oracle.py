@@ -21,7 +21,7 @@ from raft.testing.simulation.machine import NO_MARK, MarkedFSM, unpack_state
 from raft.types import NO_INDEX, Log, ServerID, SnapshotMeta
 
 
-class Floor(NamedTuple):
+class ReadFloor(NamedTuple):
     """The oldest state that a linearizable read may return."""
 
     version: int = NO_INDEX
@@ -29,7 +29,7 @@ class Floor(NamedTuple):
 
 
 @dataclass(slots=True)
-class Told:
+class ClientOutcomes:
     """The outcomes that were reported to clients, for either commands or user restores."""
 
     acknowledged: dict[bytes, int] = field(default_factory=dict)  # values are log indexes
@@ -37,7 +37,7 @@ class Told:
     unknown: dict[bytes, None] = field(default_factory=dict)
 
 
-class _Inside:
+class _CapturingFSM:
     """A stub FSM that captures the inner snapshot data that `ExactlyOnce` passes to it."""
 
     data = b""
@@ -62,8 +62,8 @@ class Oracle:
 
     def __init__(self, fail: Callable[[str], None]) -> None:
         self._fail = fail
-        self.commands = Told()
-        self.restores = Told()
+        self.commands = ClientOutcomes()
+        self.restores = ClientOutcomes()
         self.reads = 0
         # True if the FSMs are wrapped in `ExactlyOnce`. Clients then retry, so a command may appear
         # in the log twice, and only its first occurrence takes effect.
@@ -73,8 +73,8 @@ class Oracle:
         self._versions: dict[int, int] = {}  # FSM version that applied each log index
         self.highest_version = 0  # highest FSM version that has applied a command
         self._restore_indexes: dict[bytes, int] = {NO_MARK: NO_INDEX}
-        self._shown: dict[bytes, None] = {}  # restore marks that any FSM has loaded
-        self._floor = Floor()  # lower bound for all future reads
+        self._loaded_marks: dict[bytes, None] = {}  # restore marks that any FSM has loaded
+        self._floor = ReadFloor()  # lower bound for all future reads
 
     # ---- state machine events ----
 
@@ -94,7 +94,7 @@ class Oracle:
         if log.data in self.commands.refused:
             self._fail(f"oracle: {node} applied {log.data!r}, which was reported as not applied")
 
-    def applied_by(self, node: ServerID, index: int, version: int) -> None:
+    def check_fsm_version(self, node: ServerID, index: int, version: int) -> None:
         """Check that all servers apply the command at `index` with the same FSM version."""
         if (first := self._versions.setdefault(index, version)) != version:
             self._fail(f"oracle: {node} applies {index} by version {version}, others by {first}")
@@ -111,7 +111,7 @@ class Oracle:
         flags.
         """
         try:
-            inside = _Inside()
+            inside = _CapturingFSM()
             reader: io.BufferedReader = io.BufferedReader(io.BytesIO(data))
             read_versions(reader)
             ExactlyOnce(inside).restore(reader)  # the table of sessions may come first
@@ -120,9 +120,9 @@ class Oracle:
             return  # the backup is unreadable, so no state can descend from it
         self._restore_indexes.setdefault(mark, meta.index)
 
-    def marked(self, node: ServerID, mark: bytes) -> None:
+    def record_mark_loaded(self, node: ServerID, mark: bytes) -> None:
         """Record that an FSM loaded a state descending from the user restore `mark`."""
-        self._shown[mark] = None
+        self._loaded_marks[mark] = None
         if mark in self.restores.refused:
             self._fail(f"oracle: {node} shows restore {mark!r}, which was reported as not applied")
 
@@ -157,16 +157,16 @@ class Oracle:
     def restore_refused(self, mark: bytes) -> None:
         """Record that a user restore was reported as definitely not applied."""
         self.restores.refused[mark] = None
-        if mark in self._shown:
+        if mark in self._loaded_marks:
             self._fail(f"oracle: restore {mark!r} was refused, but a state machine showed it")
 
     # ---- linearizable reads ----
 
-    def begin_read(self) -> Floor:
+    def begin_read(self) -> ReadFloor:
         """Return the oldest state that a read starting now may observe."""
         return self._floor
 
-    def end_read(self, node: ServerID, fsm: MarkedFSM, floor: Floor) -> None:
+    def end_read(self, node: ServerID, fsm: MarkedFSM, floor: ReadFloor) -> None:
         """Check that a read observed a state no older than `floor`, and raise the floor.
 
         Once a read has observed a user restore, every later read must observe that restore or a
@@ -186,7 +186,9 @@ class Oracle:
         self._raise_floor(version, restore)
 
     def _raise_floor(self, version: int, restore: int = NO_INDEX) -> None:
-        self._floor = Floor(max(self._floor.version, version), max(self._floor.restore, restore))
+        self._floor = ReadFloor(
+            max(self._floor.version, version), max(self._floor.restore, restore)
+        )
 
     def version(self, fsm: MarkedFSM) -> int:
         """Return the index of the newest command or user restore in the FSM's state."""

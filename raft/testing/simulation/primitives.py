@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from raft.runtime import QueueEmpty, QueueFull
 
 
-class Tasks(Protocol):
+class TaskScheduler(Protocol):
     """The part of the scheduler's interface that the simulated primitives use."""
 
     now: float
@@ -24,14 +24,14 @@ class Tasks(Protocol):
         self, what: object, timeout: float | None = None, *, by_clock: bool = False
     ) -> bool: ...
     def wake(self, task: Any, what: object) -> bool: ...
-    def wait_for_another(self, task: Any, what: object) -> None: ...
+    def redirect_wait(self, task: Any, what: object) -> None: ...
     def pick(self, count: int) -> int: ...
 
 
 class SimLock:
     """A simulated `threading.Lock`. On release, ownership passes directly to a random waiter."""
 
-    def __init__(self, tasks: Tasks) -> None:
+    def __init__(self, tasks: TaskScheduler) -> None:
         self._tasks = tasks
         self._owner: Any = None
         self._waiters: list[Any] = []
@@ -59,7 +59,7 @@ class SimLock:
     def release(self) -> None:
         """Release the lock, passing it to a random waiter if there is one."""
         if self._waiters or self._owner is None:
-            self.hand_over()
+            self.release_without_switch()
         else:
             self._owner = None
         self._tasks.pause()
@@ -68,7 +68,7 @@ class SimLock:
         """Return True if the lock is held."""
         return self._owner is not None
 
-    def hand_over(self) -> None:
+    def release_without_switch(self) -> None:
         """Release the lock without letting the scheduler switch tasks."""
         if self._owner is None:
             raise RuntimeError("release of a lock that nobody holds")
@@ -80,10 +80,10 @@ class SimLock:
                 return
         self._owner = None
 
-    def take_in(self, task: Any) -> None:
+    def adopt_waiter(self, task: Any) -> None:
         """Move a task that is waiting on a condition to this lock's wait list."""
         self._waiters.append(task)
-        self._tasks.wait_for_another(task, self)
+        self._tasks.redirect_wait(task, self)
 
     def __enter__(self) -> bool:
         return self.acquire()
@@ -95,7 +95,7 @@ class SimLock:
 class SimCondition:
     """A `threading.Condition` on a simulated lock."""
 
-    def __init__(self, tasks: Tasks, lock: SimLock) -> None:
+    def __init__(self, tasks: TaskScheduler, lock: SimLock) -> None:
         self._tasks = tasks
         self._lock = lock
         self._waiters: list[Any] = []
@@ -115,7 +115,7 @@ class SimCondition:
         """Release the lock, wait for a notification, and reacquire it. Return False on timeout."""
         task = self._tasks.current_task()
         self._waiters.append(task)
-        self._lock.hand_over()
+        self._lock.release_without_switch()
         if self._tasks.park(self, timeout, by_clock=True):
             return True  # the lock was handed over with the wake-up
         if task in self._waiters:
@@ -131,7 +131,7 @@ class SimCondition:
         while waiters and n > 0:
             task = waiters.pop(self._tasks.pick(len(waiters)))
             if task.waiting_for is self:
-                self._lock.take_in(task)
+                self._lock.adopt_waiter(task)
                 n -= 1
         self._tasks.pause()
 
@@ -143,7 +143,7 @@ class SimCondition:
 class SimEvent:
     """A simulated `threading.Event`."""
 
-    def __init__(self, tasks: Tasks) -> None:
+    def __init__(self, tasks: TaskScheduler) -> None:
         self._tasks = tasks
         self._flag = False
         self._waiters: list[Any] = []
@@ -178,7 +178,7 @@ class SimEvent:
 class SimQueue:
     """A simulated `queue.Queue`."""
 
-    def __init__(self, tasks: Tasks, maxsize: int) -> None:
+    def __init__(self, tasks: TaskScheduler, maxsize: int) -> None:
         self._tasks = tasks
         self._maxsize = maxsize
         self._items: deque[Any] = deque()
@@ -195,7 +195,7 @@ class SimQueue:
         """Add an item, blocking while the queue is full."""
         tasks = self._tasks
         tasks.pause()
-        until = self._until(timeout)
+        until = self._deadline(timeout)
         while 0 < self._maxsize <= len(self._items):
             if not block or not self._wait(until):
                 raise QueueFull
@@ -206,7 +206,7 @@ class SimQueue:
         """Remove and return the oldest item, blocking while the queue is empty."""
         tasks = self._tasks
         tasks.pause()
-        until = self._until(timeout)
+        until = self._deadline(timeout)
         while not self._items:
             if not block or not self._wait(until):
                 raise QueueEmpty
@@ -214,7 +214,7 @@ class SimQueue:
         self._wake_all()
         return item
 
-    def _until(self, timeout: float | None) -> float | None:
+    def _deadline(self, timeout: float | None) -> float | None:
         """Convert a timeout to a deadline on the current process's clock."""
         return None if timeout is None else self._now() + timeout
 

@@ -11,7 +11,7 @@ import io
 from functools import partial
 
 from raft.codec import encode_message
-from raft.engine.receivers.sender_check import PATIENCE
+from raft.engine.receivers.sender_check import LEADERLESS_TRUST_TIMEOUTS
 from raft.messages import (
     AppendEntriesRequest,
     InstallSnapshotRequest,
@@ -23,35 +23,35 @@ from raft.messages import (
 )
 from raft.node import Raft
 from raft.testing.simulation.cluster import SimCluster, SimServer
-from raft.testing.simulation.faults import Faults
+from raft.testing.simulation.faults import FaultGroup
 from raft.testing.simulation.network import Answer, Frame
 from raft.types import EMPTY_CONFIGURATION, Configuration, Log, LogType, ServerID
 
-_STRANGER: ServerID = "intruder"
-_SECONDS = 2.0  # duration of one intrusion, in seconds
-_PAUSE = 0.05  # maximum seconds between two requests
+_OUTSIDER_ID: ServerID = "intruder"
+_INTRUSION_SECONDS = 2.0  # duration of one intrusion, in seconds
+_MAX_REQUEST_INTERVAL = 0.05  # maximum seconds between two requests
 _FIRST_TERM = 1_000_000  # far above any term that a run reaches, but still accepted as valid
-_NEXT_TERM = 1_000
+_TERM_INCREMENT = 1_000
 
 
-class Intruders(Faults):
+class RogueServerFaults(FaultGroup):
     """A fault that sends random Raft requests from non-voters to random servers."""
 
     def __init__(self, cluster: SimCluster) -> None:
         super().__init__(cluster)
         self._term = _FIRST_TERM  # incremented so that each forged term is unique
-        self.deck = [(2, self.intrude)]
+        self.weighted_faults = [(2, self.intrude)]
 
     def intrude(self) -> None:
         """Start a background task that sends requests which every server must reject."""
-        self.tasks.append(self._world.spawn("intruder", self._run))
+        self.tasks.append(self._driver_process.spawn("intruder", self._run))
 
     def _run(self) -> None:
-        until = self._scheduler.now + _SECONDS
+        until = self._scheduler.now + _INTRUSION_SECONDS
         while self._scheduler.now < until:
             servers = list(self._cluster.servers.values())
             self._attack(servers[self._scheduler.pick(len(servers))])
-            self._scheduler.sleep(_PAUSE * self._scheduler.chance.random())
+            self._scheduler.sleep(_MAX_REQUEST_INTERVAL * self._scheduler.rng.random())
 
     def _attack(self, target: SimServer) -> None:
         node, process, host = (
@@ -61,27 +61,29 @@ class Intruders(Faults):
         )
         if node is None or process is None or host is None or not target.is_up():
             return
-        patience = PATIENCE * node._core.config.heartbeat_timeout
-        left = patience - node._core.state.leaderless_seconds()
-        believes_at = self._scheduler.now + left / process.rate
-        if believes_at < self._scheduler.now + _PAUSE:
+        timeout = LEADERLESS_TRUST_TIMEOUTS * node._core.config.heartbeat_timeout
+        left = timeout - node._core.state.leaderless_seconds()
+        check_expires_at = self._scheduler.now + left / process.rate
+        if check_expires_at < self._scheduler.now + _MAX_REQUEST_INTERVAL:
             # A server that has had no leader for this long accepts non-members, because all its
             # voters may have been replaced (see docs/security.md).
             return
         if node._core.membership.latest == EMPTY_CONFIGURATION:
             return  # an empty server must accept whichever leader adds it
-        senders = [i for i in (_STRANGER, *self._cluster.servers) if self._is_strange(node, i)]
+        senders = [
+            i for i in (_OUTSIDER_ID, *self._cluster.servers) if self._must_be_rejected(node, i)
+        ]
         sender = senders[self._scheduler.pick(len(senders))]
-        self._term += _NEXT_TERM
-        request = self._draw(node, RPCHeader(sender, f"{sender}:1"), self._term)
+        self._term += _TERM_INCREMENT
+        request = self._random_request(node, RPCHeader(sender, f"{sender}:1"), self._term)
         frame = Frame(*encode_message(request), node._core.cluster_id, target.id)
-        respond = partial(self._look, node, request, self._term, believes_at)
+        respond = partial(self._check_rejected, node, request, self._term, check_expires_at)
         reader = io.BytesIO(b"intruder")
         self._scheduler.add_task(
             f"{target.id}-conn-{sender}", process, lambda: host.receive(frame, respond, reader)
         )
 
-    def _is_strange(self, node: Raft, sender: ServerID) -> bool:
+    def _must_be_rejected(self, node: Raft, sender: ServerID) -> bool:
         """Return True if `sender` is not a voter in any configuration that `node` has or may get.
 
         Return False for the node's current leader, which may have removed itself during its term.
@@ -89,17 +91,19 @@ class Intruders(Faults):
         members = node._core.membership
         if node._core.state.leader()[1] == sender:
             return False
-        others = [s.node._core.membership for s in self._cluster.up() if s.node is not None]
+        others = [
+            s.node._core.membership for s in self._cluster.live_servers() if s.node is not None
+        ]
         return not members.may_lead(sender) and not any(
             other.latest_index > members.latest_index and other.may_lead(sender) for other in others
         )
 
-    def _draw(self, node: Raft, header: RPCHeader, term: int) -> Request:
+    def _random_request(self, node: Raft, header: RPCHeader, term: int) -> Request:
         last = node._core.raft_log.last()
         # Only the outsider sends commands. Any other sender could become a member and get them
         # applied.
         logs: tuple[Log, ...] = ()
-        if header.id == _STRANGER:
+        if header.id == _OUTSIDER_ID:
             logs = (Log(last.index + 1, term, LogType.COMMAND, b"intruder").sealed(),)
         commit = last.index + len(logs)
         requests: list[Request] = [
@@ -114,11 +118,13 @@ class Intruders(Faults):
         ]
         return requests[self._scheduler.pick(len(requests))]
 
-    def _look(
-        self, node: Raft, request: Request, term: int, believes_at: float, answer: Answer
+    def _check_rejected(
+        self, node: Raft, request: Request, term: int, check_expires_at: float, answer: Answer
     ) -> None:
         """Check that the node rejected the request and did not adopt its term."""
-        if self._scheduler.now > believes_at or not self._is_strange(node, request.header.id):
+        if self._scheduler.now > check_expires_at or not self._must_be_rejected(
+            node, request.header.id
+        ):
             return  # the non-member check has expired by now, or the sender has become a member
         text = f"intruder: {node._core.local_id} accepted {request} from a non-voter"
         if node._core.state.term == term:

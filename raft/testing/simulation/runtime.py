@@ -21,17 +21,19 @@ from typing import Any
 
 from greenlet import getcurrent, greenlet
 
-from raft.runtime import Condition, Gate, Lock, LockGate, ThreadEnd
+from raft.runtime import Condition, Gate, Lock, LockGate, SimulatedThreadExit
 from raft.testing.simulation.primitives import SimCondition, SimEvent, SimLock, SimQueue
 
-_START = 1000.0  # initial value of the virtual clock, in seconds
+_START_TIME = 1000.0  # initial value of the virtual clock, in seconds
 _WALL_START_NS = 1_700_000_000 * 10**9  # initial wall-clock time, in nanoseconds since the epoch
-_SWITCH_CHANCE = 0.3  # probability of rescheduling at a switch point
-_STALL_CHANCE = 0.002  # probability of a short delay at a switch point, as on a busy machine
-_LONGEST_STALL = 0.02  # seconds
-_MOST_STEPS = 1_000_000  # task switches without time advancing before a run counts as stuck
-_NOTES_KEPT = 400
-_CLOCK_GRAIN = 1e-9  # seconds added to timeouts so that rounding cannot make them fire early
+_SWITCH_PROBABILITY = 0.3  # probability of rescheduling at a switch point
+_STALL_PROBABILITY = 0.002  # probability of a short delay at a switch point, as on a busy machine
+_MAX_STALL_SECONDS = 0.02  # seconds
+_MAX_STEPS_WITHOUT_PROGRESS = (
+    1_000_000  # task switches without time advancing before a run counts as stuck
+)
+_MAX_TRACE_EVENTS = 400
+_TIMER_EPSILON = 1e-9  # seconds added to timeouts so that rounding cannot make them fire early
 
 _log = logging.getLogger(__name__)
 
@@ -44,7 +46,7 @@ class DeadlockFoundError(SimulationError):
     """No task is runnable and no timer is pending. The message lists what each task waits for."""
 
 
-class TaskKilled(ThreadEnd):
+class TaskKilled(SimulatedThreadExit):
     """Raised in each remaining task to unwind it when the simulation ends."""
 
 
@@ -60,7 +62,7 @@ class SimTask:
     """One simulated thread."""
 
     __slots__ = (
-        "ends_by_clock",
+        "clock_deadline",
         "greenlet",
         "is_done",
         "joiners",
@@ -78,7 +80,7 @@ class SimTask:
         self.greenlet = run
         self.tag = name.encode()
         self.ticket = 0  # identifies the current wait, so that stale timers can be ignored
-        self.ends_by_clock: float | None = None  # virtual deadline at the current clock rate
+        self.clock_deadline: float | None = None  # virtual deadline at the current clock rate
         self.waiting_for: object | None = None
         self.woken = False
         self.is_done = False
@@ -107,12 +109,12 @@ class Trace:
 
     def __init__(self) -> None:
         self._digest = hashlib.blake2b(digest_size=16)
-        self.mix = self._digest.update
-        self.notes: deque[str] = deque(maxlen=_NOTES_KEPT)
+        self.update_hash = self._digest.update
+        self.notes: deque[str] = deque(maxlen=_MAX_TRACE_EVENTS)
 
     def note(self, now: float, text: str) -> None:
         """Record an event."""
-        self.mix(text.encode())
+        self.update_hash(text.encode())
         self.notes.append(f"{now:.6f} {text}")
         _log.info("%.6f %s", now, text)
 
@@ -128,12 +130,12 @@ class Timers:
         self._heap: list[tuple[float, int, Any, int]] = []  # (when, tie-break, who, ticket)
         self._count = 0
 
-    def push(self, moment: float, who: Any, ticket: int) -> None:
+    def push(self, moment: float, target: Any, ticket: int) -> None:
         """Add a timer for a task or callback. A task's timer is ignored once its ticket changes."""
         self._count += 1
-        heapq.heappush(self._heap, (moment, self._count, who, ticket))
+        heapq.heappush(self._heap, (moment, self._count, target, ticket))
 
-    def next_moment(self) -> float | None:
+    def next_deadline(self) -> float | None:
         """Return the time of the next timer, or None if there is none."""
         while self._heap and not self._is_live(self._heap[0]):
             heapq.heappop(self._heap)
@@ -159,9 +161,9 @@ class Scheduler:
     """Runs the tasks of one simulation in virtual time, in an order determined by the seed."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
-        self.now = _START
-        self.spread = 1.0  # scales `SimRuntime.random`; near 0, randomized timeouts coincide
+        self.rng = random.Random(seed)
+        self.now = _START_TIME
+        self.jitter_scale = 1.0  # scales `SimRuntime.random`; near 0, randomized timeouts coincide
         self.current: SimTask | None = None
         # Called with a task's process after each step of the task, while no other task is running.
         self.on_step: Callable[[SimRuntime], None] = lambda _: None
@@ -220,18 +222,18 @@ class Scheduler:
             except TaskKilled:
                 return
             except BaseException as error:  # noqa: BLE001 - any unhandled error fails the run
-                self._ended(task)
+                self._finish_task(task)
                 error.add_note(f"in task {name} at {self.now:.6f}")
                 self.stop(error)
                 return
-            self._ended(task)
+            self._finish_task(task)
 
         task = SimTask(name, process, greenlet(root, self._hub))
         self._tasks[task] = None
         self._ready.append(task)
         return task
 
-    def _ended(self, task: SimTask) -> None:
+    def _finish_task(self, task: SimTask) -> None:
         task.is_done = True
         self._tasks.pop(task, None)
         for joiner in task.joiners:
@@ -247,8 +249,8 @@ class Scheduler:
 
     def pause(self) -> None:
         """Mark a switch point, at which the scheduler may run another task or add a short delay."""
-        roll = self.chance.random()
-        if roll > _SWITCH_CHANCE and not self._is_over:
+        roll = self.rng.random()
+        if roll > _SWITCH_PROBABILITY and not self._is_over:
             return
         if self._is_over:
             raise TaskKilled
@@ -256,11 +258,11 @@ class Scheduler:
         if task is None:
             return
         self._steps += 1
-        if self._steps > _MOST_STEPS:
+        if self._steps > _MAX_STEPS_WITHOUT_PROGRESS:
             self.stop(SimulationError(f"time stands still while {task.name} runs"))
             self._dispatch()  # returns control to `run`, which raises the error
-        if roll < _STALL_CHANCE:
-            self.sleep(self.chance.random() * _LONGEST_STALL)
+        if roll < _STALL_PROBABILITY:
+            self.sleep(self.rng.random() * _MAX_STALL_SECONDS)
         elif self._ready:
             self._ready.append(task)
             self._dispatch()
@@ -280,24 +282,24 @@ class Scheduler:
         task.ticket += 1
         task.waiting_for = what
         task.woken = False
-        task.ends_by_clock = None
+        task.clock_deadline = None
         if timeout is not None:
             moment = self.now + max(timeout, 0.0)
             if by_clock:
-                moment = self.now + max(timeout, 0.0) / task.process.rate + _CLOCK_GRAIN
-                task.ends_by_clock = moment
+                moment = self.now + max(timeout, 0.0) / task.process.rate + _TIMER_EPSILON
+                task.clock_deadline = moment
             self._timers.push(moment, task, task.ticket)
         self._dispatch()
         return task.woken
 
-    def stretch_waits(self, process: SimRuntime, factor: float) -> None:
+    def rescale_timeouts(self, process: SimRuntime, factor: float) -> None:
         """Multiply a process's remaining timeouts by `factor` after its clock rate has changed."""
         for task in self._tasks:
-            if task.process is process and task.ends_by_clock is not None:
-                left = max(task.ends_by_clock - self.now, 0.0)
+            if task.process is process and task.clock_deadline is not None:
+                left = max(task.clock_deadline - self.now, 0.0)
                 task.ticket += 1
-                task.ends_by_clock = self.now + left * factor + _CLOCK_GRAIN
-                self._timers.push(task.ends_by_clock, task, task.ticket)
+                task.clock_deadline = self.now + left * factor + _TIMER_EPSILON
+                self._timers.push(task.clock_deadline, task, task.ticket)
 
     def wake(self, task: SimTask, what: object) -> bool:
         """Make `task` runnable if it is waiting for `what`. Return False if it is not."""
@@ -308,7 +310,7 @@ class Scheduler:
 
     def _wake(self, task: SimTask, *, in_time: bool) -> None:
         task.waiting_for = None
-        task.ends_by_clock = None
+        task.clock_deadline = None
         task.woken = in_time
         task.ticket += 1
         self._ready.append(task)
@@ -317,11 +319,11 @@ class Scheduler:
         """Return the tasks of a resumed process to the ready list."""
         self._ready.extend(tasks)
 
-    def wait_for_another(self, task: SimTask, what: object) -> None:
+    def redirect_wait(self, task: SimTask, what: object) -> None:
         """Make a suspended task wait for `what` instead, and cancel its timeout."""
         task.ticket += 1
         task.waiting_for = what
-        task.ends_by_clock = None
+        task.clock_deadline = None
 
     def call_later(self, delay: float, action: Callable[[], None]) -> None:
         """Call `action` after `delay` seconds. It runs outside any task, so it must not block."""
@@ -329,7 +331,7 @@ class Scheduler:
 
     def pick(self, count: int) -> int:
         """Return a random integer in `range(count)`."""
-        return int(self.chance.random() * count) if count > 1 else 0
+        return int(self.rng.random() * count) if count > 1 else 0
 
     # ---- scheduling ----
 
@@ -356,17 +358,17 @@ class Scheduler:
             task, ready[position] = ready[position], ready[-1]
             ready.pop()
             if task.process.state is ProcessState.RUNNING:
-                self.trace.mix(task.tag)
+                self.trace.update_hash(task.tag)
                 return task
             if task.process.state is ProcessState.PAUSED:
-                task.process.held.append(task)
+                task.process.paused_tasks.append(task)
         return None
 
     def _advance(self) -> None:
         """Advance virtual time to the next timer, and fire it. Called when no task is runnable."""
         self.current = None
         self._steps = 0
-        moment = self._timers.next_moment()
+        moment = self._timers.next_deadline()
         if moment is None:
             self.stop(DeadlockFoundError("deadlock, no task can run:\n" + self.describe_tasks()))
             return
@@ -374,7 +376,7 @@ class Scheduler:
             self.stop(SimulationError("virtual time limit exceeded:\n" + self.describe_tasks()))
             return
         self.now = max(self.now, moment)
-        self.trace.mix(struct.pack(">d", self.now))
+        self.trace.update_hash(struct.pack(">d", self.now))
         for who in self._timers.expired(self.now):
             if isinstance(who, SimTask):
                 self._wake(who, in_time=False)
@@ -423,8 +425,10 @@ class SimRuntime:
         self.wall_offset = 0.0
         self._uptime = self._first_uptime = uptime
         self.state = ProcessState.RUNNING
-        self.held: list[SimTask] = []  # runnable tasks held back while the process is paused
-        self.random_bytes = scheduler.chance.randbytes
+        self.paused_tasks: list[
+            SimTask
+        ] = []  # runnable tasks held back while the process is paused
+        self.random_bytes = scheduler.rng.randbytes
 
     # ---- Runtime interface ----
 
@@ -463,24 +467,24 @@ class SimRuntime:
 
     def monotonic(self) -> float:
         """Return this process's monotonic time, which by default equals virtual time."""
-        return self._uptime + _START + (self.scheduler.now - _START) * self.rate
+        return self._uptime + _START_TIME + (self.scheduler.now - _START_TIME) * self.rate
 
     elapsed = monotonic  # the same clock, because `monotonic` keeps running during a pause
 
     def set_rate(self, rate: float) -> None:
         """Change the rate of the monotonic clock without making it jump."""
-        self.scheduler.stretch_waits(self, self.rate / rate)
-        self._uptime = self.monotonic() - _START - (self.scheduler.now - _START) * rate
+        self.scheduler.rescale_timeouts(self, self.rate / rate)
+        self._uptime = self.monotonic() - _START_TIME - (self.scheduler.now - _START_TIME) * rate
         self.rate = rate
 
     def wall_time_ns(self) -> int:
         """Return this process's wall-clock time, in nanoseconds since the epoch."""
-        ran = self.monotonic() - _START - self._first_uptime  # both clocks drift together
+        ran = self.monotonic() - _START_TIME - self._first_uptime  # both clocks drift together
         return _WALL_START_NS + round((ran + self.wall_offset) * 1e9)
 
     def random(self) -> float:
-        """Return a random number in [0, 1), scaled by `Scheduler.spread`."""
-        return self.scheduler.chance.random() * self.scheduler.spread
+        """Return a random number in [0, 1), scaled by `Scheduler.jitter_scale`."""
+        return self.scheduler.rng.random() * self.scheduler.jitter_scale
 
     # ---- fault injection ----
 
@@ -493,10 +497,10 @@ class SimRuntime:
         """Resume a paused process. Timeouts that expired during the pause take effect now."""
         if self.state is ProcessState.PAUSED:
             self.state = ProcessState.RUNNING
-            self.scheduler.make_ready(self.held)
-            self.held = []
+            self.scheduler.make_ready(self.paused_tasks)
+            self.paused_tasks = []
 
     def kill(self) -> None:
         """Kill the process. Its tasks are never scheduled again."""
         self.state = ProcessState.DEAD
-        self.held = []
+        self.paused_tasks = []

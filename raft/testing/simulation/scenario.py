@@ -20,34 +20,36 @@ from raft.futures import ApplyFuture
 from raft.node import Raft
 from raft.testing.invariants import InvariantViolation
 from raft.testing.simulation.cluster import NodeFailedError, SimCluster, SimServer
-from raft.testing.simulation.machine import CommandRefusedError, MakeMachine
+from raft.testing.simulation.machine import CommandRefusedError, FSMFactory
 from raft.testing.simulation.nemesis import Nemesis, Topic
 from raft.testing.simulation.operations import add_voter, transfer_to
 from raft.testing.simulation.runtime import Scheduler, SimulationError
-from raft.testing.simulation.sizes import scale_down, small_mebibytes
+from raft.testing.simulation.sizes import scale_down, scaled_byte_limits
 from raft.types import ServerSuffrage
 
-SECONDS = 36.0  # default duration of the fault phase, in virtual seconds
+DEFAULT_FAULT_SECONDS = 36.0  # default duration of the fault phase, in virtual seconds
 TIMEOUT = 0.4  # heartbeat and election timeout, in seconds
 _CLIENTS = 4
-_DOUBTERS = 2
-_LONGEST_THOUGHT = 0.12  # maximum seconds between a response and the client's next request
-_LONGEST_DOUBT = 0.1  # maximum seconds between checks for a stale leader
-_PATIENCE = (0.5, 6.0)  # client timeouts in seconds; the short one causes early retries
-_READ_CHANCE = 0.2  # probability that a client request is a read
-_ONCE_OF = 4  # one in this many seed pairs uses `ExactlyOnce` and retries commands
+_STALE_READ_CLIENTS = 2
+_MAX_THINK_TIME = 0.12  # maximum seconds between a response and the client's next request
+_MAX_STALE_READ_INTERVAL = 0.1  # maximum seconds between checks for a stale leader
+_CLIENT_TIMEOUTS = (0.5, 6.0)  # client timeouts in seconds; the short one causes early retries
+_READ_PROBABILITY = 0.2  # probability that a client request is a read
+_EXACTLY_ONCE_SEED_PERIOD = 4  # one in this many seed pairs uses `ExactlyOnce` and retries commands
 # One in this many seed pairs uses lease reads. Another one wipes disks during leader changes.
-_LEASES_OF = 5
-_DURABLE_OF = 3  # one in this many seed pairs uses FSMs that store their own state
-_MOST_TRIES = 4  # maximum attempts per command, for clients that retry
-_LARGEST_DRIFT = 0.05  # maximum deviation of a clock's rate, as a fraction
+_LEASE_SEED_PERIOD = 5
+_DURABLE_FSM_SEED_PERIOD = 3  # one in this many seed pairs uses FSMs that store their own state
+_MAX_ATTEMPTS = 4  # maximum attempts per command, for clients that retry
+_MAX_CLOCK_DRIFT = 0.05  # maximum deviation of a clock's rate, as a fraction
 # Allows ten heartbeat timeouts for a server to accept a leader outside its configuration, plus ten
 # elections of up to two timeouts each.
 _RECOVERY_SECONDS = 30 * TIMEOUT
 _TRANSFER_SECONDS = 6.0
-_MANY_TERMS = 2000  # term increase of a removed server that kept campaigning while partitioned
-_LIMIT = 600.0  # virtual seconds after which a run is stuck
-_NOTES_SHOWN = 60
+_LARGE_TERM_INCREASE = (
+    2000  # term increase of a removed server that kept campaigning while partitioned
+)
+_MAX_RUN_SECONDS = 600.0  # virtual seconds after which a run is stuck
+_TRACE_EVENTS_SHOWN = 60
 _NO_THRESHOLD = 1 << 30  # a snapshot threshold so high that it disables automatic snapshots
 
 
@@ -123,8 +125,8 @@ def replay_command(seed: int, nodes: int, seconds: float, *, about: Topic = "") 
 def run_seed(
     seed: int,
     nodes: int = 3,
-    seconds: float = SECONDS,
-    machine: MakeMachine | None = None,
+    seconds: float = DEFAULT_FAULT_SECONDS,
+    machine: FSMFactory | None = None,
     *,
     about: Topic = "",
 ) -> Result:
@@ -135,30 +137,32 @@ def run_seed(
     """
     scheduler = Scheduler(seed * 1000 + nodes)
     scenario = Scenario(scheduler, seed, nodes, seconds, about=about)
-    scenario.cluster.keeps_states = machine is None and seed // 2 % _DURABLE_OF == 2
+    scenario.cluster.has_durable_fsms = (
+        machine is None and seed // 2 % _DURABLE_FSM_SEED_PERIOD == 2
+    )
     if machine is not None:
         scenario.cluster.machines = (machine, machine)
-    elif seed // 2 % _ONCE_OF == 1:
+    elif seed // 2 % _EXACTLY_ONCE_SEED_PERIOD == 1:
         scenario.oracle.is_exactly_once = True
         # Wall clocks differ by up to two hours. Half of these runs use a session lifetime short
         # enough for that skew to expire sessions. In the other half, clients retry with operation
         # ids.
-        scenario.has_operation_ids = seed // 2 // _ONCE_OF % 2 == 0
-        scenario.cluster.memory = 10_000.0 if scenario.has_operation_ids else 600.0
-    collects = gc.isenabled()
+        scenario.has_operation_ids = seed // 2 // _EXACTLY_ONCE_SEED_PERIOD % 2 == 0
+        scenario.cluster.session_lifetime = 10_000.0 if scenario.has_operation_ids else 600.0
+    was_gc_enabled = gc.isenabled()
     gc.disable()  # finalizers would otherwise run at nondeterministic times
     try:
-        with small_mebibytes() if about == "service" else nullcontext():
-            scheduler.run(scenario.run, limit=_LIMIT)
+        with scaled_byte_limits() if about == "service" else nullcontext():
+            scheduler.run(scenario.run, limit=_MAX_RUN_SECONDS)
     except Exception as error:
-        notes = "\n".join(list(scheduler.trace.notes)[-_NOTES_SHOWN:])
+        notes = "\n".join(list(scheduler.trace.notes)[-_TRACE_EVENTS_SHOWN:])
         command = replay_command(seed, nodes, seconds, about=about)
         raise SeedFailedError(
             f"{notes}\n{type(error).__name__}: {error}\nreplay it with: {command}",
             found_by(error),
         ) from error
     finally:
-        if collects:
+        if was_gc_enabled:
             gc.enable()
     return scenario.result()
 
@@ -173,16 +177,18 @@ class Scenario:
         self._seed = seed
         self._nodes = nodes
         self._seconds = seconds
-        self._draw = _draw_configuration(scheduler, about=about)
-        self.cluster = SimCluster(scheduler, self._draw)
-        self.cluster.clock_drift = _LARGEST_DRIFT * scheduler.pick(2)
-        if seed // 2 % _LEASES_OF == 2:
+        self._configure = _random_settings(scheduler, about=about)
+        self.cluster = SimCluster(scheduler, self._configure)
+        self.cluster.clock_drift = _MAX_CLOCK_DRIFT * scheduler.pick(2)
+        if seed // 2 % _LEASE_SEED_PERIOD == 2:
             # A separate RNG leaves other choices unchanged.
-            self.cluster.leases = random.Random(seed)
+            self.cluster.lease_rng = random.Random(seed)
         self.oracle = self.cluster.oracle
-        self._nemesis = Nemesis(self.cluster, about, is_forgetful=seed // 2 % _LEASES_OF == 4)
+        self._nemesis = Nemesis(
+            self.cluster, about, is_forgetful=seed // 2 % _LEASE_SEED_PERIOD == 4
+        )
         self.has_operation_ids = False
-        self._hint: SimServer | None = None
+        self._leader_hint: SimServer | None = None
         self._is_closing = False
         self._recovery = 0.0
 
@@ -199,25 +205,26 @@ class Scenario:
             world.spawn(f"client-{number}", self._client(number)) for number in range(_CLIENTS)
         ]
         clients += [
-            world.spawn(f"doubter-{number}", self._doubt(number)) for number in range(_DOUBTERS)
+            world.spawn(f"doubter-{number}", self._stale_read_client(number))
+            for number in range(_STALE_READ_CLIENTS)
         ]
         self._nemesis.run(scheduler.now + self._seconds)
         self._nemesis.end()
         healed_at = scheduler.now
-        cluster.wait_for(self._serves, _RECOVERY_SECONDS, "service after healing")
+        cluster.wait_for(self._can_apply_command, _RECOVERY_SECONDS, "service after healing")
         self._recovery = scheduler.now - healed_at
         self._is_closing = True
         for client in clients:
             client.join()
         cluster.wait_for(self._is_settled, _RECOVERY_SECONDS, "equal logs")
-        self._welcome()
-        self._hand_around()
+        self._check_server_can_join()
+        self._rotate_leadership()
         cluster.wait_for(self._is_settled, _RECOVERY_SECONDS, "equal logs")
         self._check_end()
 
     def result(self) -> Result:
         """Return the statistics of the finished run."""
-        cluster, told = self.cluster, self.oracle.commands
+        cluster, outcomes = self.cluster, self.oracle.commands
         return Result(
             self._seed,
             self._nodes,
@@ -225,9 +232,9 @@ class Scenario:
             self._scheduler.now - 1000.0,
             self._nemesis.count,
             cluster.leader_changes,
-            len(told.acknowledged),
-            len(told.refused),
-            len(told.unknown),
+            len(outcomes.acknowledged),
+            len(outcomes.refused),
+            len(outcomes.unknown),
             self.oracle.reads,
             cluster.network.installs,
             self._nemesis.rebuilt,
@@ -243,11 +250,11 @@ class Scenario:
             count = 0
             while not self._is_closing:
                 count += 1
-                if self._scheduler.chance.random() < _READ_CHANCE:
+                if self._scheduler.rng.random() < _READ_PROBABILITY:
                     self._read()
                 else:
                     self._send(b"c%d-%d" % (number, count))
-                self._scheduler.sleep(self._scheduler.chance.random() * _LONGEST_THOUGHT)
+                self._scheduler.sleep(self._scheduler.rng.random() * _MAX_THINK_TIME)
 
         return run
 
@@ -257,13 +264,13 @@ class Scenario:
         servers = [server for server in self.cluster.servers.values() if server.is_up()]
         if self.has_operation_ids:
             servers = [server for server in servers if server.program.has_sessions]
-        server = self._hint
+        server = self._leader_hint
         is_silent = server is not None and not server.is_running() and self._scheduler.pick(2)
         if servers and (server not in servers or is_silent or self._scheduler.pick(8) == 0):
             server = servers[self._scheduler.pick(len(servers))]
         return server if servers else None
 
-    def _doubt(self, number: int) -> Callable[[], None]:
+    def _stale_read_client(self, number: int) -> Callable[[], None]:
         """Return a client task that reads from the servers most likely to return a wrong state.
 
         If two servers claim to lead, it writes to the newer leader and then reads from the older
@@ -273,14 +280,14 @@ class Scenario:
         def run() -> None:
             count = 0
             while not self._is_closing:
-                self._scheduler.sleep(self._scheduler.chance.random() * _LONGEST_DOUBT)
-                leaders = [server for server in self.cluster.up() if server.is_leader()]
-                leaders.sort(key=lambda server: server.last_led)
+                self._scheduler.sleep(self._scheduler.rng.random() * _MAX_STALE_READ_INTERVAL)
+                leaders = [server for server in self.cluster.live_servers() if server.is_leader()]
+                leaders.sort(key=lambda server: server.last_leader_term)
                 if len(leaders) > 1:
                     count += 1
                     self._send(b"d%d-%d" % (number, count), leaders[-1])
                     self._read_at(leaders[0])
-                elif leaders and leaders[0].disk.has_unsettled():
+                elif leaders and leaders[0].disk.has_uncommitted_restore():
                     self._read_at(leaders[0])
 
         return run
@@ -293,34 +300,36 @@ class Scenario:
 
         operation_id = command.decode() if self.has_operation_ids else ""
 
-        def call(node: Raft) -> Answered:
-            return _answered(node._call(command, node._deadline(4.0), operation_id), 0.0)
+        def call(node: Raft) -> AppliedCommand:
+            return _wait_for_result(node._call(command, node._deadline(4.0), operation_id), 0.0)
 
-        def apply(node: Raft) -> Answered:
-            return _answered(node.apply(command, timeout=1.0), 4.0)
+        def apply(node: Raft) -> AppliedCommand:
+            return _wait_for_result(node.apply(command, timeout=1.0), 4.0)
 
         is_sent_again = self.oracle.is_exactly_once
         send = call if self._scheduler.pick(4) == 0 or is_sent_again else apply
-        for _ in range(_MOST_TRIES):
-            has_ended, outcome = server.call(send, self._scheduler.chance.choice(_PATIENCE))
-            self._note(command, server, has_ended, outcome)
+        for _ in range(_MAX_ATTEMPTS):
+            has_ended, outcome = server.call(send, self._scheduler.rng.choice(_CLIENT_TIMEOUTS))
+            self._record_outcome(command, server, has_ended, outcome)
             again = (given or self._pick_server()) if operation_id else None
             if command not in self.oracle.commands.unknown or again is None:
                 break
             server = again
-        return has_ended and isinstance(outcome, Answered)
+        return has_ended and isinstance(outcome, AppliedCommand)
 
-    def _note(self, command: bytes, server: SimServer, has_ended: bool, outcome: Any) -> None:
+    def _record_outcome(
+        self, command: bytes, server: SimServer, has_ended: bool, outcome: Any
+    ) -> None:
         oracle = self.oracle
-        self._hint = None
-        if has_ended and isinstance(outcome, Answered):
-            self._hint = server
+        self._leader_hint = None
+        if has_ended and isinstance(outcome, AppliedCommand):
+            self._leader_hint = server
             oracle.acknowledged(command, *outcome)
         elif command in oracle.commands.unknown:
             pass  # an earlier attempt may still take effect, whatever this attempt returned
         elif has_ended and isinstance(outcome, NotAppliedError):
             oracle.refused(command)
-            self._follow(outcome)
+            self._follow_redirect(outcome)
         elif not has_ended or isinstance(outcome, OutcomeUnknownError | TimeoutError):
             oracle.commands.unknown[command] = None
         else:
@@ -328,9 +337,9 @@ class Scenario:
                 UnknownAnswerError(f"unexpected result for {command!r}: {outcome!r}")
             )
 
-    def _follow(self, error: RaftError) -> None:
+    def _follow_redirect(self, error: RaftError) -> None:
         """Direct the next request to the leader named in `error`, if any."""
-        self._hint = self.cluster.servers.get(getattr(error, "leader_id", ""))
+        self._leader_hint = self.cluster.servers.get(getattr(error, "leader_id", ""))
 
     def _read(self) -> None:
         """Perform a linearizable read on a server chosen by `_pick_server`."""
@@ -343,24 +352,24 @@ class Scenario:
         if server.fsm is None:
             return
         fsm, floor = server.fsm, self.oracle.begin_read()
-        before = fsm.mark, fsm.wrecked
+        before = fsm.mark, fsm.failed_restores
 
         def read(node: Raft) -> None:
-            node.read_barrier(timeout=1.0, lease=self.cluster.leases is not None).result(4.0)
+            node.read_barrier(timeout=1.0, lease=self.cluster.lease_rng is not None).result(4.0)
             # Skip the check if a restore ran during the read: it may be visible but never commit.
-            if (fsm.mark, fsm.wrecked) == before:
+            if (fsm.mark, fsm.failed_restores) == before:
                 self.oracle.end_read(server.id, fsm, floor)
 
         has_ended, outcome = server.call(read, 6.0)
-        self._hint = server if has_ended and outcome is None else None
+        self._leader_hint = server if has_ended and outcome is None else None
         if has_ended and isinstance(outcome, RaftError):
-            self._follow(outcome)
+            self._follow_redirect(outcome)
         elif has_ended and outcome is not None and not isinstance(outcome, TimeoutError):
             self._scheduler.stop(UnknownAnswerError(f"unexpected result for a read: {outcome!r}"))
 
     # ---- final checks ----
 
-    def _serves(self) -> bool:
+    def _can_apply_command(self) -> bool:
         """Restart stopped servers, and return True if the leader applies a test command."""
         self.cluster.revive()
         leader = self.cluster.leader()
@@ -385,33 +394,35 @@ class Scenario:
             for server in members
         )
 
-    def _welcome(self) -> None:
+    def _check_server_can_join(self) -> None:
         """Check that a server without a vote can become a voter, whatever its data and term."""
         taken = [s.address for s in self.cluster.servers.values() if self._is_voter(s)]
-        others = [s for s in self.cluster.up() if s.address not in taken]
+        others = [s for s in self.cluster.live_servers() if s.address not in taken]
         if others:
             server = others[self._scheduler.pick(len(others))]
             if server.config.pre_vote_disabled and server.disk.content.logs:
-                server.grow_old(_MANY_TERMS)
-            joins = partial(self._joins, server)
+                server.restart_with_higher_term(_LARGE_TERM_INCREASE)
+            joins = partial(self._try_add_voter, server)
             self.cluster.wait_for(joins, _RECOVERY_SECONDS, f"{server} to get a vote")
 
-    def _joins(self, server: SimServer) -> bool:
+    def _try_add_voter(self, server: SimServer) -> bool:
         """Ask the leader to add `server` if necessary, and return True if it is now a voter."""
         leader = self.cluster.leader()
         if leader is not None and not self._is_voter(server):
             leader.call(add_voter(server), _TRANSFER_SECONDS)
         return self._is_voter(server)
 
-    def _hand_around(self) -> None:
+    def _rotate_leadership(self) -> None:
         """Transfer leadership to each voter in turn, and check that each can commit.
 
         This detects state left over from a server's earlier terms as leader.
         """
-        for server in [s for s in self.cluster.up() if self._is_voter(s)]:
-            takes_over = partial(self._takes_over, server)
+        for server in [s for s in self.cluster.live_servers() if self._is_voter(s)]:
+            takes_over = partial(self._try_transfer_to, server)
             self.cluster.wait_for(takes_over, _RECOVERY_SECONDS, f"{server} to lead")
-            self.cluster.wait_for(self._serves, _RECOVERY_SECONDS, f"service by {server}")
+            self.cluster.wait_for(
+                self._can_apply_command, _RECOVERY_SECONDS, f"service by {server}"
+            )
 
     def _is_voter(self, server: SimServer) -> bool:
         leader = self.cluster.leader()
@@ -419,7 +430,7 @@ class Scenario:
             return False
         return leader.node.get_configuration().result().has_vote(server.id)
 
-    def _takes_over(self, server: SimServer) -> bool:
+    def _try_transfer_to(self, server: SimServer) -> bool:
         """Return True if `server` is the leader. Otherwise request a transfer to it."""
         leader = self.cluster.leader()
         if leader is not None and leader is not server:
@@ -440,49 +451,49 @@ class Scenario:
         leader = self.cluster.leader()
         if leader is None:
             raise SimulationError("the cluster has no leader at the final check")
-        found = self.oracle.faults(
+        problems = self.oracle.faults(
             {s.id: s.fsm for s in self._members(leader) if s.fsm is not None}
         )
         for server in self._members(leader):
             for index, log in server.disk.content.logs.items():
                 theirs = leader.disk.content.logs.get(index, log)
                 if theirs != log and theirs.is_intact() and log.is_intact():
-                    found.append(f"{server.id} and {leader.id} differ at {index}")
-        if found:
-            raise WrongEndError("; ".join(found[:10]))
+                    problems.append(f"{server.id} and {leader.id} differ at {index}")
+        if problems:
+            raise WrongEndError("; ".join(problems[:10]))
 
 
-class Answered(NamedTuple):
+class AppliedCommand(NamedTuple):
     """The log index and the FSM result of an applied command."""
 
     at: int
     answer: int | None  # None if the FSM raised an exception
 
 
-def _answered(future: ApplyFuture, timeout: float) -> Answered:
+def _wait_for_result(future: ApplyFuture, timeout: float) -> AppliedCommand:
     answer = None
     with suppress(CommandRefusedError):  # the command was still applied
         answer = future.result(timeout)
-    return Answered(future.index(), answer if isinstance(answer, int) else None)
+    return AppliedCommand(future.index(), answer if isinstance(answer, int) else None)
 
 
 class UnknownAnswerError(NodeFailedError):
     """A client request ended with an unexpected result or exception type."""
 
 
-def _draw_configuration(scheduler: Scheduler, *, about: Topic = "") -> Callable[[Config], None]:
+def _random_settings(scheduler: Scheduler, *, about: Topic = "") -> Callable[[Config], None]:
     """Choose random settings for a run, and return a function that applies them to a `Config`."""
-    chance = scheduler.chance
-    threshold = chance.choice((8, 20, 60, _NO_THRESHOLD))
-    trailing = chance.choice((0, 3, 10))
-    entries = chance.choice((1, 2, 8, 64))
-    recent = chance.choice((500, 4_000, 1 << 20))
+    rng = scheduler.rng
+    threshold = rng.choice((8, 20, 60, _NO_THRESHOLD))
+    trailing = rng.choice((0, 3, 10))
+    entries = rng.choice((1, 2, 8, 64))
+    recent = rng.choice((500, 4_000, 1 << 20))
     # A smaller window catches up too slowly.
-    window = chance.choice((1, 2, 4)) if entries > 1 else 4
-    no_pre_vote = chance.random() < 0.4
-    shutdown_on_remove = chance.random() < 0.5
-    restore_committed = chance.random() < 0.5
-    highest_priority = chance.choice((0, 0, 0, 2))
+    window = rng.choice((1, 2, 4)) if entries > 1 else 4
+    no_pre_vote = rng.random() < 0.4
+    shutdown_on_remove = rng.random() < 0.5
+    restore_committed = rng.random() < 0.5
+    highest_priority = rng.choice((0, 0, 0, 2))
 
     def configure(config: Config) -> None:
         config.heartbeat_timeout = TIMEOUT
@@ -498,7 +509,7 @@ def _draw_configuration(scheduler: Scheduler, *, about: Topic = "") -> Callable[
         config.pre_vote_disabled = no_pre_vote
         config.shutdown_on_remove = shutdown_on_remove
         config.restore_committed_logs = restore_committed
-        config.priority = chance.randint(0, highest_priority)
+        config.priority = rng.randint(0, highest_priority)
         config.disk_stall_timeout = 2.0
         config.commit_stall_timeout = 1.0
         if about == "service":

@@ -14,9 +14,9 @@ from raft.engine.snapshotting import compaction, snapshotter
 
 MIB = 256
 
-LOW_WATER = 16 * MIB  # `SQLiteStore` reports a full disk below this much free space
-KEPT_FREE = 32 * MIB  # free space that `FileSnapshotStore` reserves for the log
-SMALL_STATE = 4 * MIB  # a snapshot too small for `FileSnapshotStore` to check for free space
+MIN_FREE_BYTES = 16 * MIB  # `SQLiteStore` reports a full disk below this much free space
+LOG_RESERVE_BYTES = 32 * MIB  # free space that `FileSnapshotStore` reserves for the log
+SMALL_STATE_BYTES = 4 * MIB  # a snapshot too small for `FileSnapshotStore` to check for free space
 
 
 class Volume(NamedTuple):
@@ -24,19 +24,21 @@ class Volume(NamedTuple):
 
     size: int
     # The simulated FSM records every command, so its snapshots keep growing. If True, each snapshot
-    # counts as `SMALL_STATE` bytes instead, as if commands overwrote the same keys.
+    # counts as `SMALL_STATE_BYTES` bytes instead, as if commands overwrote the same keys.
     has_small_state: bool
 
 
 @contextmanager
-def small_mebibytes() -> Iterator[None]:
+def scaled_byte_limits() -> Iterator[None]:
     """Patch the engine's hard-coded byte limits to the scaled MiB. Affects the whole process."""
     scale = size_index.MIB // MIB
     with (
         patch.multiple(size_index, MIB=MIB),
         patch.multiple(compaction, MIB=MIB),
-        patch.multiple(snapshotter, MIB=MIB, _LEAST_GROWTH=snapshotter._LEAST_GROWTH // scale),
-        patch.multiple(runner, _GROWTH=runner._GROWTH // scale),
+        patch.multiple(
+            snapshotter, MIB=MIB, _MIN_GROWTH_BYTES=snapshotter._MIN_GROWTH_BYTES // scale
+        ),
+        patch.multiple(runner, _GROWTH_NOTIFY_BYTES=runner._GROWTH_NOTIFY_BYTES // scale),
     ):
         yield
 

@@ -35,18 +35,18 @@ from raft.runtime import Queue
 from raft.testing.simulation.network import Answer, Frame, SimNetwork
 from raft.testing.simulation.runtime import ProcessState, SimRuntime
 from raft.transport.calls import Calls, R
-from raft.transport.delivery import Delivery, Identity, check_cluster, check_server
+from raft.transport.delivery import Delivery, Identity, check_same_cluster, check_server
 from raft.types import ServerAddress, ServerID
 
 _TIMEOUT = 10.0  # default RPC timeout, in seconds
 _DIAL_TIMEOUT = 1.0
 _RESET_SECONDS = 2.0  # maximum seconds until a broken connection is detected
 _STREAM_TIMEOUT = 5.0  # seconds without progress before a snapshot transfer fails
-_NOTICE_SECONDS = 0.2  # seconds to notice a closed stream; also the polling interval
-_MOST_AHEAD = 0.5  # send window of a snapshot transfer, in seconds of data in flight
-_PIECE_BYTES = 512  # snapshot chunk size; small, so that faults can occur during a transfer
-_ROOM_CHANCE = 0.8  # probability that a pipeline can send a request without blocking
-_PIECE_SECONDS = 0.01  # maximum seconds to send one snapshot chunk
+_STREAM_POLL_INTERVAL = 0.2  # seconds to notice a closed stream; also the polling interval
+_SEND_WINDOW_SECONDS = 0.5  # send window of a snapshot transfer, in seconds of data in flight
+_CHUNK_BYTES = 512  # snapshot chunk size; small, so that faults can occur during a transfer
+_HAS_ROOM_PROBABILITY = 0.8  # probability that a pipeline can send a request without blocking
+_MAX_CHUNK_SECONDS = 0.01  # maximum seconds to send one snapshot chunk
 
 
 class Call:
@@ -61,25 +61,25 @@ class Call:
     def __str__(self) -> str:
         return "the answer to a call"
 
-    def is_over(self) -> bool:
+    def is_complete(self) -> bool:
         """Return True if the call has received a response or has failed."""
         return self._answer is not None or self._error is not None
 
     def answer(self, answer: Answer) -> None:
         """Complete the call with a response. Ignored if the call is already complete."""
-        if not self.is_over():
+        if not self.is_complete():
             self._answer = answer
             self._scheduler.wake(self._task, self)
 
     def fail(self, error: RaftError) -> None:
         """Fail the call with a local error. Ignored if the call is already complete."""
-        if not self.is_over():
+        if not self.is_complete():
             self._error = error
             self._scheduler.wake(self._task, self)
 
     def wait(self, timeout: float) -> Response:
         """Wait for the response, or raise the error. `timeout` uses the process's clock."""
-        if not self.is_over():
+        if not self.is_complete():
             self._scheduler.park(self, timeout, by_clock=True)
         if self._error is not None:
             raise self._error
@@ -165,22 +165,22 @@ class SimTransport(Calls):
         stream = _Stream(self, address, request.size)
         call = self._begin(server_id, address, request, stream)
         try:
-            while not call.is_over() and (piece := reader.read(_PIECE_BYTES)):
-                self._take_time(_PIECE_SECONDS * self.process.random(), stream)
+            while not call.is_complete() and (piece := reader.read(_CHUNK_BYTES)):
+                self._sleep_for_chunk(_MAX_CHUNK_SECONDS * self.process.random(), stream)
                 stream.send(piece)
             return self._finish(call, InstallSnapshotResponse, timeout or _STREAM_TIMEOUT)
         finally:
             stream.end()
             self._calls.pop(call, None)
 
-    def _take_time(self, seconds: float, stream: _Stream) -> None:
+    def _sleep_for_chunk(self, seconds: float, stream: _Stream) -> None:
         """Sleep for `seconds` times the snapshot slowdown, which may change during the sleep."""
         while seconds > 0.0:
             stream.check_progress()
             slowness = self.network.snapshot_slowness
-            step = min(seconds * slowness, _NOTICE_SECONDS)
+            step = min(seconds * slowness, _STREAM_POLL_INTERVAL)
             self.process.scheduler.sleep(step)
-            seconds = 0.0 if step < _NOTICE_SECONDS else seconds - step / slowness
+            seconds = 0.0 if step < _STREAM_POLL_INTERVAL else seconds - step / slowness
 
     def _call(
         self,
@@ -226,7 +226,7 @@ class SimTransport(Calls):
     def check_identity(self, wanted: ServerID, cluster_id: str | None) -> None:
         """Raise an error if a request is addressed to a different server or cluster."""
         check_server(wanted, self._identity.server_id, self.address)
-        check_cluster(cluster_id, self._identity.cluster_id(), f"peer {self.address}")
+        check_same_cluster(cluster_id, self._identity.cluster_id(), f"peer {self.address}")
 
     def receive(
         self,
@@ -236,7 +236,7 @@ class SimTransport(Calls):
     ) -> None:
         """Decode a request and deliver it to the node. Runs on a task of this process."""
         try:
-            self.check_identity(frame.wanted, frame.cluster_id)
+            self.check_identity(frame.target_id, frame.cluster_id)
             request = frame.request()
         except RaftError as error:
             respond(Answer.of(None, error))
@@ -244,7 +244,7 @@ class SimTransport(Calls):
 
         def answer(response: Response | None, error: Exception | None) -> None:
             host = self._identity.server_id
-            respond(self.network.answered(host, frame.wanted, request, response, error))
+            respond(self.network.pack_response(host, frame.target_id, request, response, error))
 
         is_entries = isinstance(request, AppendEntriesRequest | ForwardRequest)
         rpc = RPC(request, answer, reader, frame.cluster_id, is_awaited=is_entries)
@@ -257,7 +257,7 @@ class SimTransport(Calls):
         """Return the local node's current cluster id, or None if it has none."""
         return self._identity.cluster_id()
 
-    def forget(self, pipeline: SimPipeline) -> None:
+    def remove_pipeline(self, pipeline: SimPipeline) -> None:
         """Stop tracking a pipeline that has been closed."""
         self._pipelines.pop(pipeline, None)
 
@@ -284,7 +284,7 @@ class SimPipeline:
 
     def has_room(self, size: int) -> bool:
         """Return True if a request can be sent without blocking. The result is random."""
-        return self._scheduler.chance.random() < _ROOM_CHANCE
+        return self._scheduler.rng.random() < _HAS_ROOM_PROBABILITY
 
     def append_entries(self, request: AppendEntriesRequest) -> None:
         """Send a request without waiting for its response."""
@@ -318,7 +318,7 @@ class SimPipeline:
         """Close the connection. Requests in flight are still delivered."""
         if not self._closed:
             self._closed = True
-            self._source.forget(self)
+            self._source.remove_pipeline(self)
             self._scheduler.call_later(1.0, lambda: self._requests.put(None))
             if self._waiter is not None:
                 self._scheduler.wake(self._waiter, self)
@@ -331,7 +331,7 @@ class SimPipeline:
 
     def _send(
         self,
-        way: int,
+        direction: int,
         source: ServerAddress,
         target: ServerAddress,
         frame: Frame | None,
@@ -339,28 +339,28 @@ class SimPipeline:
     ) -> None:
         """Schedule `action` for when a message arrives, after all earlier ones in its direction.
 
-        `way` is 0 for a request and 1 for a response.
+        `direction` is 0 for a request and 1 for a response.
         """
         network = self._source.network
         if self._is_stuck:
             return
         if network.is_lost(source, target, large=frame is not None and frame.is_large):
-            self._lose()
+            self._break_connection()
             return
         size = 0 if frame is None else len(frame.payload)
-        took = network.travel(source, target, size)
-        arrives_at = max(self._arrives_at[way], self._scheduler.now + took)
-        self._arrives_at[way] = arrives_at
+        took = network.transit_time(source, target, size)
+        arrives_at = max(self._arrives_at[direction], self._scheduler.now + took)
+        self._arrives_at[direction] = arrives_at
 
         def arrive() -> None:
             if network.host(target) is None or not network.is_open(source, target):
-                self._lose()
+                self._break_connection()
             elif not self._is_stuck:
                 action()
 
         self._scheduler.call_later(arrives_at - self._scheduler.now, arrive)
 
-    def _lose(self) -> None:
+    def _break_connection(self) -> None:
         """Break the connection. The sender detects the reset after a random delay."""
         if not self._is_stuck:
             self._is_stuck = True
@@ -372,7 +372,7 @@ class SimPipeline:
         if self._waiter is not None:
             self._scheduler.wake(self._waiter, self)
 
-    def _take(self, answer: Answer) -> None:
+    def _on_response(self, answer: Answer) -> None:
         self._answers.append(answer)
         if self._waiter is not None:
             self._scheduler.wake(self._waiter, self)
@@ -390,7 +390,9 @@ class SimPipeline:
 
             target.receive(frame, respond)
             answered.wait()
-            self._send(1, target.address, source.address, None, partial(self._take, answers[0]))
+            self._send(
+                1, target.address, source.address, None, partial(self._on_response, answers[0])
+            )
 
 
 class _Stream:
@@ -400,34 +402,34 @@ class _Stream:
         self._source = source
         self._target = target
         self._scheduler = source.process.scheduler
-        self._left = size
+        self._remaining_bytes = size
         self._arrived = bytearray()
         self._arrives_at = 0.0
         self._is_broken = False
         self._broken_at = 0.0  # virtual time at which a chunk was lost
         self._reader: Any = None
         self._size = size
-        self._echo: _Stream | None = None
+        self._duplicate_stream: _Stream | None = None
 
     def __str__(self) -> str:
         return "bytes of a snapshot"
 
-    def again(self) -> _Stream:
+    def duplicate(self) -> _Stream:
         """Return a second reader of the same data. Must be called before any data is sent."""
-        self._echo = _Stream(self._source, self._target, self._size)
-        return self._echo
+        self._duplicate_stream = _Stream(self._source, self._target, self._size)
+        return self._duplicate_stream
 
     def send(self, piece: bytes) -> None:
         """Send the next chunk, blocking while the send window is full.
 
         A lost chunk breaks the stream.
         """
-        while self._arrives_at - self._scheduler.now > _MOST_AHEAD:
-            self._scheduler.sleep(_NOTICE_SECONDS)
+        while self._arrives_at - self._scheduler.now > _SEND_WINDOW_SECONDS:
+            self._scheduler.sleep(_STREAM_POLL_INTERVAL)
         network, source = self._source.network, self._source.address
         if not self._is_broken and network.is_lost(source, self._target, large=True):
             self._is_broken, self._broken_at = True, self._scheduler.now
-        took = network.travel(source, self._target, len(piece))
+        took = network.transit_time(source, self._target, len(piece))
         self._arrives_at = max(self._arrives_at, self._scheduler.now + took)
         if not self._is_broken:
             delay = self._arrives_at - self._scheduler.now
@@ -449,7 +451,7 @@ class _Stream:
         """Block until data is available and return up to `size` bytes, or b"" at the end."""
         until = self._scheduler.now + _STREAM_TIMEOUT
         self._scheduler.pause()
-        while self._left and not self._arrived:
+        while self._remaining_bytes and not self._arrived:
             is_reset = self._source.process.state is ProcessState.DEAD
             if self._is_broken or is_reset or self._scheduler.now >= until:
                 raise ConnectionLostError("the stream of the snapshot broke off")
@@ -459,7 +461,7 @@ class _Stream:
         wanted = len(self._arrived) if size < 0 else size
         data = bytes(self._arrived[:wanted])
         del self._arrived[:wanted]
-        self._left -= len(data)
+        self._remaining_bytes -= len(data)
         return data
 
     def close(self) -> None:
@@ -468,21 +470,23 @@ class _Stream:
     def _feed(self, piece: bytes) -> None:
         self._arrived += piece
         self._wake()
-        if self._echo is not None:
-            self._echo._feed(piece)
+        if self._duplicate_stream is not None:
+            self._duplicate_stream._feed(piece)
 
     def _hang_up(self, until: float) -> None:
         network, now = self._source.network, self._scheduler.now
-        if network.gets_through(self._source.address, self._target) or now >= until:
-            self._scheduler.call_later(max(self._arrives_at - now, _NOTICE_SECONDS), self._break)
+        if network.is_lossless(self._source.address, self._target) or now >= until:
+            self._scheduler.call_later(
+                max(self._arrives_at - now, _STREAM_POLL_INTERVAL), self._break
+            )
         else:
-            self._scheduler.call_later(_NOTICE_SECONDS, lambda: self._hang_up(until))
+            self._scheduler.call_later(_STREAM_POLL_INTERVAL, lambda: self._hang_up(until))
 
     def _break(self) -> None:
         self._is_broken = True
         self._wake()
-        if self._echo is not None:
-            self._echo._break()
+        if self._duplicate_stream is not None:
+            self._duplicate_stream._break()
 
     def _wake(self) -> None:
         if self._reader is not None:

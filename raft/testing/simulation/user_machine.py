@@ -21,7 +21,7 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raft.interfaces import FSM, FSMSnapshot, SnapshotSink, take_view
+from raft.interfaces import FSM, FSMSnapshot, SnapshotSink, take_fsm_snapshot
 from raft.messages import SnapshotReader
 from raft.testing.determinism import (
     Commands,
@@ -39,9 +39,11 @@ from raft.testing.simulation.machine import MarkedFSM
 from raft.testing.simulation.scenario import SeedFailedError, run_seed
 from raft.types import Log
 
-_NOWHERE = logging.NullHandler()
+_NULL_HANDLER = logging.NullHandler()
 
-Place = tuple[bytes, int]  # a position in history: (mark of the user restore, last command index)
+HistoryPosition = tuple[
+    bytes, int
+]  # a position in history: (mark of the user restore, last command index)
 
 
 def simulate(
@@ -70,9 +72,9 @@ def simulate(
     """
     check_interpreters(make_fsm, commands, view=view)
     # Add a null handler so that simulated nodes do not log to the terminal by default.
-    logging.getLogger("raft").addHandler(_NOWHERE)
+    logging.getLogger("raft").addHandler(_NULL_HANDLER)
     for seed in seeds:
-        replicas = Replicas(seed, make_fsm, commands, check, view or snapshot_bytes)
+        replicas = ReplicaChecker(seed, make_fsm, commands, check, view or snapshot_bytes)
         try:
             run_seed(seed, nodes, seconds, replicas.machine)
         except SeedFailedError as error:
@@ -84,7 +86,7 @@ def simulate(
             ) from None
 
 
-class Replicas:
+class ReplicaChecker:
     """Compares every replica with the first result and state seen at the same log position."""
 
     def __init__(
@@ -97,18 +99,18 @@ class Replicas:
     ) -> None:
         self.make_fsm: Callable[[], FSM] = lambda: with_newest_rules(make_fsm())
         self.fault: str | None = None  # description of the first failure found
-        self.snapshots: dict[Place, bytes] = {}
+        self.snapshots: dict[HistoryPosition, bytes] = {}
         self._seed = seed
         self._commands = commands
         self._check = check
         self._view = view
-        self._answers: dict[Place, object] = {}
-        self._states: dict[Place, object] = {}
+        self._answers: dict[HistoryPosition, object] = {}
+        self._states: dict[HistoryPosition, object] = {}
         self._logs: dict[tuple[int, bytes], Log] = {}  # translated entries, cached for replay
 
     def machine(self, *hooks: Callable[[Any], None]) -> MarkedFSM:
         """Create the state machine for one simulated server."""
-        return DrivingFSM(self, *hooks)
+        return MirroringFSM(self, *hooks)
 
     def translate(self, log: Log) -> Log:
         """Return a copy of `log` whose data is a command from the user's generator."""
@@ -118,7 +120,7 @@ class Replicas:
             self._logs[key] = log._replace(data=command, checksum=0)
         return self._logs[key]
 
-    def answered(self, place: Place, log: Log, answer: object) -> str | None:
+    def check_result(self, place: HistoryPosition, log: Log, answer: object) -> str | None:
         """Compare a result with the first replica's. Return a description of any mismatch."""
         first = self._answers.setdefault(place, answer)
         if first == answer:
@@ -127,7 +129,7 @@ class Replicas:
             f"answered {short(answer)} to {log.data!r}, and another replica answered {short(first)}"
         )
 
-    def holds(self, place: Place, fsm: FSM, when: str) -> str | None:
+    def check_state(self, place: HistoryPosition, fsm: FSM, when: str) -> str | None:
         """Compare a state with the first replica's, and run the user's check on it.
 
         Return a description of the failure, or None if both pass.
@@ -144,41 +146,45 @@ class Replicas:
         return None
 
 
-class DrivingFSM(MarkedFSM):
+class MirroringFSM(MarkedFSM):
     """A `MarkedFSM` that mirrors every apply, snapshot and restore to the user's state machine."""
 
-    def __init__(self, replicas: Replicas, *hooks: Callable[[Any], None]) -> None:
+    def __init__(self, replicas: ReplicaChecker, *hooks: Callable[[Any], None]) -> None:
         super().__init__(*hooks)
         self._replicas = replicas
         self._fsm = replicas.make_fsm()
 
-    def _place(self) -> Place:
+    def _position(self) -> HistoryPosition:
         return self.mark, self.last_index()
 
     def _report(self, fault: str | None) -> None:
         if fault is not None:
             self._replicas.fault = self._replicas.fault or f"a replica {fault}"
-            self._on_disorder(fault)
+            self._on_violation(fault)
 
     def apply(self, log: Log) -> int:
         """Apply a command to the user's state machine and to the simulation's."""
         theirs = self._replicas.translate(log)
         answer, place = answer_of(self._fsm, theirs), (self.mark, log.index)
-        self._report(self._replicas.answered(place, theirs, answer))
-        self._report(self._replicas.holds(place, self._fsm, f"after {theirs.data!r}"))
+        self._report(self._replicas.check_result(place, theirs, answer))
+        self._report(self._replicas.check_state(place, self._fsm, f"after {theirs.data!r}"))
         return super().apply(log)
 
     def snapshot(self) -> FSMSnapshot:
         """Snapshot the user's state machine and the simulation's."""
-        return DrivingSnapshot(super().snapshot(), take_view(self._fsm), self._keep(self._place()))
+        return MirroringSnapshot(
+            super().snapshot(),
+            take_fsm_snapshot(self._fsm),
+            self._snapshot_verifier(self._position()),
+        )
 
-    def _keep(self, place: Place) -> Callable[[bytes], None]:
+    def _snapshot_verifier(self, place: HistoryPosition) -> Callable[[bytes], None]:
         def keep(data: bytes) -> None:
             """Check that the snapshot restores to the state at which it was taken, and save it."""
             fresh = self._replicas.make_fsm()
             fresh.restore(io.BytesIO(data))
             with_newest_rules(fresh)
-            self._report(self._replicas.holds(place, fresh, "after restoring a snapshot"))
+            self._report(self._replicas.check_state(place, fresh, "after restoring a snapshot"))
             self._replicas.snapshots[place] = data
 
         return keep
@@ -189,7 +195,7 @@ class DrivingFSM(MarkedFSM):
         A simulated user restore has no snapshot of the user's FSM, so its commands are replayed.
         """
         super().restore(reader)
-        place = self._place()
+        place = self._position()
         data = self._replicas.snapshots.get(place)
         if data is not None:
             self._fsm.restore(io.BytesIO(data))
@@ -198,25 +204,25 @@ class DrivingFSM(MarkedFSM):
             self._fsm = self._replicas.make_fsm()
             for log in self._logs:
                 answer_of(self._fsm, self._replicas.translate(log))
-        self._report(self._replicas.holds(place, self._fsm, "after restoring a snapshot"))
+        self._report(self._replicas.check_state(place, self._fsm, "after restoring a snapshot"))
 
 
-class DrivingSnapshot:
+class MirroringSnapshot:
     """A pair of snapshots, taken at the same moment, of the simulation's FSM and the user's."""
 
     def __init__(
         self, own: FSMSnapshot, theirs: FSMSnapshot, keep: Callable[[bytes], None]
     ) -> None:
         self._own = own
-        self._theirs = theirs
+        self._user_snapshot = theirs
         self._keep = keep
 
     def persist(self, sink: SnapshotSink) -> None:
         """Write the simulation's snapshot to `sink`, and pass the user's to the `keep` callback."""
         self._own.persist(sink)
-        self._keep(persisted(self._theirs))
+        self._keep(persisted(self._user_snapshot))
 
     def release(self) -> None:
         """Release both snapshots."""
         self._own.release()
-        self._theirs.release()
+        self._user_snapshot.release()

@@ -8,16 +8,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from examples.kv.tour import NO_ANSWER, REFUSED, call, free_address
+from examples.kv.tour import NO_RESPONSE, REFUSED, call, free_address
 
 ANSWERS = {
     "whole": (b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n7", (200, 7)),
     "error": (b'HTTP/1.1 421 No\r\nContent-Length: 4\r\n\r\n"no"', (421, "no")),
-    "half": (b"HTTP/1.1 200 OK\r\nContent-Length: 30\r\n\r\n", (NO_ANSWER, None)),
-    "half an error": (b"HTTP/1.1 421 No\r\nContent-Length: 30\r\n\r\n", (NO_ANSWER, None)),
-    "nothing": (b"", (NO_ANSWER, None)),
-    "no http": (b"hello\r\n\r\n", (NO_ANSWER, None)),
-    "no json": (b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{", (NO_ANSWER, None)),
+    "half": (b"HTTP/1.1 200 OK\r\nContent-Length: 30\r\n\r\n", (NO_RESPONSE, None)),
+    "half an error": (b"HTTP/1.1 421 No\r\nContent-Length: 30\r\n\r\n", (NO_RESPONSE, None)),
+    "nothing": (b"", (NO_RESPONSE, None)),
+    "no http": (b"hello\r\n\r\n", (NO_RESPONSE, None)),
+    "no json": (b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{", (NO_RESPONSE, None)),
 }
 
 

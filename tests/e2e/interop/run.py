@@ -20,7 +20,7 @@ from pathlib import Path
 
 from benchmarks.bench_recovery import Cluster
 from benchmarks.systems import MissingError, prepare
-from raft.cli.import_hashicorp import take_over
+from raft.cli.import_hashicorp import import_go_server
 from raft.testing.cluster import wait_for
 from tests.e2e.interop.capture import ANSWERS, record
 
@@ -209,7 +209,7 @@ def move(bench: Bench) -> Iterator[Finding]:
             cluster.stop()
             for name in cluster.commands:
                 folder = cluster.folder / name
-                take_over(folder, cluster.folder / "new")
+                import_go_server(folder, cluster.folder / "new")
                 shutil.rmtree(folder)
                 (cluster.folder / "new").rename(folder)
                 cluster.commands[name] = PYTHON[:-1]  # from now on by the native protocol

@@ -80,7 +80,7 @@ class Crew:
     def wait_for_workers(self, count: int) -> None:
         """Wait until each host knows of just so many workers."""
         for host in self.hosts:
-            ask = self.shared(host)._parts.ask_runs
+            ask = self.shared(host)._parts.query_runs
             # `until` has returned before `ask` changes.
             until(lambda: {f["workers"] for f in ask("functions").values()} == {count})  # noqa: B023
 

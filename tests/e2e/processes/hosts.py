@@ -90,7 +90,7 @@ def leader_of(hosts: list[Host]) -> Host | None:
     for host in hosts:
         with RaftClient(host.address) as client:
             try:
-                _, name = client._read(0.5, "leader_with_id")
+                _, name = client._request_with_retry(0.5, "leader_with_id")
             except (RaftError, TimeoutError):
                 continue
             if name:

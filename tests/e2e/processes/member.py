@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks.member import Orders, main
+from benchmarks.member import Handlers, main
 from raft import Raft
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
@@ -53,7 +53,7 @@ def memory() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * PAGE
 
 
-def orders(node: Raft) -> Orders:
+def orders(node: Raft) -> Handlers:
     """Return what a node does for `test_large_snapshot` alone."""
     node.reload_config(replace(node.reloadable_config(), trailing_logs=10))
     watch = Watch(node)

@@ -41,7 +41,9 @@ def raft(*arguments: str, **more: str) -> subprocess.CompletedProcess[str]:
 
 @contextmanager
 def serving(monkeypatch: pytest.MonkeyPatch, **more: str) -> Iterator[Shared]:
-    monkeypatch.setattr("raft.shared.client.discovery._START", PATIENCE)  # the machine may be busy
+    monkeypatch.setattr(
+        "raft.shared.client.discovery._STARTUP_TIMEOUT", PATIENCE
+    )  # the machine may be busy
     shared = Shared(timeout=PATIENCE)
     with subprocess.Popen([sys.executable, "-m", "raft", "serve"], env=os.environ | more) as node:
         try:

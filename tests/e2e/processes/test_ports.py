@@ -14,7 +14,7 @@ import pytest
 from examples.kv.tour import free_address
 from raft.cli.certificates import Authority
 from raft.cli.main import main
-from raft.cli.probes import answering_probes
+from raft.cli.probes import serve_probes
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
 from raft.shared import Shared
@@ -70,7 +70,7 @@ def test_a_node_that_takes_long_to_start_is_alive(start, tmp_path):
 
 def test_silent_and_wrong_requests_keep_no_probe_waiting():
     address = free_address()
-    with answering_probes(address, lambda: True), ExitStack() as held:
+    with serve_probes(address, lambda: True), ExitStack() as held:
         for data in [b"", b"GET /ready", b"\xff" * 9000, b"\n\n"] * 30:
             held.enter_context(socket.create_connection(split_address(address))).sendall(data)
 
@@ -80,12 +80,12 @@ def test_silent_and_wrong_requests_keep_no_probe_waiting():
 
 
 def test_an_address_that_is_taken_gets_advice(monkeypatch):
-    monkeypatch.setattr("raft.cli.probes._WAIT", 0.0)
+    monkeypatch.setattr("raft.cli.probes._PORT_RELEASE_TIMEOUT", 0.0)
     address = free_address()
     with (
         socket.create_server(split_address(address)),
         pytest.raises(InvalidConfigError, match="RAFT_HEALTH: cannot listen at"),
-        answering_probes(address, bool),
+        serve_probes(address, bool),
     ):
         pass
 

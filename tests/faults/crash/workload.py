@@ -485,14 +485,14 @@ def _run_phase(
 
 def lower_thresholds() -> None:
     """Have upkeep come as early as it would come for a log some hundred times as large."""
-    raftsqlite.store._CHECKPOINT_AT = 64 << 10
-    raftsqlite.store._SPARE_PAGES = 4
+    raftsqlite.store._CHECKPOINT_BYTES = 64 << 10
+    raftsqlite.store._RETAINED_FREE_PAGES = 4
     raftsqlite.store._VACUUM_PAGES = 5
     raftsqlite.schema._WAL_LIMIT = 96 << 10
     raft.stores.segment_log._SEGMENT_BYTES = 24 << 10
-    raft.stores.segments._ROOM_BYTES = 8 << 10
-    raft.snapshots.file._BLOCK = 1 << 10
-    raft.snapshots.file._SYNC_EVERY = 16 << 10
+    raft.stores.segments._PREALLOCATE_BYTES = 8 << 10
+    raft.snapshots.file._BLOCK_BYTES = 1 << 10
+    raft.snapshots.file._SYNC_INTERVAL_BYTES = 16 << 10
 
 
 def main() -> None:

@@ -13,7 +13,7 @@ from raft.messages import (
     Request,
     Response,
 )
-from raft.transport.hashicorp import HASHICORP
+from raft.transport.hashicorp import HASHICORP_WIRE
 from raft.transport.hashicorp_codec import decode_response, encode_request, encode_response
 from tests.faults.fuzz.inputs import Inputs
 from tests.faults.fuzz.listener import Target
@@ -100,7 +100,7 @@ class HashicorpInputs(Inputs):
 class HashicorpTarget(Target):
     """A follower that a Go server may be the leader of."""
 
-    wire = HASHICORP
+    wire = HASHICORP_WIRE
     greeting = b""
 
     def encode(self, request: AppendEntriesRequest) -> bytes:

@@ -11,20 +11,20 @@ import random
 
 from raft.codec import decode_message
 from raft.engine.core import StoppingError
-from raft.engine.receivers.append_entries import answer_heartbeat
+from raft.engine.receivers.append_entries import receive_heartbeat
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
 from raft.engine.roles.follower import run_follower
 from raft.engine.state import HardState
 from raft.errors import UnsettledSnapshotError
 from raft.messages import RPC, AppendEntriesRequest, AppendEntriesResponse, Response, RPCHeader
-from raft.node import _LOOPS
+from raft.node import _ROLE_LOOPS
 from raft.runtime import QueueEmpty
 from raft.testing.manual import ManualQueue, ManualRuntime
 from raft.testing.script import ScriptedNode, entries
 from raft.transport.connection import Greeting
 from raft.transport.delivery import Delivery, Identity
 from raft.transport.listener import Listener
-from raft.transport.snapshot_stream import NATIVE
+from raft.transport.snapshot_stream import NATIVE_WIRE
 from raft.types import RaftState, ServerID
 from tests.faults.fuzz.inputs import CLUSTER, message_frame
 
@@ -152,7 +152,7 @@ class CriticalRecords(logging.Handler):
 class Target:
     """A follower of three with a few entries, and its listener."""
 
-    wire = NATIVE
+    wire = NATIVE_WIRE
     greeting = GREETING
 
     def encode(self, request: AppendEntriesRequest) -> bytes:
@@ -181,7 +181,7 @@ class Target:
         core = node.core
         core.state.set_role(RaftState.FOLLOWER)
         delivery = Delivery(self._runtime)
-        delivery.heartbeat_handler = lambda rpc: answer_heartbeat(core, rpc)
+        delivery.heartbeat_handler = lambda rpc: receive_heartbeat(core, rpc)
         delivery.put = self._deliver
         identity = Identity()
         identity.learn("n1", lambda: CLUSTER)
@@ -214,7 +214,7 @@ class Target:
         receiver = SnapshotReceiver(core)
         try:
             while not core.inbox.closed:
-                _LOOPS.get(core.state.role, run_follower)(core, receiver)
+                _ROLE_LOOPS.get(core.state.role, run_follower)(core, receiver)
         except StoppingError:
             pass
 
@@ -240,7 +240,7 @@ class Target:
         core = self._node.core
         return (
             core.state.term > FAR
-            or bool(core.incarnations.disowned())
+            or bool(core.incarnations.distrusted_servers())
             or core.pending_restore.meta is not None  # until a leader sends a snapshot in its place
         )
 

@@ -13,11 +13,11 @@ import socket
 from raft.runtime import THREADS
 from raft.transport.secret import (
     _HELLO_BYTES,
-    _MARK,
-    _NAME_BYTES,
+    _MAGIC,
     _NONCE_BYTES,
+    _TAG_BYTES,
     SecretStream,
-    _name,
+    _secret_tag,
 )
 from tests.faults.fuzz.inputs import Inputs
 from tests.faults.fuzz.streams import StreamTarget
@@ -39,8 +39,8 @@ class SecretTarget(StreamTarget):
         if chance.random() < 0.2:
             return Inputs(chance).draw()
         nonce = chance.randbytes(_NONCE_BYTES)
-        name = _name(SECRET, nonce) if chance.random() < 0.8 else chance.randbytes(_NAME_BYTES)
-        said = _MARK + nonce + name
+        name = _secret_tag(SECRET, nonce) if chance.random() < 0.8 else chance.randbytes(_TAG_BYTES)
+        said = _MAGIC + nonce + name
         if chance.random() < 0.2:
             said = said[: chance.randrange(_HELLO_BYTES)]
         for _ in range(chance.randrange(5)):

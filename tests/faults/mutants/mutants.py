@@ -11,7 +11,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 _MOVED = {ast.Lt: "<=", ast.LtE: "<", ast.Gt: ">=", ast.GtE: ">", ast.Eq: "!=", ast.NotEq: "=="}
-_TELLING = {"debug", "info", "warning", "error", "exception", "log", "report", "note", "notify"}
+_LOG_METHODS = {"debug", "info", "warning", "error", "exception", "log"}
+_TELLING = _LOG_METHODS | {"notify", "record_event", "report", "report_excluded_voter"}
 
 
 @dataclass(frozen=True)

@@ -305,7 +305,7 @@ def a_client(stack: ExitStack, folder: Path) -> World:
     backups = itertools.count()
 
     def connect_again() -> None:
-        client._link.close()
+        client._connection.close()
         client.call(b"x", SOON)
 
     def close_another() -> None:

@@ -35,7 +35,7 @@ def test_a_read_does_not_miss_the_moment_in_which_its_entry_is_applied():
         runner._machine = machine
         machine.apply(node.core.raft_log.entries(1, 2, 10**6))
         started.set()
-        runner._answer_readers()
+        runner._complete_readers()
 
     fsm_thread = threading.Thread(target=move_on, daemon=True)
 
@@ -46,7 +46,7 @@ def test_a_read_does_not_miss_the_moment_in_which_its_entry_is_applied():
 
     runner._machine = Preempted(machine, switch)
     future = Future()
-    runner.answer_when_applied(2, future)
+    runner.notify_when_applied(2, future)
     fsm_thread.join(SECONDS)
 
     assert future.result(0) == 2

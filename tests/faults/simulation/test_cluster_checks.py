@@ -8,7 +8,7 @@ from raft.codec import encode_configuration
 from raft.errors import RaftInternalError
 from raft.testing.contracts import entries
 from raft.testing.simulation.cluster import NodeFailedError, SimCluster
-from raft.testing.simulation.fault_limits import is_whole, may_harm
+from raft.testing.simulation.fault_limits import can_tolerate_loss_of, is_fully_intact
 from raft.testing.simulation.machine import NO_MARK, MarkedFSM, pack_state
 from raft.testing.simulation.runtime import Scheduler
 from raft.types import Configuration, Log, LogType
@@ -47,11 +47,13 @@ def test_a_server_that_uses_another_configuration_than_its_latest_is_found():
         follower = next(s for s in cluster.servers.values() if s is not leader)
         cluster.wait_for(lambda: follower.disk.content.logs.get(3), 60, "the entries")
         members = follower.node._core.membership
-        found = [cluster.network.witness.wrong_members(follower.id, index) for index in (0, 1, 2)]
+        found = [
+            cluster.network.witness.configuration_error(follower.id, index) for index in (0, 1, 2)
+        ]
         for members.latest_index in (2, 9):
-            found.append(cluster.network.witness.wrong_members(follower.id, 0))
+            found.append(cluster.network.witness.configuration_error(follower.id, 0))
         follower.node._core.state.set_commit_index(9)  # by the others, before its disk failed
-        found.append(cluster.network.witness.wrong_members(follower.id, 0))
+        found.append(cluster.network.witness.configuration_error(follower.id, 0))
         return found
 
     assert in_led_cluster(story, 3) == [
@@ -66,9 +68,9 @@ def test_a_server_that_uses_another_configuration_than_its_latest_is_found():
 
 def test_a_leader_without_the_votes_of_a_majority_is_found():
     def story(cluster, leader):
-        leader.last_led = 0
-        cluster.invariants._elected.clear()
-        cluster._note_leader(leader, leader.node.current_term())
+        leader.last_leader_term = 0
+        cluster.invariants._granted_votes.clear()
+        cluster._record_leader(leader, leader.node.current_term())
         found, cluster.invariants.violations = cluster.invariants.violations, []
         return found
 
@@ -80,11 +82,11 @@ def test_a_leader_without_the_votes_of_a_majority_is_found():
 def test_a_leader_that_leads_on_with_a_failed_disk_is_found():
     def story(cluster, leader):
         for is_unfit, commits in [(True, 60), (False, 1), (True, 60), (True, 1)]:
-            leader.node._core.disk.is_unfit = is_unfit
+            leader.node._core.disk.is_unhealthy = is_unfit
             assert cluster.invariants.violations == []
             for _ in range(commits):
                 cluster._check_disk(leader)
-        leader.node._core.disk.is_unfit = False
+        leader.node._core.disk.is_unhealthy = False
         found, cluster.invariants.violations = cluster.invariants.violations, []
         return leader.id, found
 
@@ -105,7 +107,7 @@ def test_a_node_that_fails_ends_the_run(monkeypatch):
 
 def test_a_node_that_must_be_rebuilt_is_lost_and_does_not_start_again():
     def story(cluster, leader):
-        leader.node._lifecycle._crashed("main", RaftInternalError("no other voter has it"))
+        leader.node._lifecycle._on_thread_crash("main", RaftInternalError("no other voter has it"))
         cluster.wait_for(lambda: leader.lost, 60, "the loss")
         leader.revive()
         return leader.lost, leader.node
@@ -118,7 +120,7 @@ def test_a_committed_entry_may_leave_any_disk_but_the_last():
         index = leader.node.commit_index()
         log = leader.disk.content.logs[index]
         for count, server in enumerate(cluster.servers.values()):
-            server.disk.cut(server.disk.content, index, index)
+            server.disk.delete_entries(server.disk.content, index, index)
             assert len(cluster.invariants.violations) == (count == 2)
         found, cluster.invariants.violations = cluster.invariants.violations, []
         return log, found
@@ -134,38 +136,40 @@ def test_a_committed_entry_may_leave_any_disk_but_the_last():
 def test_a_minority_may_be_harmed_and_no_more():
     cluster, (one, two, three) = new_cluster(3)
 
-    assert may_harm(cluster, one)
-    one.disk.spoil(1)
+    assert can_tolerate_loss_of(cluster, one)
+    one.disk.corrupt_entry(1)
 
-    assert not is_whole(one)
-    assert may_harm(cluster, one)
-    assert not may_harm(cluster, two)
-    assert not may_harm(cluster, three)
+    assert not is_fully_intact(one)
+    assert can_tolerate_loss_of(cluster, one)
+    assert not can_tolerate_loss_of(cluster, two)
+    assert not can_tolerate_loss_of(cluster, three)
 
 
 def test_a_change_that_may_come_into_force_counts_for_what_may_be_harmed():
     cluster, servers = new_cluster(4)
-    servers[0].lose("its disk is gone")
-    assert not may_harm(cluster, servers[1])
+    servers[0].mark_lost("its disk is gone")
+    assert not can_tolerate_loss_of(cluster, servers[1])
 
     cluster, servers = new_cluster(5)
-    servers[0].lose("its disk is gone")
-    assert may_harm(cluster, servers[1])
+    servers[0].mark_lost("its disk is gone")
+    assert can_tolerate_loss_of(cluster, servers[1])
     smaller = Configuration([server.server() for server in servers[:4]])
     servers[1].disk.content.logs[2] = Log(
         2, 2, LogType.CONFIGURATION, encode_configuration(smaller)
     ).sealed()
 
-    assert not may_harm(cluster, servers[2])
+    assert not can_tolerate_loss_of(cluster, servers[2])
 
 
 def restored(index, *, failures=0):
     """Return what is found when entries up to 3, and then a snapshot up to `index`, come."""
     cluster, (server,) = new_cluster(1)
-    fsm = MarkedFSM(lambda _: None, lambda _: None, server._marked, server._disorder)
+    fsm = MarkedFSM(
+        lambda _: None, lambda _: None, server._on_restore_mark, server._on_order_violation
+    )
     for log in entries(1, 3):
         fsm.apply(log)
-    fsm.fails_to_restore = failures
+    fsm.restores_to_fail = failures
     for _ in range(failures):
         with pytest.raises(OSError, match="simulated"):
             fsm.restore(io.BytesIO(pack_state(NO_MARK, entries(1, 4))))
@@ -184,7 +188,7 @@ def test_after_a_failed_restore_an_older_snapshot_may_follow():
 
 def test_entries_that_go_back_are_a_violation():
     cluster, (server,) = new_cluster(1)
-    fsm = MarkedFSM(lambda _: None, lambda _: None, lambda _: None, server._disorder)
+    fsm = MarkedFSM(lambda _: None, lambda _: None, lambda _: None, server._on_order_violation)
 
     for log in entries(2, 3):
         fsm.apply(log)

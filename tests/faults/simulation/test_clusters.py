@@ -103,7 +103,7 @@ def test_a_fault_that_never_struck_is_named():
     seen = replace(result, faults=99, leader_changes=9, acknowledged=999)
     busy = [replace(seen, strikes={"rare": 0, "common": 1})] * 60
 
-    assert campaign.too_quiet(busy) == ["fault rare was never injected in 60 seeds"]
+    assert campaign.find_coverage_gaps(busy) == ["fault rare was never injected in 60 seeds"]
 
 
 def test_at_the_end_every_voter_leads_once():
@@ -114,7 +114,7 @@ def test_at_the_end_every_voter_leads_once():
 
     def run():
         world.run()
-        voters.extend(s for s in world.cluster.up() if world._is_voter(s))
+        voters.extend(s for s in world.cluster.live_servers() if world._is_voter(s))
 
     scheduler.run(run)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.testing.simulation.disk import Content
+from raft.testing.simulation.disk import DiskContent
 from raft.testing.simulation.scenario import replay_command
 
 
@@ -12,9 +12,9 @@ def test_the_command_that_repeats_a_run_names_its_topic():
 
 @pytest.mark.parametrize("part", ["logs", "values", "numbers", "snapshots"])
 def test_a_copy_of_a_disk_lacks_what_is_written_later(part):
-    content = Content()
+    content = DiskContent()
     copy = content.copy()
 
     getattr(content, part)[1] = b"later"
 
-    assert copy == Content()
+    assert copy == DiskContent()

@@ -38,7 +38,7 @@ class World:
         self.seed = zlib.crc32(name.encode())
         self.scheduler = Scheduler(self.seed)
         self.cluster = SimCluster(self.scheduler, configure)
-        self.chance = self.scheduler.chance
+        self.chance = self.scheduler.rng
         self.voters = [self.cluster.add() for _ in range(nodes)]
         self.cluster.bootstrap(self.voters)
         self.blank = [self.cluster.add() for _ in range(blank)]

@@ -6,11 +6,11 @@ import pytest
 
 from raft.engine.log import size_index
 from raft.errors import DiskFullError, SnapshotError
-from raft.testing.simulation.isolation import Callers, delay
+from raft.testing.simulation.isolation import ClientTrials, delay
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.scenario import replay_command, run_seed
-from raft.testing.simulation.sizes import KEPT_FREE, LOW_WATER, Volume
+from raft.testing.simulation.sizes import LOG_RESERVE_BYTES, MIN_FREE_BYTES, Volume
 from raft.types import EMPTY_CONFIGURATION, SNAPSHOT_VERSION, Log
 from tests.faults.simulation.test_clusters import output, simulate
 from tests.faults.simulation.test_liveness import in_quick_cluster
@@ -35,7 +35,7 @@ def test_the_command_that_repeats_a_run_names_its_kind():
 
 
 def callers(cluster):
-    return Callers(cluster, Operations(cluster), lambda: None)
+    return ClientTrials(cluster, Operations(cluster), lambda: None)
 
 
 def test_a_state_machine_hangs_until_it_is_told_to_go_on():
@@ -52,7 +52,7 @@ def test_a_state_machine_hangs_until_it_is_told_to_go_on():
 
 def test_a_server_that_does_not_answer_under_the_same_leader_is_found():
     def story(cluster, leader):
-        follower = next(server for server in cluster.up() if server is not leader)
+        follower = next(server for server in cluster.live_servers() if server is not leader)
         delay([follower], math.inf)
         callers(cluster).expect_service([follower], 5.0, "nothing is wrong")
 
@@ -70,11 +70,11 @@ def spare_disk(cluster, size, *, has_small_state):
 
 def test_a_small_disk_says_that_it_is_full_before_a_write_fails():
     def story(cluster, leader):
-        store, _ = spare_disk(cluster, LOW_WATER, has_small_state=True)
+        store, _ = spare_disk(cluster, MIN_FREE_BYTES, has_small_state=True)
         was_full = store.is_full()
         store.store_log(Log(100, 1).sealed())
         with pytest.raises(DiskFullError):
-            store.store_log(Log(101, 1, data=bytes(LOW_WATER)).sealed())
+            store.store_log(Log(101, 1, data=bytes(MIN_FREE_BYTES)).sealed())
         return was_full, store.is_full()
 
     assert in_quick_cluster(story) == (False, True)
@@ -83,7 +83,7 @@ def test_a_small_disk_says_that_it_is_full_before_a_write_fails():
 @pytest.mark.parametrize("is_small", [True, False])
 def test_only_a_small_snapshot_may_take_the_room_that_is_kept_free(is_small):
     def story(cluster, leader):
-        _, snapshots = spare_disk(cluster, KEPT_FREE, has_small_state=is_small)
+        _, snapshots = spare_disk(cluster, LOG_RESERVE_BYTES, has_small_state=is_small)
         try:
             snapshots.create(SNAPSHOT_VERSION, 1, 1, EMPTY_CONFIGURATION, 1).write(b"state")
         except SnapshotError:

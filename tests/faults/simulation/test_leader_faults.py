@@ -2,20 +2,20 @@
 
 import pytest
 
-from raft.engine.disk_loss.incarnations import Incarnations, Verdict
-from raft.engine.lease_promise import Promise
+from raft.engine.disk_loss.incarnations import Incarnations, IncarnationVerdict
+from raft.engine.lease_promise import LeasePromise
 from raft.engine.receivers import sender_check
 from raft.engine.roles.leadership.read_lease import ReadLease
 from raft.testing.simulation.faults import DiskFaults, ServerFaults
-from raft.testing.simulation.leader_faults import Successions
-from raft.testing.simulation.membership_faults import Newcomers
+from raft.testing.simulation.leader_faults import LeaderFaults
+from raft.testing.simulation.membership_faults import MembershipFaults
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.scenario import TIMEOUT
 from tests.faults.simulation.worlds import in_led_cluster
 
 
 def successions(cluster):
-    return Successions(cluster, Operations(cluster), ServerFaults(cluster))
+    return LeaderFaults(cluster, Operations(cluster), ServerFaults(cluster))
 
 
 def quick(config):
@@ -65,7 +65,7 @@ def test_a_deluded_leader_leads_beside_another_one():
         faults, seen = successions(cluster), []
         cluster.on_leader = lambda server: seen.append(server in others and leader.is_leader())
         assert faults.delude_leader()
-        assert not cluster.network.ways.lag
+        assert not cluster.network.links.lag
         return any(seen)
 
     assert sum(in_quick_cluster(story, seed=seed) for seed in range(6)) >= 5
@@ -78,7 +78,7 @@ def _forget(*_):
 @pytest.mark.parametrize("is_right", [True, False])
 @pytest.mark.parametrize(
     ("fault", "rule"),
-    [("break_promises", (Promise, "load")), ("succeed_unheard", (ReadLease, "give_up"))],
+    [("break_promises", (LeasePromise, "load")), ("succeed_unheard", (ReadLease, "give_up"))],
 )
 def test_another_leader_is_elected_during_a_lease_only_if_a_rule_is_broken(
     fault, rule, is_right, monkeypatch
@@ -117,7 +117,7 @@ def test_an_emptied_voter_helps_to_elect_somebody_only_if_it_counts(count, is_ri
         others = [server for server in cluster.servers.values() if server is not leader]
         with monkeypatch.context() as patch:
             if not is_right:
-                patch.setattr(Incarnations, "verdict", lambda *_: Verdict.KNOWN)
+                patch.setattr(Incarnations, "verdict", lambda *_: IncarnationVerdict.KNOWN)
                 cluster.invariants.check = _forget
             has_struck = successions(cluster).forget_what_counted()
             return has_struck, any(server.is_leader() for server in others)
@@ -130,7 +130,7 @@ def test_an_emptied_voter_helps_to_elect_somebody_only_if_it_counts(count, is_ri
 def test_no_disk_is_emptied_while_strangers_may_take_its_server_for_theirs():
     def story(cluster, leader):
         cluster.scheduler.sleep(1.0)
-        cluster.network.strangers["stranger1"] = None
+        cluster.network.foreign_servers["stranger1"] = None
         return successions(cluster).forget_what_counted()
 
     assert in_quick_cluster(story) is False
@@ -139,13 +139,13 @@ def test_no_disk_is_emptied_while_strangers_may_take_its_server_for_theirs():
 @pytest.mark.parametrize("is_right", [True, False])
 def test_a_voter_follows_a_newcomer_that_it_missed_only_if_its_patience_ends(is_right, monkeypatch):
     def story(cluster, leader):
-        assert Newcomers(cluster, Operations(cluster), lambda: True).hand_over_to_newcomer()
-        cluster.scheduler.sleep(2 * sender_check.PATIENCE * TIMEOUT)
+        assert MembershipFaults(cluster, Operations(cluster), lambda: True).hand_over_to_newcomer()
+        cluster.scheduler.sleep(2 * sender_check.LEADERLESS_TRUST_TIMEOUTS * TIMEOUT)
         leaders = {server.node.leader_with_id()[1] for server in cluster.servers.values()}
         return leaders == {"n4"}
 
     if not is_right:
-        monkeypatch.setattr(sender_check, "is_trusted_sender", sender_check.is_known)
+        monkeypatch.setattr(sender_check, "is_trusted_sender", sender_check.is_known_voter)
 
     assert all(in_quick_cluster(story, seed=seed) for seed in range(8)) is is_right
 
@@ -179,11 +179,14 @@ def test_what_a_power_cut_spoils_comes_to_light_while_nobody_leads(seed):
         # Without the first entry, which has the members, a node does not start.
         cluster.wait_for(lambda: all(len(d.content.logs) > 3 for d in disks), 60, "the log")
         assert faults.spoil_in_power_cut()
-        state = [s.incarnation for s in cluster.up()], [s.disk.is_damaged() for s in cluster.up()]
+        state = (
+            [s.incarnation for s in cluster.live_servers()],
+            [s.disk.is_damaged() for s in cluster.live_servers()],
+        )
         assert cluster.leader() is None
         cluster.wait_for(cluster.leader, 60, "a leader")
         return *state, cluster.wait_for(
-            lambda: not any(s.disk.is_damaged() for s in cluster.up()), 60, "healing"
+            lambda: not any(s.disk.is_damaged() for s in cluster.live_servers()), 60, "healing"
         )
 
     incarnations, damaged, is_healed = in_quick_cluster(story, seed=seed)

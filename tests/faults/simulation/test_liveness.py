@@ -3,8 +3,8 @@
 import pytest
 
 from raft.service.dead_servers import remove_dead_server
-from raft.testing.simulation.fault_limits import can_go_on
-from raft.testing.simulation.liveness import Trials
+from raft.testing.simulation.fault_limits import can_elect_leader
+from raft.testing.simulation.liveness import LivenessTrials
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.scenario import TIMEOUT
@@ -21,7 +21,7 @@ def in_quick_cluster(story, count=3, seed=1):
 
 
 def trials(cluster):
-    return Trials(cluster, Operations(cluster), lambda: None)
+    return LivenessTrials(cluster, Operations(cluster), lambda: None)
 
 
 @pytest.mark.parametrize(("count", "down"), [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)])
@@ -47,11 +47,15 @@ def test_damage_stops_nobody_while_one_server_is_whole():
         servers, found = list(cluster.servers.values()), []
         cluster.wait_for(lambda: len({s.disk.last_entry() for s in servers}) == 1, 60, "the log")
         for server in servers:
-            found.append(can_go_on(cluster, servers))
-            server.disk.spoil(3)
-        servers[0].disk.mend()
-        found.append(can_go_on(cluster, servers))
-        return [*found, can_go_on(cluster, servers[:2]), can_go_on(cluster, servers[1:])]
+            found.append(can_elect_leader(cluster, servers))
+            server.disk.corrupt_entry(3)
+        servers[0].disk.undo_corruption()
+        found.append(can_elect_leader(cluster, servers))
+        return [
+            *found,
+            can_elect_leader(cluster, servers[:2]),
+            can_elect_leader(cluster, servers[1:]),
+        ]
 
     assert in_quick_cluster(story) == [True, True, True, True, True, False]
 

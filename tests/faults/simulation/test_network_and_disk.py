@@ -130,7 +130,7 @@ def test_a_call_times_out_by_the_clock_of_its_process(world):
 
 @in_world
 def test_what_is_sent_to_one_that_lags_comes_late_and_nothing_else(world):
-    world.network.ways.lag["a:1"] = 1.0
+    world.network.links.lag["a:1"] = 1.0
     world.a.request_vote("b", "b:1", VOTE, 2.0)
 
     assert 1001.0 < world.scheduler.now < 1001.5
@@ -138,7 +138,7 @@ def test_what_is_sent_to_one_that_lags_comes_late_and_nothing_else(world):
 
 @in_world
 def test_entries_vanish_where_large_messages_do_and_the_rest_passes(world):
-    world.network.ways.swallowing["a:1"] = None
+    world.network.links.dropping_large["a:1"] = None
     assert world.a.append_entries("b", "b:1", HEARTBEAT, 1.0).success
     with pytest.raises(RPCTimeoutError):
         world.a.append_entries("b", "b:1", appending(1, 1), 1.0)
@@ -146,7 +146,7 @@ def test_entries_vanish_where_large_messages_do_and_the_rest_passes(world):
 
 @in_world
 def test_a_slow_way_carries_one_message_behind_the_other(world):
-    world.network.ways.rates["a:1"] = 1000.0
+    world.network.links.rates["a:1"] = 1000.0
     pipeline = world.a.append_entries_pipeline("b", "b:1")
     pipeline.append_entries(appending(1, 20))
     began = world.scheduler.now
@@ -157,7 +157,7 @@ def test_a_slow_way_carries_one_message_behind_the_other(world):
 
 @in_world
 def test_a_closed_way_back_loses_the_answer_alone(world):
-    world.network.close_way("b:1", "a:1")
+    world.network.block_link("b:1", "a:1")
     with pytest.raises(RPCTimeoutError):
         world.a.request_vote("b", "b:1", VOTE, 2.0)
     world.network.heal()
@@ -256,7 +256,7 @@ def test_across_a_bridge_two_sides_hear_the_middle_but_not_each_other():
 @in_world
 def test_nothing_follows_on_a_pipeline_behind_what_was_lost(world):
     pipeline = world.a.append_entries_pipeline("b", "b:1")
-    world.network.close_way("a:1", "b:1")
+    world.network.block_link("a:1", "b:1")
     pipeline.append_entries(appending(1, 1))
     world.network.heal()
     pipeline.append_entries(appending(2, 2))
@@ -323,7 +323,7 @@ def test_who_still_reads_a_snapshot_that_was_given_up_hears_of_it_when_something
 
     world.b.deliver_to(read)
     if is_cut:
-        scheduler.call_later(0.05, lambda: world.network.close_way("a:1", "b:1"))
+        scheduler.call_later(0.05, lambda: world.network.block_link("a:1", "b:1"))
         scheduler.call_later(1.5, world.network.heal)
     began = scheduler.now
     with pytest.raises(RPCTimeoutError):  # the file ends before its size
@@ -416,7 +416,7 @@ def test_a_crash_may_tear_a_batch_where_there_are_no_transactions():
 def test_a_spoiled_entry_is_there_and_its_checksum_tells():
     def run(scheduler, disk, process, store):
         store.store_logs(entries(1, 2))
-        disk.spoil(2)
+        disk.corrupt_entry(2)
         return store.last_index(), [store.get_log(index).is_intact() for index in (1, 2)]
 
     assert on_disk(run) == (2, [True, False])
@@ -427,7 +427,7 @@ def test_what_is_given_up_with_a_spoiled_entry_was_there():
 
     def run(scheduler, disk, process, store):
         store.store_logs(entries(1, 1))
-        disk.spoil(1)
+        disk.corrupt_entry(1)
         store.store_logs(entries(2, 2))
         store.delete_range(1, 2)
         return disk.has_durably(2, 1), disk.had_durably(2, 1)
@@ -496,7 +496,7 @@ def test_a_log_with_a_hole_or_another_past_is_found_when_a_node_starts():
     invariants = Invariants()
     disk = SimDisk(Scheduler(1), "n1", invariants)
 
-    disk.stored(entries(1, 4))
+    disk.report_stored(entries(1, 4))
     disk.content.logs = {log.index: log for log in entries(1, 4)}
     disk.check()
     assert invariants.violations == []
@@ -546,7 +546,7 @@ def test_whoever_acknowledges_entries_has_the_id_of_its_cluster_on_disk(world):
 
 @in_world
 def test_wrong_members_are_found_where_entries_or_a_snapshot_are_accepted(world):
-    world.network.witness.wrong_members = lambda _, index: f"has {index}"
+    world.network.witness.configuration_error = lambda _, index: f"has {index}"
     world.a.append_entries("b", "b:1", appending(1, 3))
     snapshot = InstallSnapshotRequest(A, 2, 9, 2, configuration_index=7)
     world.a.install_snapshot("b", "b:1", snapshot, io.BytesIO())
@@ -558,10 +558,10 @@ def test_an_answer_for_another_server_is_found():
     network = SimNetwork(Scheduler(1), Invariants())
     answer = AppendEntriesResponse(B, 2, 0, success=True)
 
-    network.answered("b", "b", HEARTBEAT, answer, None)
-    network.answered("b", "c", HEARTBEAT, None, WrongServerError("c was meant"))
+    network.pack_response("b", "b", HEARTBEAT, answer, None)
+    network.pack_response("b", "c", HEARTBEAT, None, WrongServerError("c was meant"))
     assert network.invariants.violations == []
-    network.answered("b", "c", HEARTBEAT, answer, None)
+    network.pack_response("b", "c", HEARTBEAT, answer, None)
 
     assert network.invariants.violations == ["identity: b answered a request meant for c"]
 

@@ -22,7 +22,10 @@ class World:
             self.oracle.applied(node, log)
 
         return MarkedFSM(
-            applied, applied, lambda mark: self.oracle.marked(node, mark), self.found.append
+            applied,
+            applied,
+            lambda mark: self.oracle.record_mark_loaded(node, mark),
+            self.found.append,
         )
 
     def restore(self, mark, index, logs=(), fsm=None):
@@ -211,11 +214,11 @@ def test_a_read_of_a_restored_state_is_as_new_as_the_restore(world):
 
 
 def test_a_command_that_two_versions_apply_is_found(world):
-    world.oracle.applied_by("n1", 5, 1)
-    world.oracle.applied_by("n2", 5, 1)
-    world.oracle.applied_by("n2", 6, 2)
+    world.oracle.check_fsm_version("n1", 5, 1)
+    world.oracle.check_fsm_version("n2", 5, 1)
+    world.oracle.check_fsm_version("n2", 6, 2)
     assert world.found == []
 
-    world.oracle.applied_by("n1", 6, 1)
+    world.oracle.check_fsm_version("n1", 6, 1)
 
     assert world.found == ["oracle: n1 applies 6 by version 1, others by 2"]

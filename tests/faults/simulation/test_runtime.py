@@ -13,7 +13,7 @@ from raft.testing.simulation.runtime import (
     SimRuntime,
     SimulationError,
 )
-from raft.util.lockfree import Relay
+from raft.util.lockfree import WakeChain
 from tests.faults.simulation.worlds import first_task
 
 in_world = first_task(lambda scheduler: scheduler.current_task().process)
@@ -143,7 +143,7 @@ def test_time_stands_still_while_something_can_run(runtime):
 def test_a_future_parks_the_task_and_not_the_process(runtime):
     class Host:
         gate = staticmethod(runtime.gate)
-        relay = Relay()
+        relay = WakeChain()
 
         def check_may_wait(self):
             pass
@@ -213,8 +213,8 @@ def test_a_run_that_does_not_end_is_ended():
 
 
 def test_a_task_that_never_lets_time_pass_is_found(monkeypatch):
-    monkeypatch.setattr("raft.testing.simulation.runtime._MOST_STEPS", 1000)
-    monkeypatch.setattr("raft.testing.simulation.runtime._STALL_CHANCE", 0.0)
+    monkeypatch.setattr("raft.testing.simulation.runtime._MAX_STEPS_WITHOUT_PROGRESS", 1000)
+    monkeypatch.setattr("raft.testing.simulation.runtime._STALL_PROBABILITY", 0.0)
 
     @in_world
     def world(runtime):

@@ -24,7 +24,7 @@ def serves(cluster):
 @pytest.mark.parametrize("seed", range(3))
 def test_a_leader_whose_entries_vanish_is_succeeded_by_one_that_can_commit(seed):
     def story(cluster, leader):
-        cluster.network.ways.swallowing[leader.address] = None
+        cluster.network.links.dropping_large[leader.address] = None
         _, answer = leader.call(lambda node: node.apply(b"lost").result(10), 10)
         cluster.wait_for(lambda: serves(cluster), 10, "service by another")
         return answer, cluster.leader() is leader
@@ -39,12 +39,12 @@ def test_a_leader_whose_entries_vanish_is_succeeded_by_one_that_can_commit(seed)
 def test_where_nobody_can_commit_leadership_goes_round_slowly():
     def story(cluster, leader):
         for server in cluster.servers.values():
-            cluster.network.ways.swallowing[server.address] = None
+            cluster.network.links.dropping_large[server.address] = None
         leader.call(lambda node: node.apply(b"lost").result(10), 10)
         before = cluster.leader_changes
         cluster.scheduler.sleep(30.0)
         changes = cluster.leader_changes - before
-        cluster.network.ways.swallowing.clear()
+        cluster.network.links.dropping_large.clear()
         cluster.wait_for(lambda: serves(cluster), 10, "service once entries pass")
         return changes
 

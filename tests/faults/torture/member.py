@@ -2,9 +2,9 @@
 
     python -m tests.faults.torture.member SETTINGS
 
-SETTINGS is a `Settings` object as JSON. The process prints its port when it is ready. It exits when
-stdin closes, so that it never outlives the test. Clients send one JSON request per line. The
-response is {"ok": result}, {"refused": reason, "leader": id} if the request certainly had no
+SETTINGS is a `SettingsUpdater` object as JSON. The process prints its port when it is ready. It
+exits when stdin closes, so that it never outlives the test. Clients send one JSON request per line.
+The response is {"ok": result}, {"refused": reason, "leader": id} if the request certainly had no
 effect, or {"unknown": reason}.
 
 This module also runs against released versions of `raft`, so names that some releases lack are
@@ -204,7 +204,10 @@ class Member:
     def _do_state(self) -> list[Any]:
         """Return the applied index and all that is there; comparable when at rest."""
         if self._settings.has_parts:
-            parts = self._machine.fsm.items.parts.copy()
+            fsm = self._machine.fsm  # its attributes had other names up to 0.1.0
+            parts = (
+                fsm.keyspace.namespaces if hasattr(fsm, "keyspace") else fsm.items.parts
+            ).copy()
             state = {
                 part: {
                     key: [item.value.hex(), item.owner.hex(), *item[1:3], item.tries]
@@ -248,8 +251,8 @@ class Member:
     def _do_runs(self) -> dict[str, int]:
         """Return the latest run that this server knows of each, itself included."""
         core = self._node._core
-        known = {note.server_id: note.run for note in core.incarnations.notes}
-        return known | {core.local_id: core.runs.latest()}
+        known = {note.server_id: note.run for note in core.incarnations.records}
+        return known | {core.local_id: core.epochs.latest()}
 
     def _do_hang(self) -> None:
         """Let the state machine hang at its next command."""

@@ -53,7 +53,7 @@ SETTLE_SECONDS = 60.0
 class Round:
     """One cluster for some time."""
 
-    kinds: str  # a letter for each server: see `World`
+    kinds: str  # a letter for each server: see `NodeContext`
     seconds: float
     seed: int
     timeout: float  # seconds; 0 for the defaults

@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from benchmarks.member import PATIENCE, Orders, main
+from benchmarks.member import TIMEOUT, Handlers, main
 from raft import Log, Raft
 from raftsqlite import SQLiteStore
 
@@ -39,13 +39,13 @@ class SlowStore(SQLiteStore):
         super().replace_suffix(first, logs)
 
 
-def orders(node: Raft) -> Orders:
+def orders(node: Raft) -> Handlers:
     """Return what a node does for `tests.faults.wan` alone."""
 
     def fill(order: dict[str, Any]) -> None:
         command = bytes(order["bytes"])
-        for future in [node.apply(command, PATIENCE) for _ in range(order["count"])]:
-            future.result(PATIENCE)
+        for future in [node.apply(command, TIMEOUT) for _ in range(order["count"])]:
+            future.result(TIMEOUT)
 
     def slow_down(order: dict[str, Any]) -> None:
         SlowStore.delay = order["seconds"]

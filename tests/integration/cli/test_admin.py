@@ -18,13 +18,13 @@ import pytest
 import raft
 from raft.backup import save_backup
 from raft.cli import admin
-from raft.cli.admin import DONE, FAILED, NO_LEADER
+from raft.cli.admin import EXIT_FAILED, EXIT_NO_LEADER, EXIT_OK
 from raft.cli.main import _parser, main
-from raft.cli.watch import Sight, table
+from raft.cli.watch import StatusSample, format_table
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import CatchUpInProgressError, EnqueueTimeoutError, SnapshotError
-from raft.ipc.protocol import HANDSHAKE
+from raft.ipc.protocol import HANDSHAKE_TIMEOUT
 from raft.service.operations import advise_on_socket
 from raft.testing.cluster import Cluster, wait_for
 from raft.testing.invariants import Invariants
@@ -47,7 +47,7 @@ class Operator:
         self._output = output
         self.errors = ""
 
-    def run(self, *arguments: str, status: int = DONE) -> str:
+    def run(self, *arguments: str, status: int = EXIT_OK) -> str:
         """Run a command, which must end like this; return what it prints."""
         found = main(["--socket", self.address, *arguments])
         text, self.errors = self._output.readouterr()
@@ -97,7 +97,7 @@ def test_a_script_gets_changes_of_the_members_as_json(cluster: Cluster, operator
     assert run("move", new.id, new.address) == named
     assert run("demote", new.id) == {"id": new.id, "suffrage": "nonvoter"}
     assert run("remove", new.id) == {"removed": new.id}
-    assert operator.run("remove", new.id, "--json", status=FAILED) == ""
+    assert operator.run("remove", new.id, "--json", status=EXIT_FAILED) == ""
 
 
 def test_a_script_learns_what_a_restore_has_kept(operator: Operator, tmp_path: Path) -> None:
@@ -113,8 +113,8 @@ def test_a_script_learns_what_a_restore_has_kept(operator: Operator, tmp_path: P
 def test_what_cron_runs_is_silent_until_something_is_wrong(
     cluster: Cluster, operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.cli.doctor._LOOK", 0.0)
-    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE", ANSWER)
+    monkeypatch.setattr("raft.cli.doctor._SAMPLE_INTERVAL", 0.0)
+    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE_THRESHOLD", ANSWER)
     troubles: list[str] = []
     monkeypatch.setattr(RaftClient, "explain", lambda *_, **__: troubles)
     backup = str(tmp_path / "monday.raft")
@@ -123,9 +123,9 @@ def test_what_cron_runs_is_silent_until_something_is_wrong(
         assert (operator.run(*command, "--quiet"), operator.errors) == ("", "")
 
     troubles.append("The disk is slow.")
-    assert "The disk is slow." in operator.run("doctor", "-q", status=admin.TROUBLE)
+    assert "The disk is slow." in operator.run("doctor", "-q", status=admin.EXIT_UNHEALTHY)
     assert "The disk is slow." in operator.run("status", "-q")
-    operator.run("backup", "-q", __file__, status=FAILED)
+    operator.run("backup", "-q", __file__, status=EXIT_FAILED)
     assert "is not a backup" in operator.errors
 
 
@@ -148,8 +148,8 @@ def test_a_health_check_learns_from_the_exit_status_that_there_is_no_leader(
     cluster.disconnect(leader)
     cluster.wait_for(lambda: not leader.node.leader_with_id()[1])
 
-    assert json.loads(operator.run("status", "--json", status=NO_LEADER))["leader"] is None
-    operator.run("remove", "n9", status=FAILED)
+    assert json.loads(operator.run("status", "--json", status=EXIT_NO_LEADER))["leader"] is None
+    operator.run("remove", "n9", status=EXIT_FAILED)
     assert operator.errors.startswith("raft: ")
 
 
@@ -193,7 +193,7 @@ def test_a_server_comes_in_without_a_vote(cluster: Cluster, operator: Operator) 
     server = cluster.leader().node.get_configuration().result(1).server(new.id)
     assert server == new.server(ServerSuffrage.NONVOTER)
     operator.run("add", new.id, new.address)
-    operator.run("add", "--nonvoter", new.id, new.address, status=FAILED)
+    operator.run("add", "--nonvoter", new.id, new.address, status=EXIT_FAILED)
     assert f"{new.id} has a vote already" in operator.errors
 
 
@@ -232,9 +232,9 @@ def test_a_replacement_goes_on_where_an_interrupted_one_has_ended(
     assert members.has_vote(new.id)
     assert members.server(old.id) is None
     assert operator.run("replace", old.id, new.id, new.address).splitlines() == said[2:]
-    operator.run("replace", new.id, "n8", new.address, status=FAILED)
+    operator.run("replace", new.id, "n8", new.address, status=EXIT_FAILED)
     assert "remove it first, then add n8" in operator.errors
-    operator.run("replace", "n9", "n8", "n8:1", status=FAILED)
+    operator.run("replace", "n9", "n8", "n8:1", status=EXIT_FAILED)
     assert "n9 is not a voter" in operator.errors
 
 
@@ -250,7 +250,7 @@ def test_people_see_how_far_a_new_server_is(
         cluster.heal(new)
 
     monkeypatch.setattr("raft.cli.admin.sys.stderr.isatty", lambda: True)
-    monkeypatch.setattr("raft.cli.admin._PROGRESS_SECONDS", 0.05)
+    monkeypatch.setattr("raft.cli.admin._PROGRESS_INTERVAL", 0.05)
     monkeypatch.setattr("raft.cli.admin.print", see, raising=False)
 
     operator.run("add", new.id, new.address)
@@ -264,19 +264,19 @@ def test_the_last_majority_cannot_be_removed(cluster: Cluster, operator: Operato
     cluster.wait_for(lambda: any(peer.failures for peer in leader.node.peers()))
 
     for command in ("remove", "demote"):
-        operator.run(command, healthy.id, status=FAILED)
+        operator.run(command, healthy.id, status=EXIT_FAILED)
         assert f"without {healthy.id} no command would work, because {lost.id}" in operator.errors
 
     operator.run("remove", lost.id)
     operator.run("remove", healthy.id)
     for command in ("remove", "demote"):
-        operator.run(command, leader.id, status=FAILED)
+        operator.run(command, leader.id, status=EXIT_FAILED)
         assert f"{leader.id} is the only voter, and a cluster needs one" in operator.errors
 
 
 def test_a_mistyped_id_gets_the_same_answer_from_each_command(operator: Operator) -> None:
     for command, *rest in (["remove"], ["demote"], ["transfer"], ["move", "n9:1"]):
-        operator.run(command, "n9", *rest, status=FAILED)
+        operator.run(command, "n9", *rest, status=EXIT_FAILED)
         assert operator.errors.startswith("raft: there is no server 'n9': the members are ")
 
 
@@ -284,24 +284,24 @@ def test_a_server_moves_and_must_answer_at_its_new_address(
     cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     moved = cluster.followers()[0]
-    monkeypatch.setattr("raft.cli.admin._ANSWER_SECONDS", 0.5)
+    monkeypatch.setattr("raft.cli.admin._NEW_ADDRESS_TIMEOUT", 0.5)
 
-    operator.run("move", moved.id, "elsewhere:1", "--yes", status=FAILED)
+    operator.run("move", moved.id, "elsewhere:1", "--yes", status=EXIT_FAILED)
     assert f"{moved.id} was moved to elsewhere:1, but does not respond" in operator.errors
 
     assert operator.run("move", moved.id, moved.address) == f"{moved.id} is at {moved.address}\n"
-    operator.run("move", "n9", "n9:1", status=FAILED)
+    operator.run("move", "n9", "n9:1", status=EXIT_FAILED)
 
 
 def test_a_server_that_answers_is_not_moved(
     cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Somebody has confused two ids, or runs a copy of the folder of a server."""
-    monkeypatch.setattr("raft.cli.admin._START_SECONDS", 0.1)
+    monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", 0.1)
     before = cluster.leader().node.get_configuration().result()
 
     for server in (cluster.followers()[0], cluster.leader()):
-        operator.run("move", server.id, "clone:1", status=FAILED)
+        operator.run("move", server.id, "clone:1", status=EXIT_FAILED)
         assert f"{server.id} still answers at {server.address}" in operator.errors
 
     assert cluster.leader().node.get_configuration().result() == before
@@ -316,9 +316,9 @@ def test_settings_change_while_the_node_runs(cluster: Cluster, operator: Operato
     assert set(said) - set(before) == {"trailing_logs=7", "snapshot_interval=1.5"}
     assert cluster.leader().node.reloadable_config().trailing_logs == 7
     assert json.loads(operator.run("config", "get", "--json"))["snapshot_interval"] == 1.5
-    operator.run("config", "set", "trailing_logs=-1", status=FAILED)
+    operator.run("config", "set", "trailing_logs=-1", status=EXIT_FAILED)
     assert "trailing_logs cannot be negative" in operator.errors
-    operator.run("config", "get", "trailing_logs=8", status=FAILED)
+    operator.run("config", "get", "trailing_logs=8", status=EXIT_FAILED)
 
 
 def test_settings_change_on_all_servers_and_who_refuses_is_named(
@@ -331,11 +331,11 @@ def test_settings_change_on_all_servers_and_who_refuses_is_named(
         assert (found.trailing_logs, found.snapshot_interval) == (7, 1.5)
 
     cluster.disconnect(down)
-    said = operator.run("config", "set-all", "trailing_logs=8", status=FAILED)
+    said = operator.run("config", "set-all", "trailing_logs=8", status=EXIT_FAILED)
 
     assert f"\n{down.id} has not confirmed this: " in said
     assert other.node.reloadable_config().trailing_logs == 8
-    operator.run("config", "set-all", "trailing_logs=-1", status=FAILED)
+    operator.run("config", "set-all", "trailing_logs=-1", status=EXIT_FAILED)
     assert other.node.reloadable_config().trailing_logs == 8
 
 
@@ -353,7 +353,7 @@ def test_a_watch_prints_lines_where_nobody_sees_a_table(
                 raise KeyboardInterrupt
             leader.node.apply(command).result(ANSWER)
 
-    monkeypatch.setattr("raft.cli.watch._END", Second())
+    monkeypatch.setattr("raft.cli.watch._SLEEP_EVENT", Second())
 
     lines = operator.run("watch").splitlines()
 
@@ -367,10 +367,12 @@ def test_a_watch_prints_an_object_a_line(
     cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = cluster.leader()
-    monkeypatch.setattr("raft.cli.watch._END.wait", Mock(side_effect=[None, KeyboardInterrupt]))
+    monkeypatch.setattr(
+        "raft.cli.watch._SLEEP_EVENT.wait", Mock(side_effect=[None, KeyboardInterrupt])
+    )
     with RaftClient(operator.address) as client:
-        sights = [Sight.of(client), EnqueueTimeoutError("no node serves")]
-    monkeypatch.setattr(Sight, "of", Mock(side_effect=sights))
+        sights = [StatusSample.collect(client), EnqueueTimeoutError("no node serves")]
+    monkeypatch.setattr(StatusSample, "collect", Mock(side_effect=sights))
 
     first, second = map(json.loads, operator.run("watch", "--json").splitlines())
 
@@ -384,7 +386,9 @@ def test_a_watch_shows_each_server_in_a_table(cluster: Cluster, operator: Operat
     cluster.wait_for(lambda: any(peer.failures for peer in leader.node.peers()))
 
     with RaftClient(operator.address) as client:
-        title, numbers, queues, speed, _, head, *rows = table(Sight.of(client), None)
+        title, numbers, queues, speed, _, head, *rows = format_table(
+            StatusSample.collect(client), None
+        )
 
     assert title.startswith(f"{leader.id} leads in term ")
     assert " entries committed, 0 a second; a write to the disk of " in numbers
@@ -403,7 +407,7 @@ def test_a_command_for_the_leader_names_the_host_to_run_it_on(
 ) -> None:
     leader = json.loads(operator.run("transfer", "--json"))["leader"]
 
-    operator.run("remove", cluster.followers()[0].id, status=FAILED)
+    operator.run("remove", cluster.followers()[0].id, status=EXIT_FAILED)
 
     assert operator.errors.endswith(f". Run this on the host of {leader}\n")
 
@@ -418,7 +422,7 @@ def test_commands_for_the_leader_work_on_any_host(
         operator.run("add", other.id, other.address)
         cluster.disconnect(other)
         cluster.wait_for(lambda: any(peer.failures for peer in leader.node.peers()))
-        operator.run("remove", follower.id, status=FAILED)  # only the leader knows why
+        operator.run("remove", follower.id, status=EXIT_FAILED)  # only the leader knows why
         assert f"without {follower.id} no command would work" in operator.errors
         assert operator.run("ping").startswith("A write takes ")
         assert operator.run("transfer", follower.id) == f"the leader is {follower.id}\n"
@@ -434,11 +438,11 @@ def test_a_server_that_answers_is_not_replaced_by_another_of_its_id(
     cluster.wait_for(lambda: any(peer.failures for peer in leader.node.peers()))
 
     for taken in (healthy, leader):
-        operator.run("add", taken.id, "clone:1", status=FAILED)
+        operator.run("add", taken.id, "clone:1", status=EXIT_FAILED)
         assert f"{taken.id} answers at {taken.address}" in operator.errors
     assert leader.node.get_configuration().result().server(healthy.id) == healthy.server()
     with RaftClient(operator.address) as client:
-        admin.check_free(client, lost.id, "another:1")
+        admin.check_id_unused(client, lost.id, "another:1")
 
 
 def test_a_transfer_without_effect_has_failed(
@@ -448,7 +452,7 @@ def test_a_transfer_without_effect_has_failed(
     monkeypatch.setattr(RaftClient, "leadership_transfer", lambda *_: leader.id)
 
     for target in ([other.id], []):
-        said = operator.run("transfer", *target, status=FAILED)
+        said = operator.run("transfer", *target, status=EXIT_FAILED)
         assert said.startswith(f"the leader is {leader.id}. The election of ")
 
 
@@ -463,7 +467,7 @@ def test_the_state_of_another_cluster_comes_only_if_that_is_meant(
     before = cluster.assert_same_state()
     cluster.invariants = Invariants()  # here others have made these entries
 
-    operator.run("restore", backup, status=FAILED)
+    operator.run("restore", backup, status=EXIT_FAILED)
 
     assert f"of cluster {its_id}, up to entry" in operator.errors
     assert f"of cluster {cluster.leader().node.cluster_id()}, up to" in operator.errors
@@ -497,7 +501,7 @@ def test_what_cannot_be_kept_is_replaced_only_if_that_is_meant(
     full = SnapshotError("no space left")
     monkeypatch.setattr(RaftClient, "save_backup", Mock(side_effect=full))
 
-    operator.run("restore", backup, status=FAILED)
+    operator.run("restore", backup, status=EXIT_FAILED)
     assert "cannot save the current state: " in operator.errors
 
     assert "the previous state was not saved: " in operator.run("restore", backup, "--yes")
@@ -509,8 +513,8 @@ def test_a_backup_is_looked_at_without_a_cluster(
     path = str(tmp_path / "monday.raft")
     meta = save_backup(cluster.leader().node, path)
 
-    assert main(["inspect", path]) == DONE
-    assert main(["inspect", path, "--json"]) == DONE
+    assert main(["inspect", path]) == EXIT_OK
+    assert main(["inspect", path, "--json"]) == EXIT_OK
 
     text, _, data = capsys.readouterr().out.partition("\n")
     assert text.startswith(f"backup is intact: {meta.size} bytes of cluster {meta.cluster_id}, up")
@@ -537,11 +541,11 @@ def test_a_removed_server_says_that_its_backup_may_be_old(
     with Endpoint(removed.node, f"unix://{tmp_path}/removed.sock"):
         operator = Operator(f"unix://{tmp_path}/removed.sock", capsys)
 
-        text = operator.run("backup", f"{tmp_path}/old.raft", status=NO_LEADER)
+        text = operator.run("backup", f"{tmp_path}/old.raft", status=EXIT_NO_LEADER)
         assert "No leader is known here, so the backup may be stale" in text
         assert (tmp_path / "old.raft").exists()
 
-        operator.run("remove", cluster.leader().id, status=FAILED)
+        operator.run("remove", cluster.leader().id, status=EXIT_FAILED)
         assert "No leader is known here: run `raft doctor` to find the cause" in operator.errors
 
 
@@ -559,7 +563,7 @@ def test_a_page_that_cannot_be_served_has_no_address(
     pytest.importorskip("waitress")
     monkeypatch.setenv("RAFT_WEB_TOKEN", token)
 
-    assert operator.run("web", "--listen", listen, status=FAILED) == ""
+    assert operator.run("web", "--listen", listen, status=EXIT_FAILED) == ""
     assert operator.errors.startswith(f"raft: {told}")
 
 
@@ -630,7 +634,7 @@ def test_what_is_typed_and_would_not_be_used_is_an_error(
         assert told in capsys.readouterr().err
 
     assert cluster.leader().node.reloadable_config() == before
-    assert main([*other, "status", "--socket", operator.address]) == DONE  # after an alias
+    assert main([*other, "status", "--socket", operator.address]) == EXIT_OK  # after an alias
 
 
 @pytest.mark.parametrize("command", ["status", "transfer", "snapshot", "ping"])
@@ -640,12 +644,12 @@ def test_a_command_ends_soon_where_no_node_runs(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raft.cli.admin._START_SECONDS", 0.1)
+    monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", 0.1)
     before = time.monotonic()
 
-    assert main([command, "--socket", f"unix://{tmp_path}/none.sock"]) == FAILED
+    assert main([command, "--socket", f"unix://{tmp_path}/none.sock"]) == EXIT_FAILED
 
-    assert time.monotonic() - before < HANDSHAKE  # for which a client waits
+    assert time.monotonic() - before < HANDSHAKE_TIMEOUT  # for which a client waits
 
     assert "no node serves" in capsys.readouterr().err
 

@@ -62,7 +62,7 @@ def tab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Tab:
 
 @pytest.fixture
 def cluster(tab: Tab, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    monkeypatch.setattr("raft.cli.completion._PATIENCE", ANSWER)
+    monkeypatch.setattr("raft.cli.completion._COMPLETION_TIMEOUT", ANSWER)
     with (
         Cluster(1, make_fsm=SharedMachine) as cluster,
         Endpoint(cluster.leader().node, os.environ["RAFT_SOCKET"]),
@@ -89,7 +89,7 @@ def test_servers_are_offered_to_the_commands_that_can_take_them(
 def test_shared_parts_are_offered(cluster: Cluster, tab: Tab) -> None:
     shared = Shared(cluster.leader().node)
     shared.dict("flags").set("dark", True)
-    shared._parts.do(SetKeys("dict/x\x1b[2J", {"a": b"\1"}, None, None))
+    shared._parts.apply(SetKeys("dict/x\x1b[2J", {"a": b"\1"}, None, None))
 
     with shared.lock("report"):
         assert tab("raft shared ") == ["dict/flags"]
@@ -97,7 +97,7 @@ def test_shared_parts_are_offered(cluster: Cluster, tab: Tab) -> None:
 
 
 def test_files_are_offered_only_for_files(tab: Tab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.cli.completion._PATIENCE", 0.0)
+    monkeypatch.setattr("raft.cli.completion._COMPLETION_TIMEOUT", 0.0)
 
     assert tab("raft restore ") == tab("raft inspect ") == ["monday.raft"]
     assert tab("raft remove ") == tab("raft lock ") == tab("raft config get ") == []

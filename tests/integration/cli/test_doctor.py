@@ -17,7 +17,7 @@ from raft.folder import open_node
 from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.data_loss import Forgetting
+from raft.testing.simulation.data_loss import DataLossTrials
 from raft.testing.simulation.faults import DiskFaults
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.runtime import Scheduler
@@ -70,11 +70,14 @@ class Hosts:
 
     def hear_of_a_later_run(self, machine: str) -> None:
         """Start a server, and wait until all others know of that."""
-        runs = self.start(machine)._core.runs
+        runs = self.start(machine)._core.epochs
         before, others = runs.latest(), [n for i, n in self.nodes.items() if i != machine]
 
         def knows(node: Raft) -> bool:
-            return any(note.run > before for note in node._core.incarnations.known_of(machine))
+            return any(
+                note.run > before
+                for note in node._core.incarnations.records_for_rollback_check(machine)
+            )
 
         wait_for(lambda: all(map(knows, others)), ANSWER)
 
@@ -201,7 +204,7 @@ def go_back_to_an_old_program(hosts: Hosts) -> str:
 
 
 def fail_to_reload_on_one(hosts: Hosts) -> str:
-    hosts.nodes["n3"]._core.reload_failure = "the key does not fit the certificate"
+    hosts.nodes["n3"]._core.certificate_reload_error = "the key does not fit the certificate"
     return "would not start again"
 
 
@@ -267,7 +270,9 @@ def test_no_host_says_that_nothing_is_wrong(
 
 def test_each_harm_to_disks_that_the_simulation_knows_is_thought_of() -> None:
     cluster = SimCluster(Scheduler(0), lambda _: None)
-    groups = DiskFaults(cluster, bool), Forgetting(cluster, Operations(cluster), print, bool)
+    groups = DiskFaults(cluster, bool), DataLossTrials(cluster, Operations(cluster), print, bool)
 
-    assert {fault.__name__ for group in groups for _, fault in group.deck} == SIMULATED.keys()
+    assert {
+        fault.__name__ for group in groups for _, fault in group.weighted_faults
+    } == SIMULATED.keys()
     assert set(SIMULATED.values()) <= {None, *HARMS}

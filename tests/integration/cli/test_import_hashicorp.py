@@ -12,7 +12,13 @@ from pathlib import Path
 import pytest
 
 from raft import Config
-from raft.cli.import_hashicorp import _fnv, _logs_of_wal, _wal_entry, read_bolt, read_go_server
+from raft.cli.import_hashicorp import (
+    _decode_wal_entry,
+    _fnv1a_64,
+    _read_wal_entries,
+    read_bolt,
+    read_go_server,
+)
 from raft.cli.main import main
 from raft.errors import StoreError
 from raft.folder import open_node
@@ -159,7 +165,7 @@ def branch(child: int, times: int) -> bytes:
 )
 def test_a_bolt_file_that_unfolds_is_refused(tmp_path: Path, pages: list[bytes]) -> None:
     fields = struct.pack("<IIIIQQQQQ", 0xED0CDAED, 2, 4096, 0, 1, 0, 0, 9, 1)  # the root is page 1
-    meta = page(4, []) + fields + struct.pack("<Q", _fnv(fields))
+    meta = page(4, []) + fields + struct.pack("<Q", _fnv1a_64(fields))
     (tmp_path / "raft.db").write_bytes(b"".join(each.ljust(4096, b"\0") for each in [meta, *pages]))
 
     with pytest.raises(StoreError, match="may be damaged: its pages refer to the same bytes"):
@@ -171,12 +177,12 @@ def test_a_wal_that_names_a_segment_twice_is_refused(tmp_path: Path) -> None:
     segment = {"BaseIndex": 1, "ID": 0, "MinIndex": 1, "MaxIndex": 0}
 
     with pytest.raises(ValueError, match="is listed twice"):
-        _logs_of_wal(tmp_path, json.dumps({"Segments": [segment] * 2}).encode())
+        _read_wal_entries(tmp_path, json.dumps({"Segments": [segment] * 2}).encode())
 
 
 def test_an_endless_number_in_a_wal_is_refused() -> None:
     with pytest.raises(ValueError, match="more than 64 bits"):
-        _wal_entry(b"\xff" * 1000)
+        _decode_wal_entry(b"\xff" * 1000)
 
 
 @pytest.mark.parametrize("name", ["raft.db", "snapshots/1-1-1/state.bin"])

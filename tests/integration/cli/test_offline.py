@@ -25,7 +25,7 @@ from raft.endpoint import Endpoint
 from raft.folder import open_node
 from raft.futures import IndexFuture
 from raft.messages import KnownVoters, RequestPreVoteResponse, RPCHeader
-from raft.service.peer_probe import Heard
+from raft.service.peer_probe import ProbeResults
 from raft.testing.cluster import wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
@@ -279,8 +279,8 @@ def test_a_host_that_was_replaced_while_it_was_off_is_told_so_and_not_recovered(
 def test_a_voter_that_knows_no_other_member_of_today_is_sent_to_one(
     stopped: Path, members: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    heard = Heard({"n4": KnownVoters(90, ("n1", "n4")), "n5": KnownVoters(99, ("n1", "n5"))})
-    monkeypatch.setattr("raft.folder.ask_everybody", lambda *_: heard)
+    heard = ProbeResults({"n4": KnownVoters(90, ("n1", "n4")), "n5": KnownVoters(99, ("n1", "n5"))})
+    monkeypatch.setattr("raft.folder.probe_peers", lambda *_: heard)
 
     with start(stopped, "n1", members) as old:
         wait_for(lambda: "`raft recover`" in " ".join(Raft.explain(old)), ANSWER)

@@ -123,7 +123,7 @@ def test_the_named_pipe_of_another_user_gets_no_backup(
 
 def test_a_device_takes_a_backup_and_stays(cluster: Cluster) -> None:
     """As a trial that the state can be read."""
-    with pipes.to_write(os.devnull) as place:
+    with pipes.open_destination(os.devnull) as place:
         assert not isinstance(place, str)
         assert save_backup(cluster.leader().node, place).size
 

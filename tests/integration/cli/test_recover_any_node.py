@@ -8,7 +8,7 @@ import pytest
 from examples.kv.tour import free_address
 from raft import Config, Configuration, Log, Raft, Server, bootstrap_cluster, recover_cluster
 from raft.cli.main import main
-from raft.cli.offline import look_into
+from raft.cli.offline import inspect_data_directory
 from raft.snapshots import FileSnapshotStore
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
@@ -95,12 +95,12 @@ def remembering(init, opened):
 
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
 def test_without_yes_it_reports_and_changes_nothing(recover, program, tmp_path, capsys):
-    before = look_into(tmp_path)
+    before = inspect_data_directory(tmp_path)
 
     assert recover(program) == 0
 
     assert "n1 has everything up to entry 2 of term 1" in capsys.readouterr().out
-    assert look_into(tmp_path) == before
+    assert inspect_data_directory(tmp_path) == before
 
 
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
@@ -117,12 +117,12 @@ def test_with_yes_the_survivor_leads_alone_and_keeps_its_data(recover, program, 
 
 
 def test_a_function_that_recovers_by_itself_is_stopped_first(recover, tmp_path, capsys):
-    before = look_into(tmp_path)
+    before = inspect_data_directory(tmp_path)
 
     assert recover("recover_cluster(config, RecordingFSM(), *stores, alone)") == 1
 
     assert "calls recover_cluster itself" in capsys.readouterr().err
-    assert look_into(tmp_path) == before
+    assert inspect_data_directory(tmp_path) == before
 
 
 def test_a_function_that_builds_no_node_is_reported(recover, capsys):
@@ -145,12 +145,12 @@ OWNS_ITS_NODE = """
 
 
 def test_a_state_machine_that_is_not_set_up_yet_loses_no_writes(recover, tmp_path, capsys):
-    before = look_into(tmp_path)
+    before = inspect_data_directory(tmp_path)
 
     assert recover(OWNS_ITS_NODE, "--yes") == 1
 
     assert "1 commands of the log raised an exception, the first Attr" in capsys.readouterr().err
-    assert look_into(tmp_path) == before
+    assert inspect_data_directory(tmp_path) == before
 
 
 def test_a_recovery_script_is_warned_of_commands_that_raise(address, tmp_path, caplog):

@@ -91,8 +91,8 @@ NASTY = "x\x1b[2J\nall is well"
 @pytest.mark.parametrize("command", ["shared", "status"])
 def test_what_a_client_has_stored_forges_no_lines(run: Run, address: str, command: str) -> None:
     shared = Shared(address)
-    shared._parts.do(SetKeys(f"dict/{NASTY}", {"a": b"\1"}, None, None))
-    shared._parts.do(AcquireLease(f"lock/{NASTY}", b"0 " + NASTY.encode(), 60.0, 1))
+    shared._parts.apply(SetKeys(f"dict/{NASTY}", {"a": b"\1"}, None, None))
+    shared._parts.apply(AcquireLease(f"lock/{NASTY}", b"0 " + NASTY.encode(), 60.0, 1))
     shared.dict("raft jobs").set(NASTY, [1, NASTY])
 
     _, text, _ = run(command)

@@ -11,7 +11,7 @@ import pytest
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import NoSuchServerError, NotLeaderError, OutcomeUnknownError, SnapshotError
-from raft.ipc.admin import _Errand, pack
+from raft.ipc.admin import _ForwardedRequest, encode_result
 from raft.messages import ErrandRequest, ErrandResponse
 from raft.testing.cluster import Cluster, Member, wait_for
 from raft.transport import InmemTransport
@@ -69,14 +69,14 @@ def test_a_backup_that_is_spoiled_on_its_way_changes_nothing(
     cluster: Cluster, client: RaftClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.save_backup(f"{tmp_path}/monday")
-    change = client._change
+    change = client._request_once
 
     def spoil(method: str, *arguments: object) -> object:
         if method == "write_restore":
             arguments = (*arguments[:2], b"?" * len(arguments[2]))  # type: ignore[arg-type]
         return change(method, *arguments)
 
-    monkeypatch.setattr(client, "_change", spoil)
+    monkeypatch.setattr(client, "_request_once", spoil)
     with pytest.raises(SnapshotError):
         client.restore_backup(f"{tmp_path}/monday")
 
@@ -121,14 +121,14 @@ def test_a_question_that_comes_twice_is_one_errand(
     leader, follower = cluster.leader(), cluster.followers()[0]
     done: list[str] = []
     monkeypatch.setitem(
-        leader.node._core.take_errand.__self__._methods,  # type: ignore[union-attr]
+        leader.node._core.admin_request_handler.__self__._methods,  # type: ignore[union-attr]
         "snapshot",
         lambda: done.append("snapshot"),
     )
     assert errand(leader, follower, b"").is_known  # this one may ask
     assert not errand(leader, follower, b"1").is_known
     for _ in range(2):
-        assert errand(leader, follower, b"1", pack(["snapshot"])).is_known
+        assert errand(leader, follower, b"1", encode_result(["snapshot"])).is_known
     wait_for(lambda: errand(leader, follower, b"1").answer)
 
     assert done == ["snapshot"]
@@ -137,8 +137,8 @@ def test_a_question_that_comes_twice_is_one_errand(
 def test_an_errand_whose_leader_is_lost_is_in_doubt(
     cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.ipc.admin._PATIENCE", 0.2)
-    monkeypatch.setattr("raft.ipc.admin._LOOK", 0.01)  # so that it is asked again
+    monkeypatch.setattr("raft.ipc.admin._LEADER_RETRY_TIMEOUT", 0.2)
+    monkeypatch.setattr("raft.ipc.admin._LONG_POLL_TIMEOUT", 0.01)  # so that it is asked again
     new = cluster.add()
     cluster.disconnect(new)  # so that it takes long
 
@@ -157,14 +157,14 @@ def test_an_errand_whose_leader_is_lost_is_in_doubt(
 def test_the_removal_of_a_leader_that_ends_without_an_answer_is_done(
     cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.ipc.admin._LOOK", 0.01)
-    leader, end = cluster.leader(), _Errand.end
+    monkeypatch.setattr("raft.ipc.admin._LONG_POLL_TIMEOUT", 0.01)
+    leader, end = cluster.leader(), _ForwardedRequest.complete
 
-    def end_unheard(errand: _Errand, answer: object) -> None:
+    def end_unheard(errand: _ForwardedRequest, answer: object) -> None:
         cluster.disconnect(leader)
         end(errand, answer)
 
-    monkeypatch.setattr(_Errand, "end", end_unheard)
+    monkeypatch.setattr(_ForwardedRequest, "complete", end_unheard)
     leader.is_running = False
 
     assert client.remove_server(leader.id) == cluster.leader().node.get_configuration().index()

@@ -20,7 +20,7 @@ from tests.integration.cluster.helpers import ANSWER, apply_count
 @pytest.fixture
 def addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
     """Where the leader and a follower are served; each keeps two copies at most."""
-    monkeypatch.setattr(backup_transfer, "_MOST_COPIES", 2, raising=False)
+    monkeypatch.setattr(backup_transfer, "_MAX_TRANSFERS", 2, raising=False)
     with Cluster(1) as cluster, ExitStack() as served:
         leader, follower = cluster.leader(), cluster.add()
         leader.node.add_voter(follower.id, follower.address).result(ANSWER)
@@ -40,22 +40,22 @@ def client(addresses: dict[str, str]) -> Iterator[RaftClient]:
 
 def succeeds(client: RaftClient, *request: Any) -> bool:
     try:
-        client._change(*request)
+        client._request_once(*request)
     except NotAppliedError:
         return False
     return True
 
 
 def test_only_some_copies_are_open_at_a_time(client: RaftClient, tmp_path: Path) -> None:
-    number, _ = client._change("open_state")
+    number, _ = client._request_once("open_state")
     for _ in range(2):  # those that have ended do not count
         client.save_backup(f"{tmp_path}/backup")
         client.restore_backup(f"{tmp_path}/backup")
-    client._change("open_state")
+    client._request_once("open_state")
 
     with pytest.raises(NotAppliedError, match="2 backups and restores are in progress"):
         client.save_backup(f"{tmp_path}/backup")
-    client._change("read_state", number, 0)
+    client._request_once("read_state", number, 0)
     assert client.save_backup(f"{tmp_path}/backup") > 0
 
 
@@ -66,7 +66,9 @@ def test_only_some_copies_are_open_at_a_time(client: RaftClient, tmp_path: Path)
 def test_copies_end_with_their_connection(
     client: RaftClient, addresses: dict[str, str], role: str, method: str
 ) -> None:
-    request = [method] if method == "open_state" else [method, client._change("describe_state")]
+    request = (
+        [method] if method == "open_state" else [method, client._request_once("describe_state")]
+    )
     with RaftClient(addresses[role]) as leaving:
         assert [succeeds(leaving, *request) for _ in range(3)] == [True, True, False]
 
@@ -77,7 +79,7 @@ def test_copies_end_with_their_connection(
 def test_a_copy_that_nobody_uses_gives_way(
     client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup_transfer, "_LONGEST_PAUSE", -1.0)
+    monkeypatch.setattr(backup_transfer, "_IDLE_TIMEOUT", -1.0)
 
     assert all(succeeds(client, "open_state") for _ in range(3))
 
@@ -90,10 +92,10 @@ def test_a_restore_that_fails_at_the_client_leaves_no_copy(
     def ask(method: str, *arguments: Any) -> Any:
         if method == "write_restore":
             raise InterruptedError
-        return client._change(method, *arguments)
+        return client._request_once(method, *arguments)
 
     with pytest.raises(InterruptedError):
-        backup_transfer.send_state(ask, f"{tmp_path}/backup")
+        backup_transfer.upload_backup(ask, f"{tmp_path}/backup")
 
     assert [succeeds(client, "open_state") for _ in range(3)] == [True, True, False]
 
@@ -102,12 +104,12 @@ def test_a_restore_that_fails_at_the_client_leaves_no_copy(
 def test_a_copy_cannot_exceed_the_size_that_was_named(
     client: RaftClient, offset: int, beyond: int
 ) -> None:
-    _, packed = client._change("open_state")
-    size = backup_transfer._unpack(packed).size
-    number = client._change("begin_restore", packed)
+    _, packed = client._request_once("open_state")
+    size = backup_transfer._unpack_metadata(packed).size
+    number = client._request_once("begin_restore", packed)
 
     with pytest.raises(SnapshotError, match=f"the backup has {size:,} bytes"):
-        client._change("write_restore", number, offset, bytes(size + beyond))
+        client._request_once("write_restore", number, offset, bytes(size + beyond))
 
     for _ in range(2):  # the same may come twice
-        client._change("write_restore", number, 0, bytes(size))
+        client._request_once("write_restore", number, 0, bytes(size))

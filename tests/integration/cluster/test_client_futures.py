@@ -180,7 +180,7 @@ def test_without_a_node_the_future_fails_and_nothing_is_applied(address):
 
 
 def test_a_node_of_an_earlier_release_gets_advice(client, monkeypatch):
-    monkeypatch.setattr(_Connection, "_begin", _Connection._begin_errand)
+    monkeypatch.setattr(_Connection, "_dispatch", _Connection._start_admin_request)
 
     with pytest.raises(NotAppliedError, match="upgrade the node, or use `call`"):
         client.apply(b"a").result(ANSWER)
@@ -198,7 +198,7 @@ def test_a_forked_child_cannot_wait_for_its_parents_request(client, monkeypatch)
 def test_apply_does_not_block_a_thread_on_a_node_that_reads_nothing(client, monkeypatch):
     client.barrier().result(ANSWER)
     resume = threading.Event()
-    monkeypatch.setattr(_Connection, "take", lambda *_: resume.wait(ANSWER))
+    monkeypatch.setattr(_Connection, "data_received", lambda *_: resume.wait(ANSWER))
 
     with futures.ThreadPoolExecutor(1) as pool:
         try:

@@ -18,5 +18,5 @@ def test_a_client_that_leaves_an_answer_unread_is_not_logged(tmp_path, caplog):
 
         stream.close()
 
-        wait_for(lambda: not endpoint.switchboard.clients)
+        wait_for(lambda: not endpoint.io_loop.clients)
     assert "ended a connection" not in caplog.text

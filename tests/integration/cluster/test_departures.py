@@ -76,7 +76,7 @@ def test_a_member_with_a_spoiled_entry_gets_it_again_and_is_whole() -> None:
 
         assert len(cluster.assert_same_state()) == 10
         assert store.get_log(5).is_intact()
-        assert follower.node._core.damage.is_whole()
+        assert follower.node._core.corruption.is_intact()
 
 
 def test_a_voter_that_was_led_astray_stops_nobody() -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raft import FSMError, Log, Observation, Observer, ReplicaComparison, ReplicaDivergedObservation
-from raft.cli.admin import DONE, TROUBLE
+from raft.cli.admin import EXIT_OK, EXIT_UNHEALTHY
 from raft.cli.main import main
 from raft.endpoint import Endpoint
 from raft.sessions import ExactlyOnce
@@ -103,12 +103,12 @@ def test_who_is_down_is_silent_and_of_two_both_differ(caplog: pytest.LogCaptureF
 def test_an_operator_compares_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     address = f"unix://{tmp_path}/raft.sock"
     with Cluster(3, make_fsm=DigestFSM) as cluster, Endpoint(cluster.leader().node, address):
-        assert main(["--socket", address, "compare"]) == DONE
+        assert main(["--socket", address, "compare"]) == EXIT_OK
         assert "all servers have the same state" in capsys.readouterr().out
         odd = cluster.followers()[0]
         odd.fsm.drift = b"!"
 
-        assert main(["--socket", address, "compare", "--json"]) == TROUBLE
+        assert main(["--socket", address, "compare", "--json"]) == EXIT_UNHEALTHY
 
         assert json.loads(capsys.readouterr().out)["different"] == [odd.id]
 

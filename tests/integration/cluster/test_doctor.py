@@ -15,8 +15,8 @@ import pytest
 
 from examples.kv.tour import free_address
 from raft import Config, Log, Raft, RaftState
-from raft.cli.admin import DONE, FAILED, NO_LEADER, TROUBLE
-from raft.cli.doctor import View, compare
+from raft.cli.admin import EXIT_FAILED, EXIT_NO_LEADER, EXIT_OK, EXIT_UNHEALTHY
+from raft.cli.doctor import NodeReport, compare
 from raft.cli.main import main
 from raft.endpoint import Endpoint
 from raft.errors import SnapshotError
@@ -35,8 +35,8 @@ def doctor(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Doctor:
     """Runs `raft doctor` for nodes; returns its status and what it says."""
-    monkeypatch.setattr("raft.cli.doctor._LOOK", 0.05 * SCALE)
-    monkeypatch.setattr("raft.cli.doctor._PATIENCE", 0.5 * SCALE)
+    monkeypatch.setattr("raft.cli.doctor._SAMPLE_INTERVAL", 0.05 * SCALE)
+    monkeypatch.setattr("raft.cli.doctor._WRITE_TIMEOUT", 0.5 * SCALE)
 
     def run(*nodes: Raft) -> tuple[int, str]:
         arguments = []
@@ -65,12 +65,12 @@ def test_a_healthy_cluster(doctor: Doctor) -> None:
         wait_for(lambda: not leader.node.explain())
 
         assert doctor(leader.node) == (
-            DONE,
+            EXIT_OK,
             f"{leader.id} leads in term {leader.node.current_term()}.\n"
             "Nothing is wrong, as far as is known here.\n",
         )
         status, said = doctor(follower.node)
-        assert status == DONE
+        assert status == EXIT_OK
         assert f"The leader knows more: run this on the host of {leader.id}, too." in said
 
 
@@ -121,7 +121,7 @@ def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
     assert says(leader, "mistaken.*was expected").endswith("Correct the address.")
     assert f"run `raft remove {empty}`" in says(leader, f"{empty} has lost")
     assert says(leader, "If one more server fails, no command works.")
-    assert doctor(leader)[0] == TROUBLE
+    assert doctor(leader)[0] == EXIT_UNHEALTHY
 
 
 def test_a_cluster_that_no_server_may_leave(doctor: Doctor) -> None:
@@ -131,7 +131,7 @@ def test_a_cluster_that_no_server_may_leave(doctor: Doctor) -> None:
 
         status, said = doctor(leader.node)
 
-        assert status == DONE
+        assert status == EXIT_OK
         assert said.endswith("But if one server fails, no command works. Three servers are safe.\n")
 
 
@@ -145,7 +145,7 @@ def test_no_quorum(start: Callable[..., Raft], doctor: Doctor) -> None:
     says(nodes["n1"], "n3 has not voted")
     status, said = doctor(nodes["n1"])
 
-    assert status == NO_LEADER
+    assert status == EXIT_NO_LEADER
     assert said.startswith(
         "No leader is known here, so no command works on this host.\nn1 got 1 of 3 votes"
     )
@@ -176,7 +176,7 @@ def test_another_protocol_version(doctor: Doctor) -> None:
         said = says(other.node, "unsupported protocol version 4")
 
         assert said.endswith("Install the newer version of raft-threads on both.")
-        assert doctor(other.node)[0] == NO_LEADER
+        assert doctor(other.node)[0] == EXIT_NO_LEADER
 
 
 def test_a_transfer_to_a_server_that_is_cut_off(doctor: Doctor) -> None:
@@ -221,7 +221,7 @@ def test_a_slow_disk_and_a_full_one(
     doctor: Doctor,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE", 0.2)
+    monkeypatch.setattr("raft.cli.doctor._SLOW_WRITE_THRESHOLD", 0.2)
     store = PoorStore()
     with Cluster(0) as cluster:
         member = cluster.add(logs=store, stable=store)
@@ -233,7 +233,7 @@ def test_a_slow_disk_and_a_full_one(
 
         says(member.node, pattern)
         status, said = doctor(member.node)
-        assert status == TROUBLE
+        assert status == EXIT_UNHEALTHY
         assert ("A write takes " in said) is not is_full
 
 
@@ -290,7 +290,7 @@ def test_a_state_machine_whose_snapshots_fail(doctor: Doctor) -> None:
 
         status, said = doctor(leader.node)
 
-        assert status == TROUBLE
+        assert status == EXIT_UNHEALTHY
         assert "The last snapshot of this server failed: FSM.snapshot raised " in said
         leader.fsm.is_corrected = True
         leader.node.snapshot().result(ANSWER)
@@ -311,9 +311,9 @@ def test_a_state_machine_that_halts_its_node() -> None:
 # ---- what several nodes say ----
 
 
-def view(name: str, term: int = 1, **fields: object) -> View:
+def view(name: str, term: int = 1, **fields: object) -> NodeReport:
     stats = {"term": str(term), "cluster_id": str(fields.pop("cluster", "c"))}
-    return View(name, [], stats, **fields)  # type: ignore[arg-type]  # tests name them
+    return NodeReport(name, [], stats, **fields)  # type: ignore[arg-type]  # tests name them
 
 
 def test_nodes_that_contradict_each_other() -> None:
@@ -336,16 +336,16 @@ def test_nodes_that_contradict_each_other() -> None:
 def test_the_sockets_may_stand_before_the_command(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.cli.admin._START_SECONDS", 0.1)
+    monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", 0.1)
     sockets = [f"unix://{tmp_path}/{name}.sock" for name in ("n1", "n2")]
 
-    assert main(["--socket", sockets[0], "--socket", sockets[1], "doctor"]) == FAILED
+    assert main(["--socket", sockets[0], "--socket", sockets[1], "doctor"]) == EXIT_FAILED
 
     said = capsys.readouterr().out
     assert all(f"{each}: no node serves" in said for each in sockets)
 
 
 def test_a_node_that_does_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.cli.admin._START_SECONDS", 0.1)
+    monkeypatch.setattr("raft.cli.admin._NODE_WAIT_TIMEOUT", 0.1)
 
-    assert main(["doctor", "--socket", f"unix://{tmp_path}/raft.sock"]) == FAILED
+    assert main(["doctor", "--socket", f"unix://{tmp_path}/raft.sock"]) == EXIT_FAILED

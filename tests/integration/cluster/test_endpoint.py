@@ -44,12 +44,12 @@ from raft import (
     TransportShutdownError,
 )
 from raft.client import RaftClient
-from raft.encoding.results import Raised, unpack_answer
+from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import dump_value
-from raft.endpoint import _MOST_STRANGERS, Endpoint
+from raft.endpoint import _MAX_UNAUTHENTICATED, Endpoint
 from raft.futures import Future
-from raft.ipc.batching import Batch
-from raft.ipc.protocol import GREETING, Frames, frame
+from raft.ipc.batching import ClientBatcher
+from raft.ipc.protocol import GREETING, FrameParser, frame
 from raft.sessions import ExactlyOnce
 from raft.testing.cluster import SCALE, Cluster, Member, wait_for
 from raft.testing.fsm import RecordingFSM
@@ -222,13 +222,13 @@ def test_a_client_works_without_poll(client: RaftClient, monkeypatch: pytest.Mon
     assert [client.call(b"a", ANSWER) for _ in range(3)] == [1, 2, 3]
 
 
-@pytest.mark.parametrize("most", [2, raft.ipc.connection.MOST_REQUESTS])
+@pytest.mark.parametrize("most", [2, raft.ipc.connection.MAX_IN_FLIGHT_REQUESTS])
 def test_many_threads_share_a_client(
     client: RaftClient, monkeypatch: pytest.MonkeyPatch, most: int
 ) -> None:
     """Also more than the node serves at once: they wait."""
     for module in ("raft.ipc.connection", "raft.endpoint"):
-        monkeypatch.setattr(f"{module}.MOST_REQUESTS", most)
+        monkeypatch.setattr(f"{module}.MAX_IN_FLIGHT_REQUESTS", most)
 
     with ThreadPoolExecutor(16) as callers:
         totals = list(callers.map(lambda _: client.call(b"1"), range(160)))
@@ -239,7 +239,7 @@ def test_many_threads_share_a_client(
 def test_who_waits_in_vain_for_others_hears_so(
     client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.ipc.connection.MOST_REQUESTS", 0)
+    monkeypatch.setattr("raft.ipc.connection.MAX_IN_FLIGHT_REQUESTS", 0)
 
     with pytest.raises(EnqueueTimeoutError, match="the node is busy"):
         client.call(b"1", timeout=0.1)
@@ -288,7 +288,7 @@ def test_commands_count_once_while_leadership_moves(cluster: Cluster, address: s
 
 def test_commands_wait_for_others_while_more_are_under_way(cluster: Cluster) -> None:
     leader = cluster.leader()
-    batch = Batch(leader.node)
+    batch = ClientBatcher(leader.node)
     cluster.disconnect(leader)  # so none of them is answered
 
     for _ in range(2):
@@ -304,7 +304,7 @@ def test_commands_wait_for_others_while_more_are_under_way(cluster: Cluster) -> 
 
 
 def test_readers_wait_for_those_who_were_answered_with_them(cluster: Cluster) -> None:
-    batch = Batch(cluster.leader().node)
+    batch = ClientBatcher(cluster.leader().node)
 
     def ask(count: int) -> list[Future[Any]]:
         return [batch.query(b"a", ANSWER, True)[0] for _ in range(count)]
@@ -402,7 +402,7 @@ def test_a_command_in_doubt_is_not_sent_again_for_ever(
     follower: Member, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its operation id would be forgotten, and it would count twice."""
-    monkeypatch.setattr("raft.client._LONGEST_DOUBT", 0.2)
+    monkeypatch.setattr("raft.client._MAX_RESEND_SECONDS", 0.2)
 
     assert type(call_a_process_that_ends(follower, address, None)) is ResultTimeoutError
 
@@ -463,7 +463,7 @@ def test_a_file_that_was_removed_is_made_anew(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """A cleaner of temporary files would cut a running node off for good."""
-    monkeypatch.setattr("raft.endpoint._LOOK", 0.05)
+    monkeypatch.setattr("raft.endpoint._SOCKET_CHECK_INTERVAL", 0.05)
     path = address.removeprefix("unix://")
     with Endpoint(follower.node, address), RaftClient(address) as early:
         early.call(b"a", ANSWER)
@@ -553,7 +553,7 @@ def answer_to(sock: socket.socket, data: bytes, number: int = 1) -> Any:
     data = bytearray()
     while missing := int.from_bytes(head[:4], "big") - len(data):
         data += sock.recv(missing)
-    answer = unpack_answer(bytes(data))
+    answer = decode_result(bytes(data))
     return answer.error if isinstance(answer, Raised) else answer
 
 
@@ -582,9 +582,9 @@ def test_an_odd_request_is_its_client_s_trouble(
 @pytest.mark.parametrize("size", [1, 7, 1000])
 def test_frames_are_found_however_the_bytes_come(size: int) -> None:
     sent = memoryview(frame(1, b"one") + frame(2, bytes(50)) + frame(3, b"") + frame(4, b"four"))
-    frames = Frames(most=10)
+    frames = FrameParser(max_bytes=10)
 
-    found = [each for at in range(0, len(sent), size) for each in frames.take(sent[at : at + size])]
+    found = [each for at in range(0, len(sent), size) for each in frames.feed(sent[at : at + size])]
 
     assert found == [(1, b"one"), (2, None), (3, b""), (4, b"four")]
 
@@ -605,7 +605,7 @@ def test_requests_that_would_fill_the_memory_are_refused_at_once(
     cluster: Cluster, client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Others have room, and the connection stays of use: calls that take too long end in time."""
-    monkeypatch.setattr("raft.endpoint._MOST_BYTES", 300_000)
+    monkeypatch.setattr("raft.endpoint._MAX_BUFFERED_BYTES", 300_000)
     client.call(b"a", ANSWER)
     leader = cluster.leader().node
     before = leader.last_index()
@@ -627,7 +627,7 @@ def test_requests_that_would_fill_the_memory_are_refused_at_once(
 def test_a_client_that_reads_no_answers_is_let_go(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.endpoint._MOST_UNREAD", 10)
+    monkeypatch.setattr("raft.endpoint._MAX_UNREAD_RESPONSES", 10)
     client.call(b"a", ANSWER)
     with dial(address) as deaf:
         for number in range(12):
@@ -641,7 +641,7 @@ def test_what_nobody_reads_is_not_kept(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A web worker that was stopped had its node keep all answers, of 5 MB each, for a minute."""
-    monkeypatch.setattr("raft.endpoint._MOST_BYTES", 5 * len(LARGE))
+    monkeypatch.setattr("raft.endpoint._MAX_BUFFERED_BYTES", 5 * len(LARGE))
     with dial(address) as deaf:
         for number in range(1, 8):
             deaf.sendall(frame(number, dump_value(["query", b"large", ANSWER, False])))
@@ -664,7 +664,7 @@ def test_a_client_that_reads_late_holds_nobody_up(client: RaftClient, address: s
 def test_a_client_that_does_not_read_on_is_let_go(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.ipc.io_loop._PATIENCE", 0.1)
+    monkeypatch.setattr("raft.ipc.io_loop._SLOW_CLIENT_TIMEOUT", 0.1)
     with dial(address) as deaf:
         deaf.sendall(frame(1, dump_value(["query", b"large", ANSWER, False])))
         events = select.poll()
@@ -704,10 +704,10 @@ def test_nobody_waits_for_a_thread_that_has_failed(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    def fail(_: Batch) -> None:
+    def fail(_: ClientBatcher) -> None:
         raise RuntimeError("a mistake of ours")
 
-    monkeypatch.setattr(Batch, "send", fail)
+    monkeypatch.setattr(ClientBatcher, "send", fail)
     with Endpoint(follower.node, address), RaftClient(address) as client:
         with pytest.raises((EnqueueTimeoutError, ResultTimeoutError)):
             client.query(b"a", 0.2)
@@ -739,7 +739,7 @@ def test_an_endpoint_outlives_a_lack_of_threads(
 def test_who_finds_no_place_waits_no_longer_than_asked(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.endpoint._MOST_CLIENTS", 1)
+    monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 1)
     client.call(b"a", ANSWER)
 
     with RaftClient(address) as late:
@@ -753,7 +753,7 @@ def test_clients_that_nobody_has_closed_give_their_places_back(
     follower: Member, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A view that makes one for each request would take the node from all others."""
-    monkeypatch.setattr("raft.endpoint._MOST_CLIENTS", 2)
+    monkeypatch.setattr("raft.endpoint._MAX_CLIENTS", 2)
 
     with Endpoint(follower.node, address):
         answers = [RaftClient(address).call(b"a", ANSWER) for _ in range(6)]
@@ -839,7 +839,7 @@ def test_a_socket_that_another_user_has_made_is_not_believed(tmp_path: Path) -> 
             assert impostor.stdout.readline() == b"ready\n"
             with (
                 RaftClient(f"unix://{path}") as client,
-                pytest.raises(EnqueueTimeoutError, match="another user .uid 65534"),
+                pytest.raises(EnqueueTimeoutError, match=r"another user .uid 65534"),
             ):
                 client.call(b"secret", 0.1)
         finally:
@@ -928,7 +928,7 @@ def test_strangers_at_a_port_give_way(follower: Member, port: str) -> None:
     ):
         first, *_ = [
             strangers.enter_context(socket.create_connection((host, int(number)), ANSWER))
-            for _ in range(_MOST_STRANGERS + 1)
+            for _ in range(_MAX_UNAUTHENTICATED + 1)
         ]
         while first.recv(100):
             pass

@@ -57,7 +57,7 @@ def wilful_leader(cluster: Cluster, **options: object) -> tuple[Member, WilfulSt
         first.node.add_voter(other.id, other.address).result(ANSWER)
     cluster.followers()
     # What a leader notes about its voters is written after they have joined.
-    cluster.wait_for(lambda: len(first.node._core.incarnations.notes) == 2)
+    cluster.wait_for(lambda: len(first.node._core.incarnations.records) == 2)
     return first, store
 
 
@@ -124,11 +124,11 @@ def test_a_store_that_cannot_be_read_when_leadership_ends_is_tried_again() -> No
 
         store.is_blind = True
         cluster.disconnect(first)
-        cluster.wait_for(lambda: first.node._core.fault is not None)
+        cluster.wait_for(lambda: first.node._core.storage_error is not None)
         store.is_blind = False
         cluster.heal()
 
-        cluster.wait_for(lambda: first.node._core.fault is None)
+        cluster.wait_for(lambda: first.node._core.storage_error is None)
         assert first.node.failure is None
         for command in (b"1", b"2", b"3"):
             first.node.call(command, ANSWER)  # leaders may still change

@@ -204,7 +204,7 @@ def test_a_node_that_cannot_start_frees_its_folder_and_its_port(
 def test_the_leader_removes_a_dead_server_if_it_may(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.service.dead_servers.LEAST_VOTERS", 2)
+    monkeypatch.setattr("raft.service.dead_servers.MIN_VOTERS", 2)
     nodes = {name: start(name, 1.0 * SCALE) for name in ("n1", "n2", "n3")}
     nodes["n1"].call(b"x", ANSWER)
 

@@ -10,7 +10,7 @@ from raft import Configuration, EnqueueTimeoutError, InmemSink, NotLeaderError, 
 from raft.engine import inbox
 from raft.engine.diagnostics.gauges import Gauges
 from raft.engine.lifecycle import threads
-from raft.engine.role_lock import Turn
+from raft.engine.role_lock import RoleLock
 from raft.metrics import METRICS, Kind
 from raft.runtime import THREADS, ThreadRuntime
 from raft.snapshots import InmemSnapshotStore
@@ -234,7 +234,7 @@ def test_a_sink_is_called_under_no_lock_of_the_nodes(monkeypatch):
         THREADS, "condition", lambda lock=None: threading.Condition(lock or KnownLock())
     )
     # Not a lock that anybody waits for: who has it stands in for the main thread.
-    monkeypatch.setattr(inbox, "Turn", lambda _: Turn(ThreadRuntime()))
+    monkeypatch.setattr(inbox, "RoleLock", lambda _: RoleLock(ThreadRuntime()))
     sink = LookingSink()
 
     with Cluster(

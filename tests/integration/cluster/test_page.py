@@ -22,9 +22,9 @@ from werkzeug.wrappers import Response
 
 from examples.kv.tour import free_address
 from raft import Config, InvalidConfigError
-from raft.cli.serve import allow_many_files
+from raft.cli.serve import raise_open_file_limit
 from raft.client import RaftClient
-from raft.contrib.web import MOST_BYTES, make_page
+from raft.contrib.web import MAX_REQUEST_BYTES, make_page
 from raft.contrib.web.actions import ACTIONS
 from raft.endpoint import Endpoint
 from raft.shared import Shared, SharedMachine
@@ -264,7 +264,7 @@ def test_idle_connections_keep_nobody_from_the_page(
     client: RaftClient, tmp_path: Path, said: bytes
 ) -> None:
     pytest.importorskip("waitress")
-    allow_many_files()
+    raise_open_file_limit()
     listen, address = free_address(), f"unix://{tmp_path}/raft.sock"
     command = [sys.executable, "-m", "raft", "web", "--socket", address, "--listen", listen]
     environment = os.environ | {"RAFT_WEB_TOKEN": TOKEN}
@@ -296,7 +296,9 @@ def test_strangers_get_nothing_to_guess_by_and_send_nothing_large(visitor: Flask
     assert "Set-Cookie" not in wrong.headers
     assert "Incorrect token." in visitor.get(wrong.headers["Location"]).text
 
-    large = visitor.post("/login", data={"token": "x" * MOST_BYTES}, headers={"Origin": HOST})
+    large = visitor.post(
+        "/login", data={"token": "x" * MAX_REQUEST_BYTES}, headers={"Origin": HOST}
+    )
     assert large.status_code == 413
 
 

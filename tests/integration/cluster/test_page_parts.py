@@ -68,7 +68,7 @@ def operator(client: RaftClient) -> FlaskClient:
 
 def hold(shared: Shared, part: str) -> None:
     """Take a lock as a process does that hangs: it is neither renewed nor given back."""
-    shared._parts.take(part, 600.0, 1)
+    shared._parts.acquire_lease(part, 600.0, 1)
 
 
 def words(page: str) -> str:
@@ -346,7 +346,7 @@ def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
         monkeypatch.setattr(f"{module}.QUERY_TIMEOUT", 0.1)
     has_begun, go_on = threading.Event(), threading.Event()
     monkeypatch.setattr(
-        "raft.shared.fsm.machine._Nobody.apply", lambda *_: has_begun.set() or go_on.wait(ANSWER)
+        "raft.shared.fsm.machine._NullFSM.apply", lambda *_: has_begun.set() or go_on.wait(ANSWER)
     )
     cluster.leader().node.apply(b"hang")
     has_begun.wait(ANSWER)

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from raft.cli.serve import allow_many_files
+from raft.cli.serve import raise_open_file_limit
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.interfaces import FarewellFSM
-from raft.ipc.process_watch import Process
+from raft.ipc.process_watch import PeerProcess
 from raft.ipc.protocol import GREETING
 from raft.shared import SharedMachine
 from raft.testing.cluster import Cluster, wait_for
@@ -30,11 +30,11 @@ PEER_PIDFD = 77
 
 
 def test_a_process_is_watched_beside_a_thousand_others() -> None:
-    allow_many_files()
+    raise_open_file_limit()
     ours, theirs = socket.socketpair()
     others = [os.dup(0) for _ in range(SELECTABLE)]
     try:
-        assert not Process(ours).has_ended(0.0)
+        assert not PeerProcess(ours).wait_for_exit(0.0)
     finally:
         for descriptor in others:
             os.close(descriptor)
@@ -82,12 +82,12 @@ def test_the_end_of_a_process_is_seen_without_pidfd_open(
         subprocess.Popen([sys.executable, "-c", code, f"{tmp_path}/s"], stdin=PIPE) as child,
         kind(fileno=listening.accept()[0].detach()) as sock,
     ):
-        process = Process(sock)
-        assert not Process(sock).has_ended(0.0)
+        process = PeerProcess(sock)
+        assert not PeerProcess(sock).wait_for_exit(0.0)
 
         child.kill()
 
-        assert process.has_ended(20.0)
+        assert process.wait_for_exit(20.0)
 
 
 class Guests(RecordingFSM, FarewellFSM):
@@ -142,7 +142,7 @@ with open_node(sys.argv[1], RecordingFSM(), "n1", {"n1": "127.0.0.1:0"}) as node
 
 @pytest.mark.parametrize("greets", [True, False], ids=["idle", "silent"])
 def test_clients_leave_the_node_files_for_its_own_work(tmp_path: Path, greets: bool) -> None:
-    allow_many_files()
+    raise_open_file_limit()
     address = f"unix://{tmp_path}/s"
     command = [sys.executable, "-c", NODE, f"{tmp_path}/n1", address]
     with ExitStack() as opened:

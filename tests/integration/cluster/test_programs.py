@@ -21,12 +21,12 @@ from raft import (
     recover_cluster,
 )
 from raft.encoding.values import dump_value
-from raft.engine.fsm.versions import Program
+from raft.engine.fsm.versions import VersionTracker
 from raft.messages import ForwardRequest
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
-from raft.shared.fsm.commands import MARK
-from raft.shared.fsm.machine import Table
+from raft.shared.fsm.commands import V1_PREFIX
+from raft.shared.fsm.machine import SharedFSM
 from raft.testing.cluster import SCALE, Cluster, wait_for
 from tests.integration.cluster.helpers import (
     ANSWER,
@@ -358,7 +358,7 @@ def test_parts_that_are_in_use_go_on_beside_a_voter_without_them():
 
 def test_a_leader_of_an_early_release_gets_no_first_command_of_the_parts(monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(Program, "header_versions", lambda _: ())
+        patch.setattr(VersionTracker, "header_versions", lambda _: ())
         cluster = cluster_of(old)
     with cluster:
         leader, member = cluster.leader(), cluster.followers()[0]
@@ -391,7 +391,7 @@ def test_the_next_version_of_the_parts_begins_at_its_first_use_with_all_voters_t
 
 def test_a_leader_that_has_not_applied_a_restore_does_not_count_on_a_version(monkeypatch):
     """The backup is of version 1, so the command would go to the user's state machine."""
-    monkeypatch.setattr(Table, "behind_restore", lambda *_: b"")
+    monkeypatch.setattr(SharedFSM, "behind_restore", lambda *_: b"")
     may_go_on = threading.Event()
     with cluster_of(with_parts) as cluster:
         leader = cluster.leader()
@@ -434,12 +434,12 @@ def test_tokens_rise_over_a_restore_and_close_the_way_back_only_if_they_must(ahe
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
-        (MARK + dump_value(["of a later release"]), "have no command"),
-        (MARK + dump_value(["version"]), "have no command"),
-        (MARK + dump_value(["above", 1]), "have no command"),
-        (MARK + b"bad", "have no command"),
-        (MARK, "have no command"),
-        (MARK + dump_value(["hit", "rate/limits", "k", 10**12, 1.0, 10**12]), "hits at once"),
+        (V1_PREFIX + dump_value(["of a later release"]), "have no command"),
+        (V1_PREFIX + dump_value(["version"]), "have no command"),
+        (V1_PREFIX + dump_value(["above", 1]), "have no command"),
+        (V1_PREFIX + b"bad", "have no command"),
+        (V1_PREFIX, "have no command"),
+        (V1_PREFIX + dump_value(["hit", "rate/limits", "k", 10**12, 1.0, 10**12]), "hits at once"),
     ],
 )
 def test_a_command_that_would_halt_servers_does_not_get_into_the_log(command, reason):

@@ -27,7 +27,7 @@ from raft import (
     SnapshotMeta,
 )
 from raft.futures import Future
-from raft.runtime import ThreadEnd
+from raft.runtime import SimulatedThreadExit
 from raft.testing.cluster import Cluster
 from raft.testing.fsm import RecordingFSM
 from raft.types import EMPTY_CONFIGURATION
@@ -153,7 +153,7 @@ def test_a_callback_runs_on_the_events_thread_and_may_fail(error: BaseException)
 def test_an_events_thread_that_ends_all_the_same_is_no_secret() -> None:
     with Cluster(1) as cluster:
         member = cluster.leader()
-        error = ThreadEnd("nothing stops this one")
+        error = SimulatedThreadExit("nothing stops this one")
 
         def fail(_: object) -> None:
             raise error
@@ -172,7 +172,7 @@ def test_a_callback_that_halts_the_node_keeps_none_behind_it_waiting() -> None:
 
         def fail(_: object) -> None:
             go_on.wait(ANSWER)
-            raise ThreadEnd("nothing stops this one")
+            raise SimulatedThreadExit("nothing stops this one")
 
         node.apply(b"x").add_done_callback(fail)
         node.apply(b"y").add_done_callback(told.put)

@@ -281,8 +281,8 @@ class Hesitant(InmemSnapshotStore):
         super().__init__()
         self._may_remove = may_remove
 
-    def _keep(self, meta: SnapshotMeta, data: bytes) -> None:
-        super()._keep(meta, data)
+    def _add(self, meta: SnapshotMeta, data: bytes) -> None:
+        super()._add(meta, data)
         if meta.unsettled:
             raise OSError("is it there?")
 

@@ -10,7 +10,7 @@ import pytest
 from raft import Raft
 from raft.endpoint import Endpoint
 from raft.shared import SharedMachine
-from raft.shared.client.connection import client_at
+from raft.shared.client.connection import get_client
 from raft.testing.cluster import Cluster
 
 
@@ -25,4 +25,4 @@ def address(node: Raft, tmp_path: Path) -> Iterator[str]:
     address = f"unix://{tmp_path}/raft.sock"
     with Endpoint(node, address):
         yield address
-        client_at(address).close()
+        get_client(address).close()

@@ -81,7 +81,7 @@ def test_what_could_not_come_back_is_refused(value: object) -> None:
 
 
 def test_bytes_that_somebody_typed_are_never_unpickled(node: Raft) -> None:
-    evil = cache_base._PICKLED + pickle.dumps("run")
+    evil = cache_base._PICKLE_TAG + pickle.dumps("run")
     Shared(node).dict("cache").update({"early": evil, "pickle": pickle.dumps("run")})
 
     assert RaftCache(node).get_many("early", "pickle") == [evil, pickle.dumps("run")]
@@ -184,12 +184,12 @@ def test_a_silent_cache_may_count_as_empty(
 def test_a_node_is_asked_again_after_a_while(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = RaftCache(address)
     cache.set("a", 1)
-    known = cache_base._known[address, cache_base.WAIT]
-    known.silent_until = time.monotonic() + 60.0
+    known = cache_base._node_states[address, cache_base.DEFAULT_CALL_TIMEOUT]
+    known.backoff_until = time.monotonic() + 60.0
     with pytest.raises(TimeoutError, match="timed out recently"):
         cache.get("a")
 
-    known.silent_until = time.monotonic()
+    known.backoff_until = time.monotonic()
 
     assert cache.get("a") == 1
 
@@ -200,7 +200,7 @@ def test_a_node_is_asked_again_after_a_while(address: str, monkeypatch: pytest.M
 def test_caches_leave_room_for_locks_and_counters(
     node: Raft, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared_machine, "_MOST_BYTES", 100_000)
+    monkeypatch.setattr(shared_machine, "_MAX_STATE_BYTES", 100_000)
     shared, cache, other = Shared(node), RaftCache(node), RaftCache(node, name="other")
     other.set("kept", 1)
     for number in range(200):
@@ -216,10 +216,10 @@ def test_caches_leave_room_for_locks_and_counters(
 def test_a_cache_that_is_refused_for_want_of_room_drops_some_of_its_own(
     node: Raft, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared_machine, "_MOST_BYTES", 100_000)
+    monkeypatch.setattr(shared_machine, "_MAX_STATE_BYTES", 100_000)
     cache, other = RaftCache(node), RaftCache(node, name="other")
     other.set("kept", 1)
-    cache._cache._known.written = -inf  # so it does not look before
+    cache._cache._node_state.bytes_since_check = -inf  # so it does not look before
     for number in range(200):
         assert cache.set(f"page {number}", b"x" * 1000)
 

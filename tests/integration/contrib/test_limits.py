@@ -18,7 +18,7 @@ from limits.strategies import (
 
 from raft.contrib.limits import RaftStorage
 from raft.errors import InvalidConfigError
-from raft.shared.client.connection import Parts, client_at
+from raft.shared.client.connection import SharedConnection, get_client
 from raft.shared.fsm.commands import HitMovingWindow
 
 TWO = parse("2 per hour")
@@ -43,7 +43,7 @@ def test_a_call_waits_for_as_long_as_the_option_says(tmp_path: Path) -> None:
 
 def test_all_storages_of_a_process_have_one_client(address: str, storage: RaftStorage) -> None:
     assert storage.check()
-    assert storage._parts.node is client_at(address)
+    assert storage._parts.node is get_client(address)
 
 
 def test_strategies_count_apart(storage: RaftStorage) -> None:
@@ -63,7 +63,9 @@ def test_strategies_count_apart(storage: RaftStorage) -> None:
 def test_a_fixed_window_begins_anew_where_an_early_release_kept_times(
     address: str, storage: RaftStorage
 ) -> None:
-    Parts(address).do(HitMovingWindow("rate/limits", TWO.key_for("ann"), 2, 3600.0, 1))
+    SharedConnection(address).apply(
+        HitMovingWindow("rate/limits", TWO.key_for("ann"), 2, 3600.0, 1)
+    )
 
     limiter = FixedWindowRateLimiter(storage)
 

@@ -17,10 +17,10 @@ import pytest
 
 from raft.encoding.values import load_value
 from raft.errors import RaftError
-from raft.interfaces import take_view
+from raft.interfaces import take_fsm_snapshot
 from raft.shared import Shared
 from raft.shared.fsm.commands import AcquireLease
-from raft.shared.fsm.machine import Table
+from raft.shared.fsm.machine import SharedFSM
 from raft.types import Log, LogType
 
 LONG = "x" * 20_000
@@ -38,7 +38,7 @@ class TwoMachines:
     """In place of a node."""
 
     def __init__(self, chance: random.Random) -> None:
-        self.chance, self.steady, self.restored = chance, Table(), Table()
+        self.chance, self.steady, self.restored = chance, SharedFSM(), SharedFSM()
         self.index, self.now = 0, 1_700_000_000 * 10**9
 
     def call(self, command: bytes, _timeout: float | None = None) -> Any:
@@ -51,8 +51,8 @@ class TwoMachines:
         if self.chance.random() < 0.02:
             self.restored = restore(packed(self.restored))
             assert packed(self.restored) == packed(self.steady)
-            assert self.restored.items.bytes == self.steady.items.bytes
-            assert self.restored.items.held == self.steady.items.held
+            assert self.restored.keyspace.bytes == self.steady.keyspace.bytes
+            assert self.restored.keyspace.leases_by_owner == self.steady.keyspace.leases_by_owner
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -61,21 +61,21 @@ class TwoMachines:
         return self.restored.query(question)
 
 
-def answered(table: Table, log: Log) -> Any:
+def answered(table: SharedFSM, log: Log) -> Any:
     try:
         return table.apply(log)
     except Exception as error:  # noqa: BLE001 - the caller's
         return error
 
 
-def packed(table: Table) -> bytes:
+def packed(table: SharedFSM) -> bytes:
     sink = io.BytesIO()
-    take_view(table).persist(sink)  # type: ignore[arg-type]
+    take_fsm_snapshot(table).persist(sink)  # type: ignore[arg-type]
     return sink.getvalue()
 
 
-def restore(state: bytes) -> Table:
-    table = Table()
+def restore(state: bytes) -> SharedFSM:
+    table = SharedFSM()
     table.restore(io.BufferedReader(io.BytesIO(state)))  # type: ignore[arg-type]
     return table
 
@@ -103,7 +103,7 @@ def use(shared: Shared, pick: Any) -> None:
         shared.rate_limit(pick(NAMES), pick(COUNTS), per=pick(TIMES)).hit()
     elif kind == 9:
         lock = shared.lock(pick(NAMES), pick(COUNTS), ttl=pick(TIMES))
-        shared._parts.do(AcquireLease(lock.part, b"me", lock.ttl, 1))  # without its thread
+        shared._parts.apply(AcquireLease(lock.part, b"me", lock.ttl, 1))  # without its thread
     else:
         with shared.queue(pick("ab"), lease=pick(TIMES)).take(0):
             _ = 1 / pick((0, 1))  # half of them fail, and come back
@@ -119,7 +119,9 @@ def test_what_is_accepted_can_be_read_everywhere(seed: int) -> None:
             use(shared, chance.choice)
         except (ValueError, TypeError, ArithmeticError, RaftError, TimeoutError):
             refused += 1  # where it was typed, or by both machines alike
-        kept = [each for items in machines.steady.items.parts.values() for each in items.items()]
+        kept = [
+            each for items in machines.steady.keyspace.namespaces.values() for each in items.items()
+        ]
         for key, item in kept:
             assert type(key) is str
             if item.value:

@@ -96,7 +96,7 @@ def test_they_hear_what_another_state_has(target: Target) -> None:
 def test_each_hears_of_his_own_keys_though_there_are_many(
     target: Target, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.shared.client.connection._MOST_ASKED", 3)
+    monkeypatch.setattr("raft.shared.client.connection._MAX_PREFIX_WATCHES", 3)
     flags = Shared(target, timeout=ANSWER).dict("flags")
     since = flags.set("begin", 0)
     told: dict[str, DictChange] = {}
@@ -118,7 +118,7 @@ def test_each_hears_of_his_own_keys_though_there_are_many(
 def test_who_does_not_read_gets_how_it_is_when_he_does(
     target: Target, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.shared.fsm.watches._MOST_CHANGES", 5)
+    monkeypatch.setattr("raft.shared.fsm.watches._MAX_CHANGES", 5)
     shared = Shared(target, timeout=ANSWER)
     flags = shared.dict("flags")
     slow = flags.watch(since=flags.set("a", 0))

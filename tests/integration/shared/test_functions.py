@@ -339,12 +339,12 @@ def test_a_worker_that_is_not_sure_of_its_run_asks_before_it_begins_a_step(
     shared, acts, act, monkeypatch
 ):
     """Between two steps its run is given away, as after a pause or the silence of its host."""
-    monkeypatch.setattr("raft.shared.durable.execution._SURE", 0.3)
+    monkeypatch.setattr("raft.shared.durable.execution._SAFE_OWNERSHIP_SECONDS", 0.3)
     gate = Gate()
     sell = shared.durable(lambda: [gate.slow(), step(act)], name="sell")
     worker, run = shared.work(1), sell.start()
     assert gate.has_begun.wait(ANSWER)
-    shared._parts.do_runs(RemoveWorker(worker._number))
+    shared._parts.apply_run_command(RemoveWorker(worker._worker_id))
     time.sleep(0.3)
 
     gate.is_open.set()
@@ -375,9 +375,9 @@ def test_a_function_that_kills_its_workers_ends(shared):
     sell = shared.durable(lambda: None, name="sell", tries=2)
     run = sell.start()
     for number in (-1, -2):
-        shared._parts.do_runs(RenewWorker(number, "", {"sell": 0}, 0, 0, []))
-        shared._parts.do_runs(ClaimRun(number, None))
-        shared._parts.do_runs(RemoveWorker(number))
+        shared._parts.apply_run_command(RenewWorker(number, "", {"sell": 0}, 0, 0, []))
+        shared._parts.apply_run_command(ClaimRun(number, None))
+        shared._parts.apply_run_command(RemoveWorker(number))
 
     with shared.work(), pytest.raises(RunFailedError, match="process ended during try 2 of 2"):
         run.result(ANSWER)
@@ -481,7 +481,7 @@ def test_a_time_of_day_comes_once_in_nights_when_clocks_change(now, latest, foll
         for each in (now, latest, following)
     ]
 
-    assert Schedule(None, "30 2 * * *", "Europe/Berlin").around(at[0]) == tuple(at[1:])
+    assert Schedule(None, "30 2 * * *", "Europe/Berlin").previous_and_next(at[0]) == tuple(at[1:])
 
 
 # ---- wrong turns ----
@@ -511,14 +511,14 @@ def in_thread(call):
         (lambda: step(lambda: 1), "has no name"),
         (lambda: step(abs(1)), r"write step\(charge, order\)"),
         (lambda: step(object), "result of object cannot be recorded.*id of an object"),
-        (lambda: step(bytes, 70_000), "limit is 65,536. Keep it in a file"),
+        (lambda: step(bytes, 70_000), "limit is 65,536. Store the data in a file"),
         (datetime.now, "time zone"),
         (lambda: in_thread(partial(step, int)), "start them inside a step"),
         (lambda: [step(int) for _ in range(4)], "at most 3 steps"),
     ],
 )
 def test_what_cannot_work_fails_at_once_and_says_what_to_write(shared, body, advice, monkeypatch):
-    monkeypatch.setattr("raft.shared.durable.execution.MOST_STEPS", 3)
+    monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 3)
 
     error = failure(shared, shared.durable(lambda: body(), name="wrong", pause=60))
 

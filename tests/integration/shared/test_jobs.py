@@ -99,7 +99,7 @@ def test_an_item_is_still_held_after_done_was_not_applied(shared, monkeypatch, e
     mails.put("a")
     work = mails.take(0)
     with monkeypatch.context() as patch:
-        patch.setattr(shared._parts, "do", refuse)
+        patch.setattr(shared._parts, "apply", refuse)
         with pytest.raises(NotAppliedError):
             work.done()
 
@@ -137,7 +137,7 @@ def test_a_forked_child_finishes_only_a_block_that_it_has_entered(shared, monkey
     mails.put("passed on")
     inherited, passed_on = mails.take(0).__enter__(), mails.take(0)
     for work in (inherited, passed_on):
-        monkeypatch.setattr(work._hold, "_pid", os.getppid())  # as a child sees it
+        monkeypatch.setattr(work._lease, "_pid", os.getppid())  # as a child sees it
 
     with pytest.raises(LeaseLostError):
         inherited.__exit__(None, None, None)
@@ -152,7 +152,7 @@ def test_a_lease_of_none_does_not_expire(shared):
     mails.put("a")
 
     with mails.take(0):
-        ((*_, seconds_left, _),) = shared._parts.ask("owners", [], 10)
+        ((*_, seconds_left, _),) = shared._parts.query("owners", [], 10)
 
     assert seconds_left is None
     assert len(mails) == 0
@@ -163,7 +163,7 @@ def test_a_lease_of_none_does_not_expire(shared):
 
 @pytest.mark.parametrize("name", ["", b"ann", 0, 17])
 def test_a_rate_limit_takes_any_input_as_its_name(shared, name):
-    shared._parts.do(HitMovingWindow("rate/limits", "of 8be7f14", 1, 600, 1))
+    shared._parts.apply(HitMovingWindow("rate/limits", "of 8be7f14", 1, 600, 1))
     limit = shared.rate_limit(name, 1, per=600)
 
     assert limit.hit() == 0.0
@@ -186,7 +186,7 @@ def test_a_rate_limit_says_when_to_come_again(shared: Shared, clock) -> None:
 
 def test_hits_that_8be7f14_has_kept_count(shared: Shared) -> None:
     for name in ("ann", "bob", "bob", "bob"):
-        shared._parts.do(HitMovingWindow("rate/limits", name, 3, 600, 1))
+        shared._parts.apply(HitMovingWindow("rate/limits", name, 3, 600, 1))
     ann, bob = (shared.rate_limit(name, 3, per=600) for name in ("ann", "bob"))
 
     assert [ann.hit(), ann.hit()] == [0.0, 0.0]
@@ -263,7 +263,7 @@ def test_with_retry_a_run_whose_process_has_ended_is_done_again(shared: Shared) 
     def job(_: Turn) -> None:
         begun.append(1)
         if len(begun) == 1:  # its process is gone, as far as the others can see
-            shared._parts.do(DeleteKeys("lock/job each", None, None))
+            shared._parts.apply(DeleteKeys("lock/job each", None, None))
             wait_for(lambda: len(begun) == 2, ANSWER, "the second try")
 
     runners = [shared.run_on_one("each", job, every=2.0, retry=True) for _ in range(2)]
@@ -317,7 +317,7 @@ def test_a_run_does_not_begin_when_its_turn_is_over(shared: Shared) -> None:
             if b"keep" in command:
                 renewals.append(answer)
             if b"running" in command:
-                shared._parts.do(DeleteKeys("lock/job each", None, None))
+                shared._parts.apply(DeleteKeys("lock/job each", None, None))
                 wait_for(is_lost, ANSWER, "its end")
                 is_claimed.set()
                 assert is_stopping.wait(ANSWER)
@@ -345,6 +345,6 @@ def test_who_asks_for_the_last_run_takes_no_turn_from_others(shared: Shared) -> 
         assert runner.last() == "running"
 
     runner._stopping.set()
-    changes = shared._parts.ask("watch", "lock/job each", "", version)[2]
+    changes = shared._parts.query("watch", "lock/job each", "", version)[2]
     assert len(changes) == 1  # it was left by this test
     assert runner.stop(ANSWER)

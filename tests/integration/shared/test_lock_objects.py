@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, ExitStack, contextmanager
 import pytest
 
 from raft.shared import LockLostError, LockTakenError, Shared, SharedMachine, locks
-from raft.shared.client.lease import Hold
+from raft.shared.client.lease import HeldLease
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds
@@ -46,7 +46,7 @@ def test_the_as_object_never_shows_a_later_owner(shared):
 
 def test_a_semaphore_of_one_has_a_higher_token_than_the_lock_it_waited_for(shared, monkeypatch):
     semaphore, tokens = shared.semaphore("report", 1), []
-    take = semaphore._take
+    take = semaphore._load_rows
 
     def let_a_lock_go_first(part, *rest):
         if part == "lock/report":
@@ -54,7 +54,7 @@ def test_a_semaphore_of_one_has_a_higher_token_than_the_lock_it_waited_for(share
                 tokens.append(lock.token)
         return take(part, *rest)
 
-    monkeypatch.setattr(semaphore, "_take", let_a_lock_go_first)
+    monkeypatch.setattr(semaphore, "_load_rows", let_a_lock_go_first)
 
     with semaphore:
         assert semaphore.token > tokens[0]
@@ -83,14 +83,14 @@ def by_generator(lock):
 @pytest.mark.parametrize("take", [by_call, by_exit_stack, by_generator])
 def test_a_thread_waits_for_a_lock_that_it_has_handed_over(shared, monkeypatch, take):
     first = shared.lock("export")
-    releaser, wait = threading.Thread(target=take(first)), Hold.wait_until_released
+    releaser, wait = threading.Thread(target=take(first)), HeldLease.wait_until_released
 
     def release_during_the_wait(hold, timeout):
         assert timeout > 0.0
         releaser.start()
         return wait(hold, timeout)
 
-    monkeypatch.setattr(Hold, "wait_until_released", release_during_the_wait)
+    monkeypatch.setattr(HeldLease, "wait_until_released", release_during_the_wait)
 
     with shared.lock("export") as second:
         assert second.token > first.token
@@ -129,8 +129,8 @@ def test_a_new_thread_is_not_mistaken_for_an_owner_that_has_ended(shared):
 
     with ThreadPoolExecutor(1) as successor:  # usually gets the thread id of the owner
         entered = successor.submit(enter)
-        line = next(iter(shared._parts._lines.values()))
-        wait_for(lambda: line.first.locked() or entered.done(), ANSWER, "the successor to wait")
+        line = next(iter(shared._parts._wait_queues.values()))
+        wait_for(lambda: line.head_lock.locked() or entered.done(), ANSWER, "the successor to wait")
         release()
         assert entered.result(ANSWER)
 
@@ -210,8 +210,8 @@ def test_a_thread_that_hands_over_every_slot_waits_without_a_limit(shared, monke
     with ThreadPoolExecutor(1) as dispatcher:
         first, second = (dispatcher.submit(take, semaphore).result(ANSWER) for _ in range(2))
         third = dispatcher.submit(take, semaphore)
-        line = next(iter(shared._parts._lines.values()))
-        wait_for(lambda: line.first.locked() or third.done(), ANSWER, "the dispatcher to wait")
+        line = next(iter(shared._parts._wait_queues.values()))
+        wait_for(lambda: line.head_lock.locked() or third.done(), ANSWER, "the dispatcher to wait")
         first()
         third.result(ANSWER)()
         second()

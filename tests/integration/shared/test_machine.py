@@ -13,11 +13,11 @@ from raft.encoding.values import dump_value, load_value
 from raft.engine.fsm.faults import is_machine_fault
 from raft.engine.fsm.state_machine import StateMachine
 from raft.errors import FSMError, RaftError, SnapshotError
-from raft.interfaces import take_view
+from raft.interfaces import take_fsm_snapshot
 from raft.shared import SharedFullError, SharedMachine
-from raft.shared.fsm.commands import MARK
+from raft.shared.fsm.commands import V1_PREFIX
 from raft.shared.fsm.keyspace import LogClock
-from raft.shared.fsm.machine import Table
+from raft.shared.fsm.machine import SharedFSM
 from raft.testing.fsm import BatchingRecordingFSM, ConfigurationRecordingFSM, RecordingFSM
 from raft.testing.script import ScriptedNode, configuration_entry, servers
 from raft.testing.simulation import simulate
@@ -30,17 +30,17 @@ class Machine:
     """A table, and the log that it applies."""
 
     def __init__(self, own: Any = None) -> None:
-        self.table = Table(own)
+        self.table = SharedFSM(own)
         self.index, self.term, self.now = 0, 1, 1_700_000_000 * SECOND
 
     def do(self, *command: Any, after: float = 0.0) -> Any:
         self.index += 1
         self.now += round(after * SECOND)
-        data = MARK + dump_value(list(command))
+        data = V1_PREFIX + dump_value(list(command))
         return self.table.apply(Log(self.index, self.term, LogType.COMMAND, data, b"", self.now))
 
     def ask(self, *question: Any) -> Any:
-        return self.table.query(MARK + dump_value(list(question)))
+        return self.table.query(V1_PREFIX + dump_value(list(question)))
 
     def keys(self, part: str = "p") -> set[str]:
         return set(self.ask("list", part, "", "", 100))
@@ -48,7 +48,7 @@ class Machine:
 
 def packed(table: Any) -> bytes:
     sink = io.BytesIO()
-    take_view(table).persist(sink)  # type: ignore[arg-type]
+    take_fsm_snapshot(table).persist(sink)  # type: ignore[arg-type]
     return sink.getvalue()
 
 
@@ -101,40 +101,42 @@ def test_a_snapshot_has_all_and_what_comes_after_is_the_same() -> None:
     for machine in (one, other):
         machine.do("count", "n", "", 5, None, after=3)
     assert packed(other.table) == packed(one.table)
-    assert other.table.items.bytes == one.table.items.bytes
+    assert other.table.keyspace.bytes == one.table.keyspace.bytes
 
 
 def test_what_early_releases_took_can_be_restored() -> None:
     """Keys of 20,000 letters, whose snapshots they could not read themselves."""
-    machine, other = Machine(), Table()
+    machine, other = Machine(), SharedFSM()
     machine.do("set", "dict/d", {"x" * 20_000: b"1"}, None, None)
 
     other.restore(io.BufferedReader(io.BytesIO(packed(machine.table))))  # type: ignore[arg-type]
 
-    assert list(other.items.parts["dict/d"]) == ["x" * 20_000]
+    assert list(other.keyspace.namespaces["dict/d"]) == ["x" * 20_000]
 
 
-@pytest.mark.parametrize("ahead", range(len(MARK) + 1))
+@pytest.mark.parametrize("ahead", range(len(V1_PREFIX) + 1))
 def test_the_parts_are_found_wherever_a_buffer_ends(ahead: int) -> None:
     """`peek` shows what is left of the buffer, which may be a part of the mark."""
-    machine, other = Machine(), Table()
+    machine, other = Machine(), SharedFSM()
     machine.do("set", "dict/d", {"a": b"1"}, None, None)
     reader = io.BufferedReader(io.BytesIO(b"-" * ahead + packed(machine.table)), 16)  # type: ignore[arg-type]
     reader.read(ahead)
 
     other.restore(reader)
 
-    assert list(other.items.parts) == ["dict/d"]
+    assert list(other.keyspace.namespaces) == ["dict/d"]
 
 
 def test_a_machine_that_keeps_its_state_gets_the_parts_back() -> None:
     own = SharedMachine(RecordingFSM())
-    own.apply(Log(1, 1, LogType.COMMAND, MARK + dump_value(["count", "counter/n", "", 5, None])))
+    own.apply(
+        Log(1, 1, LogType.COMMAND, V1_PREFIX + dump_value(["count", "counter/n", "", 5, None]))
+    )
     again = SharedMachine(RecordingFSM())
 
     again.restore_sessions(io.BufferedReader(io.BytesIO(packed(own))))  # type: ignore[arg-type]
 
-    assert again.query(MARK + dump_value(["get", "counter/n", [""]]))[""][0] == dump_value(5)
+    assert again.query(V1_PREFIX + dump_value(["get", "counter/n", [""]]))[""][0] == dump_value(5)
 
 
 def test_a_snapshot_leaves_in_pieces_that_are_bounded() -> None:
@@ -147,7 +149,7 @@ def test_a_snapshot_leaves_in_pieces_that_are_bounded() -> None:
             pieces.append(len(data))
             return len(data)
 
-    take_view(machine.table).persist(Sink())  # type: ignore[arg-type]
+    take_fsm_snapshot(machine.table).persist(Sink())  # type: ignore[arg-type]
 
     assert max(pieces) < 1_500_000
 
@@ -157,14 +159,14 @@ def test_renewals_leave_nothing_behind() -> None:
     for number in range(20_000):
         machine.do("set", "dict/d", {str(number % 100): b"1"}, 3600.0, None)
 
-    assert len(machine.table.items.ends) < 2000
+    assert len(machine.table.keyspace.expiry_heap) < 2000
 
 
 def test_of_those_who_wait_for_a_lock_one_is_woken() -> None:
     machine = Machine()
     machine.do("take", "lock/a", b"me", 15.0, 1)
-    waiting = [machine.ask("watch", "lock/a", "", machine.table.items.version) for _ in range(5)]
-    others = machine.ask("watch", "lock/b", "", machine.table.items.version)
+    waiting = [machine.ask("watch", "lock/a", "", machine.table.keyspace.version) for _ in range(5)]
+    others = machine.ask("watch", "lock/b", "", machine.table.keyspace.version)
 
     machine.do("leave", b"me", "lock/a")
     time.sleep(0.1)
@@ -178,14 +180,14 @@ def test_parts_can_be_added_to_a_state_machine_and_not_lose_one() -> None:
     old.apply(Log(1, 1, LogType.COMMAND, b"own"))
     state = packed(old)  # type: ignore[arg-type]
 
-    table = Table(RecordingFSM())
+    table = SharedFSM(RecordingFSM())
     table.restore(io.BufferedReader(io.BytesIO(state)))  # type: ignore[arg-type]
     assert table.fsm.commands() == [b"own"]  # type: ignore[attr-defined]
 
     with pytest.raises(SnapshotError, match="pass that state machine to SharedMachine"):
-        Table().restore(io.BufferedReader(io.BytesIO(state)))  # type: ignore[arg-type]
+        SharedFSM().restore(io.BufferedReader(io.BytesIO(state)))  # type: ignore[arg-type]
     with pytest.raises(SnapshotError, match="ends within a table"):
-        Table().restore(io.BufferedReader(io.BytesIO(packed(Table())[:20])))  # type: ignore[arg-type]
+        SharedFSM().restore(io.BufferedReader(io.BytesIO(packed(SharedFSM())[:20])))  # type: ignore[arg-type]
 
 
 class Shop(BatchingRecordingFSM, ConfigurationRecordingFSM):
@@ -202,7 +204,7 @@ class Shop(BatchingRecordingFSM, ConfigurationRecordingFSM):
 def test_a_state_machine_beside_the_parts_keeps_its_abilities() -> None:
     shop, node = Shop(), ScriptedNode(configuration=servers("n1"))
     machine = StateMachine(SharedMachine(shop), node.snapshots, None)
-    shared = [MARK + dump_value(each) for each in (["put", "q", b"1"], ["set", "p"])]
+    shared = [V1_PREFIX + dump_value(each) for each in (["put", "q", b"1"], ["set", "p"])]
     commands = (b"a", b"b", shared[0], b"c", shared[1], b"d")
     logs = [Log(index, 1, LogType.COMMAND, data) for index, data in enumerate(commands, 2)]
 
@@ -220,14 +222,14 @@ def test_servers_differ_if_their_parts_do(make_own: Any) -> None:
     one, other = (SharedMachine(make_own()) for _ in "12")
     assert one.digest() == other.digest()  # type: ignore[attr-defined]
 
-    data = MARK + dump_value(["put", "q", b"1"])
+    data = V1_PREFIX + dump_value(["put", "q", b"1"])
     one.apply(Log(1, 1, LogType.COMMAND, data, b"", SECOND))
 
     assert one.digest() != other.digest()  # type: ignore[attr-defined]
 
 
 def test_a_full_table_refuses_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.shared.fsm.machine._MOST_BYTES", 2000)
+    monkeypatch.setattr("raft.shared.fsm.machine._MAX_STATE_BYTES", 2000)
     machine = Machine()
     machine.do("set", "p", {"a": bytes(1000)}, None, None)
 
@@ -249,7 +251,7 @@ def test_a_full_table_refuses_and_changes_nothing(monkeypatch: pytest.MonkeyPatc
 def test_the_names_of_deleted_keys_count_in_the_history(
     monkeypatch: pytest.MonkeyPatch, part: str, key: str
 ) -> None:
-    monkeypatch.setattr("raft.shared.fsm.watches._MOST_BYTES", 3500)
+    monkeypatch.setattr("raft.shared.fsm.watches._MAX_HISTORY_BYTES", 3500)
     machine = Machine()
 
     _, version = machine.do("set", part, {key: b"1"}, None, None)
@@ -264,16 +266,16 @@ def test_the_names_of_deleted_keys_count_in_the_history(
 
 def test_a_question_that_nobody_answers_fails_as_it_does_without_the_parts() -> None:
     with pytest.raises(FSMError, match="does not support queries"):
-        Table().query(b"own")
+        SharedFSM().query(b"own")
 
 
 @pytest.mark.parametrize("rest", [dump_value(["conjure", "p"]), b"bad", b"", b"\x81" * (7 << 20)])
 def test_a_command_that_nobody_knows_harms_its_caller_alone(rest: bytes) -> None:
     """One client could halt all servers for good, or hold them up for twelve seconds."""
-    machine = Table()
+    machine = SharedFSM()
     began = time.process_time()
     with pytest.raises((ValueError, TypeError, RaftError)) as caught:
-        machine.apply(Log(1, 1, LogType.COMMAND, MARK + rest, b"", SECOND))
+        machine.apply(Log(1, 1, LogType.COMMAND, V1_PREFIX + rest, b"", SECOND))
 
     assert not is_machine_fault(caught.value)
     assert time.process_time() - began < 3.0
@@ -317,7 +319,7 @@ def test_a_restored_backup_ends_the_past_that_watchers_know() -> None:
 
 
 def test_who_was_away_for_too_long_gets_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.shared.fsm.watches._MOST_CHANGES", 5)
+    monkeypatch.setattr("raft.shared.fsm.watches._MAX_CHANGES", 5)
     machine = Machine()
     versions = [machine.do("set", "p", {str(n): b""}, None, None)[1] for n in range(20)]
 
@@ -346,18 +348,25 @@ def draw(chance: random.Random) -> bytes:
             ["delete", "", [], None],
         )
     )
-    return MARK + dump_value(command)
+    return V1_PREFIX + dump_value(command)
 
 
-def check(table: Table) -> None:
-    places = table.items.parts.get("lock", {})
+def check(table: SharedFSM) -> None:
+    places = table.keyspace.namespaces.get("lock", {})
     assert len(places) <= 2
     assert all(item.owner for item in places.values())
-    assert all(load_value(i.value) is not None for i in table.items.parts.get("n", {}).values())
-    due = [item.due for part in table.items.parts.values() for item in part.values() if item.due]
-    assert all(end > table.items.clock.now for end in due)
+    assert all(
+        load_value(i.value) is not None for i in table.keyspace.namespaces.get("n", {}).values()
+    )
+    due = [
+        item.due
+        for part in table.keyspace.namespaces.values()
+        for item in part.values()
+        if item.due
+    ]
+    assert all(end > table.keyspace.clock.now for end in due)
 
 
 @pytest.mark.timeout(90)
 def test_replicas_agree_through_crashes_and_snapshots() -> None:
-    simulate(Table, draw, check=check, seeds=range(2))
+    simulate(SharedFSM, draw, check=check, seeds=range(2))

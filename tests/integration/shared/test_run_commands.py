@@ -16,10 +16,10 @@ import pytest
 
 from raft.encoding.values import dump_value
 from raft.shared import SharedFullError
-from raft.shared.fsm.commands import COMMANDS, MARK, RUNS_MARK
-from raft.shared.fsm.machine import Table
-from raft.shared.fsm.run_commands import ABSENT, SILENCE, Runs
-from raft.shared.fsm.run_store import Agenda, Register, RunRecord
+from raft.shared.fsm.commands import COMMANDS, RUNS_PREFIX, V1_PREFIX
+from raft.shared.fsm.machine import SharedFSM
+from raft.shared.fsm.run_commands import MIN_OWNERSHIP_NS, UNREACHABLE_MARKER, RunCommandHandler
+from raft.shared.fsm.run_store import IndexedHeap, RunRecord, RunStore
 from raft.testing.simulation import simulate
 from raft.types import Log, LogType
 from tests.integration.shared.test_machine import SECOND, packed
@@ -29,7 +29,7 @@ MOSTS = {"f": 1, "g": 0}
 
 
 def make_table():
-    table = Table()
+    table = SharedFSM()
     table.use(3)
     return table
 
@@ -55,22 +55,22 @@ class Machine:
         return self.table.apply(self.log)
 
     def do(self, *command, **how):
-        return self.apply(RUNS_MARK + dump_value(command), **how)
+        return self.apply(RUNS_PREFIX + dump_value(command), **how)
 
     def tick(self, after=0.0):
-        self.apply(MARK + dump_value(["delete", "", [], None]), after)
+        self.apply(V1_PREFIX + dump_value(["delete", "", [], None]), after)
 
     def leave(self, *who, after=0.0):
-        self.apply(MARK + dump_value(["leave", *who]), after)
+        self.apply(V1_PREFIX + dump_value(["leave", *who]), after)
 
     def ask(self, *question):
-        return self.table.query(MARK + dump_value(question))
+        return self.table.query(V1_PREFIX + dump_value(question))
 
     def start(self, function="g", key="", digest=b"", remember=0, parent=0):
         return self.do("start", function, key, digest, b"", 0, 0, remember, parent)
 
     def take(self, worker=-1, home=0, **how):
-        self.do("work", worker, "me", MOSTS, TTL, home, list(self.table.runs.register.runs), **how)
+        self.do("work", worker, "me", MOSTS, TTL, home, list(self.table.runs.store.runs), **how)
         found = self.do("next", worker, None)
         return RunRecord(*found) if isinstance(found, list) else None
 
@@ -80,7 +80,7 @@ class Machine:
         )
 
     def run(self, number):
-        return self.table.runs.register.runs.get(number)
+        return self.table.runs.store.runs.get(number)
 
 
 # ---- the model: lists, and a look through all of them ----
@@ -122,7 +122,11 @@ class Model:
     def work(self, worker, *more):
         self.workers[worker] = self.now + TTL
         for run in self.runs.values() if more else ():
-            if run.worker == worker and run.number not in more[-1] and self.now - run.at >= SILENCE:
+            if (
+                run.worker == worker
+                and run.number not in more[-1]
+                and self.now - run.at >= MIN_OWNERSHIP_NS
+            ):
                 self.move(run, "ready")
 
     def quit(self, worker):
@@ -242,7 +246,7 @@ def compare(seed):
         running = [each for each in known if model.runs[each[0]].state == "running"]
         name, *arguments = draw(chance, running if running and chance.random() < 0.6 else known)
         answer = machine.do(name, *arguments, after=chance.choice((0, 0, 0.1, 0.1, 0.5, 4)))
-        model.now, model.version = machine.table.items.clock.now, machine.table.items.version
+        model.now, model.version = machine.table.keyspace.clock.now, machine.table.keyspace.version
         model.expire()
         wanted = getattr(model, name)(*arguments)
         model.expire()
@@ -251,7 +255,7 @@ def compare(seed):
         assert (answer[0] if isinstance(answer, list) else answer) == wanted
         assert [
             (n, run.state, run.tries, [name for name, *_ in run.steps], set(run.answers))
-            for n, run in machine.table.runs.register.runs.items()
+            for n, run in machine.table.runs.store.runs.items()
         ] == [(n, run.state, run.tries, run.steps, run.answers) for n, run in model.runs.items()]
         check(machine.table)
         states |= {run.state for run in model.runs.values()}
@@ -262,14 +266,14 @@ def compare(seed):
 
 
 def check(table):
-    register = table.runs.register
+    register = table.runs.store
     running = [run for run in register.runs.values() if run.state == "running"]
     assert sum(run.function == "f" for run in running) <= 1
     assert all(run.worker in register.workers for run in running)
-    assert register.bytes == sum(run.weight() for run in register.runs.values())
+    assert register.bytes == sum(run.estimated_size() for run in register.runs.values())
     for run in register.runs.values():
-        assert run.number in register.lines[run.function].by_state[run.state].ranks
-        assert run.state != "waiting" or run.due > table.items.clock.now or run.awaits
+        assert run.number in register.by_function[run.function].by_state[run.state].ranks
+        assert run.state != "waiting" or run.due > table.keyspace.clock.now or run.awaits
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RAFT_TEST_SEEDS", "4"))))
@@ -280,11 +284,15 @@ def test_the_model_agrees_through_time_and_restores(seed):
 @pytest.mark.parametrize(
     ("function", "old", "new"),
     [
-        ("Runs._held", "(run.state, run.version) == (RUNNING, token)", "run.state == RUNNING"),
-        ("Runs._end", "in run.listeners", "in ()"),
-        ("Agenda._tidy", "!= self._heap[0][0]", "is None"),
-        ("Runs.record_step", "tries=1, ", ""),
-        ("Register.first", "0 < most <=", "0 < most <"),
+        (
+            "RunCommandHandler._get_owned_run",
+            "(run.state, run.version) == (RUNNING, token)",
+            "run.state == RUNNING",
+        ),
+        ("RunCommandHandler._finish_run", "in run.listeners", "in ()"),
+        ("IndexedHeap._prune", "!= self._heap[0][0]", "is None"),
+        ("RunCommandHandler.record_step", "tries=1, ", ""),
+        ("RunStore.next_ready_run", "0 < limit <=", "0 < limit <"),
     ],
     ids=[
         "a record without its token counts",
@@ -296,7 +304,7 @@ def test_the_model_agrees_through_time_and_restores(seed):
 )
 def test_the_model_finds_a_seeded_bug(function, old, new, monkeypatch):
     kind, name = function.split(".")
-    owner = {each.__name__: each for each in (Runs, Register, Agenda)}[kind]
+    owner = {each.__name__: each for each in (RunCommandHandler, RunStore, IndexedHeap)}[kind]
     source = textwrap.dedent(inspect.getsource(getattr(owner, name)))
     assert source.count(old) == 1
     names = dict(vars(inspect.getmodule(owner)))
@@ -307,7 +315,7 @@ def test_the_model_finds_a_seeded_bug(function, old, new, monkeypatch):
         list(map(compare, range(4)))
 
 
-class Knowing(Table):
+class Knowing(SharedFSM):
     """Has version 3, and draws each command by its state: a client cannot know the tokens."""
 
     def __init__(self):
@@ -319,9 +327,9 @@ class Knowing(Table):
 
     def apply(self, log):
         if log.data.startswith(b"draw"):
-            runs = [(r.number, r.version, len(r.steps)) for r in self.runs.register.runs.values()]
+            runs = [(r.number, r.version, len(r.steps)) for r in self.runs.store.runs.values()]
             command = draw(random.Random(log.data), runs[-6:])
-            log = replace(log, data=RUNS_MARK + dump_value(command))
+            log = replace(log, data=RUNS_PREFIX + dump_value(command))
         return super().apply(log)
 
 
@@ -353,7 +361,7 @@ def test_an_id_outlives_its_run_and_then_goes():
 
 
 def test_runs_that_are_done_push_out_none_that_has_failed(monkeypatch):
-    monkeypatch.setattr("raft.shared.fsm.run_commands._MOST_ENDED", 2)
+    monkeypatch.setattr("raft.shared.fsm.run_commands._MAX_FINISHED_RUNS", 2)
     machine, numbers = Machine(), []
     for state in ("failed", "done", "done", "done"):
         numbers.append(machine.start())
@@ -372,7 +380,7 @@ def test_a_worker_that_may_have_ended_keeps_its_runs_for_as_long_as_it_is_sure(w
     machine.apply(machine.table.absence(who), after=1.9)
     assert machine.run(number).state == "running"
     assert machine.table.absence(who) == b""
-    assert machine.table.wake().at - machine.now == SILENCE - round(1.9 * SECOND)
+    assert machine.table.wake().at - machine.now == MIN_OWNERSHIP_NS - round(1.9 * SECOND)
     machine.tick(0.1)
     assert machine.run(number).state == "ready"
 
@@ -381,7 +389,7 @@ def test_a_worker_that_speaks_again_has_its_whole_lease():
     machine = Machine()
     machine.start()
     run = machine.take()
-    machine.leave(b"n1", ABSENT)
+    machine.leave(b"n1", UNREACHABLE_MARKER)
 
     assert machine.do("note", run.number, run.version, 0, "", b"", after=1)
     machine.tick(14)
@@ -444,7 +452,7 @@ class TestSchedules:
         """Tell a due time, so many seconds after the beginning; return how many runs there are."""
         moment = (1_700_000_000 + seconds) * SECOND
         self.early = machine.do("due", "g", "text", str(seconds), b"", moment, **how)
-        return len(machine.table.runs.register.runs)
+        return len(machine.table.runs.store.runs)
 
     def test_a_new_one_begins_with_its_next_time_and_that_counts_once(self):
         machine = Machine()
@@ -488,7 +496,7 @@ def test_a_full_table_starts_nothing_and_runs_go_on(monkeypatch):
     machine = Machine()
     machine.start()
     run = machine.take()
-    monkeypatch.setattr("raft.shared.fsm.machine._MOST_BYTES", 1000)
+    monkeypatch.setattr("raft.shared.fsm.machine._MAX_STATE_BYTES", 1000)
 
     with pytest.raises(SharedFullError):
         machine.start()
@@ -502,7 +510,7 @@ def test_an_answer_of_the_state_machine_is_not_its_own_object():
 
     machine.take().answers.clear()
 
-    assert [run.answers for run in machine.table.runs.register.runs.values()] == [{"answer a": b""}]
+    assert [run.answers for run in machine.table.runs.store.runs.values()] == [{"answer a": b""}]
 
 
 def test_odd_commands_leave_a_state_that_can_be_restored():
@@ -524,20 +532,18 @@ def test_odd_commands_leave_a_state_that_can_be_restored():
         "running",
     ]
     for _ in range(3000):
-        runs = [
-            (r.number, r.version, len(r.steps)) for r in machine.table.runs.register.runs.values()
-        ]
+        runs = [(r.number, r.version, len(r.steps)) for r in machine.table.runs.store.runs.values()]
         command = draw(chance, runs[-4:])
         command[chance.randrange(1, len(command))] = chance.choice(odd)
         with suppress(ValueError):
             machine.do(*command)
 
     assert packed(restored(machine.table)) == packed(machine.table)
-    assert machine.table.runs.register.runs
+    assert machine.table.runs.store.runs
 
 
 def test_before_version_three_the_commands_are_the_users():
     """So it is on servers that do not know them."""
-    for name in COMMANDS[RUNS_MARK]:
+    for name in COMMANDS[RUNS_PREFIX]:
         with pytest.raises(ValueError, match="no other state machine"):
-            Table().apply(Log(1, 1, LogType.COMMAND, RUNS_MARK + dump_value([name])))
+            SharedFSM().apply(Log(1, 1, LogType.COMMAND, RUNS_PREFIX + dump_value([name])))

@@ -250,7 +250,7 @@ def test_a_lock_is_renewed_and_one_that_was_lost_says_so(hosts: list[Shared]) ->
     wait_for(lambda: lock.until > first_end + 1.0, ANSWER, "renewals beyond the first second")
     lock.check()
 
-    hosts[0]._parts.do(DeleteKeys("lock/long", None, None))  # as if its time had passed
+    hosts[0]._parts.apply(DeleteKeys("lock/long", None, None))  # as if its time had passed
 
     assert lost.wait(ANSWER)
     assert not lock.is_held()
@@ -281,7 +281,7 @@ def test_a_host_may_have_many_processes_that_write(cluster: Cluster, tmp_path: P
             for process in processes:
                 process.counter("all").add()
 
-        sessions = [process._parts.node._numbers._session for process in processes]
+        sessions = [process._parts.node._sequence_numbers._session for process in processes]
         known = cluster.leader().fsm._sessions
         assert [session for session in sessions if session not in known] == []
         for process in processes:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.receivers.append_entries import answer_heartbeat
+from raft.engine.receivers.append_entries import receive_heartbeat
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
 from raft.engine.state import CLUSTER_ID_KEY, HardState
@@ -39,7 +39,7 @@ def append(term, prev=(0, 0), logs=(), commit=0, leader="n2"):
 def compacted(node, index):
     """Have a snapshot take the place of the log up to an index."""
     entry = EntryID(node.core.raft_log.term_at(index), index)
-    node.core.raft_log.set_boundary(entry)
+    node.core.raft_log.set_snapshot_boundary(entry)
     while node.core.raft_log.compact_step(index):
         pass
     return node
@@ -490,7 +490,7 @@ def test_a_leader_of_another_cluster_is_refused(cluster_id, error):
 
 def beat(node, request):
     asked = Asked(request)
-    answer_heartbeat(node.core, asked.rpc)
+    receive_heartbeat(node.core, asked.rpc)
     return asked
 
 

@@ -4,7 +4,13 @@ import os
 
 import pytest
 
-from raft.engine.batching import _EACH, _LONGEST, _MOMENT, Crowd, make_crowd
+from raft.engine.batching import (
+    _BASE_WAIT,
+    _MAX_WAIT,
+    _WAIT_PER_CALLER,
+    RequestBatcher,
+    make_request_batcher,
+)
 from raft.engine.inbox import Inbox
 from raft.engine.inbox_messages import Apply, CommitAdvanced, TransferLeadership, VerifyLeader
 from raft.futures import Future, IndexFuture
@@ -20,9 +26,9 @@ class Bench:
 
     def __init__(self):
         self.runtime = ManualRuntime()
-        self.crowd = Crowd(ROOM, 1.0)
+        self.crowd = RequestBatcher(ROOM, 1.0)
         self.inbox = Inbox(self.runtime, ROOM)
-        self.inbox.crowd = self.crowd
+        self.inbox.batcher = self.crowd
         self.began = self.runtime.now
 
     def submit(self, message=None):
@@ -62,51 +68,51 @@ def test_a_command_leaves_at_once_if_nobody_is_expected(bench):
 
 
 def test_callers_who_were_answered_together_leave_together(bench):
-    bench.inbox.note_answered(3)
+    bench.inbox.record_completed(3)
     bench.come(0.0001, 0.00012, 0.0002)
 
     assert bench.take_group() == (3, 0.0002)
 
 
 def test_commands_that_came_before_the_answers_leave_with_those_that_follow(bench):
-    bench.crowd.left(2)
+    bench.crowd.record_dispatched(2)
     bench.come(0.0001, 0.0012)
-    bench.do(0.001, lambda: bench.inbox.note_answered(1))
+    bench.do(0.001, lambda: bench.inbox.record_completed(1))
 
     assert bench.take_group() == (2, 0.0012)
 
 
 def test_few_commands_wait_while_more_are_being_committed(bench):
-    bench.crowd.left(3)
+    bench.crowd.record_dispatched(3)
     bench.come(0.0, 0.001, 0.002)
 
     assert bench.take_group() == (3, 0.002)
 
 
 def test_commands_do_not_wait_long_for_callers_who_do_something_else(bench):
-    bench.crowd.left(2)
+    bench.crowd.record_dispatched(2)
     bench.submit()
-    bench.do(0.001, lambda: bench.inbox.note_answered(2))
+    bench.do(0.001, lambda: bench.inbox.record_completed(2))
 
-    assert bench.take_group() == (1, 0.001 + _MOMENT + 2 * _EACH)
+    assert bench.take_group() == (1, 0.001 + _BASE_WAIT + 2 * _WAIT_PER_CALLER)
 
 
 def test_callers_are_waited_for_as_long_as_most_of_them_come(bench):
-    bench.inbox.note_answered(8)
-    pace = 1.1 * (_MOMENT + 7 * _EACH) / 7  # a little slower than they are expected
+    bench.inbox.record_completed(8)
+    pace = 1.1 * (_BASE_WAIT + 7 * _WAIT_PER_CALLER) / 7  # a little slower than they are expected
     bench.come(*[pace * number for number in range(8)])
 
     assert bench.take_group() == (8, pace * 7)
 
 
 def test_a_wait_ends_although_nobody_comes_and_the_next_groups_do_without(bench):
-    bench.crowd.left(5)
+    bench.crowd.record_dispatched(5)
     bench.submit()
-    assert bench.take_group() == (1, _LONGEST)
+    assert bench.take_group() == (1, _MAX_WAIT)
 
     groups = []
     for _ in range(40):
-        bench.crowd.left(5)
+        bench.crowd.record_dispatched(5)
         bench.submit()
         groups.append(bench.take_group())
 
@@ -116,14 +122,14 @@ def test_a_wait_ends_although_nobody_comes_and_the_next_groups_do_without(bench)
 
 def test_callers_who_come_back_are_trusted_again(bench):
     for _ in range(4):
-        bench.crowd.left(5)
+        bench.crowd.record_dispatched(5)
         bench.submit()
         bench.take_group()
-        bench.inbox.note_answered(5)
+        bench.inbox.record_completed(5)
     groups = []
     for _ in range(40):
-        bench.crowd.left(2)
-        bench.inbox.note_answered(2)
+        bench.crowd.record_dispatched(2)
+        bench.inbox.record_completed(2)
         bench.come(0.0001, 0.0002)
         groups.append(bench.take_group()[0])
         bench.inbox.take(bench.runtime.now + 1.0)  # who came too late
@@ -132,7 +138,7 @@ def test_callers_who_come_back_are_trusted_again(bench):
 
 
 def test_a_change_ends_the_wait(bench):
-    bench.crowd.left(5)
+    bench.crowd.record_dispatched(5)
     bench.submit()
     bench.do(0.001, lambda: bench.submit(TransferLeadership("", "", Future())))
 
@@ -140,7 +146,7 @@ def test_a_change_ends_the_wait(bench):
 
 
 def test_reads_and_commands_wait_for_each_other_and_leave_in_order(bench):
-    bench.inbox.note_answered(3)
+    bench.inbox.record_completed(3)
     read = VerifyLeader(Future())
     bench.come(0.0001, 0.0003)
     bench.do(0.0002, lambda: bench.submit(read))
@@ -155,10 +161,10 @@ def test_a_client_may_come_while_leadership_ends(bench):
 
     class Ending(Inbox):
         looks = iter([bench.crowd])
-        crowd = property(lambda self: next(self.looks, None), lambda self, crowd: None)
+        batcher = property(lambda self: next(self.looks, None), lambda self, crowd: None)
 
     inbox = Ending(bench.runtime, ROOM)
-    inbox._is_timed = True
+    inbox._has_batch_timer = True
     message = Apply(LogType.COMMAND, b"x", b"", IndexFuture())
 
     inbox.submit(message, Deadline(bench.runtime, None))
@@ -169,22 +175,22 @@ def test_a_client_may_come_while_leadership_ends(bench):
 def test_the_node_works_on_while_commands_wait(bench):
     """Else the commit that they wait for could not be noted."""
     served = []
-    bench.inbox.serve = served.append
-    bench.crowd.left(5)
+    bench.inbox.inline_handler = served.append
+    bench.crowd.record_dispatched(5)
     bench.submit()
-    bench.do(0.001, lambda: bench.inbox.tell(CommitAdvanced(1)))
+    bench.do(0.001, lambda: bench.inbox.handle_or_post(CommitAdvanced(1)))
 
-    assert bench.take_group() == (1, _LONGEST)
+    assert bench.take_group() == (1, _MAX_WAIT)
     assert served == [CommitAdvanced(1)]
 
 
 def test_no_command_waits_longer_although_others_are_answered_all_the_time(bench):
-    bench.crowd.left(5)
+    bench.crowd.record_dispatched(5)
     bench.submit()
     for number in range(50):
-        bench.do(number * 0.0002, lambda: bench.inbox.note_answered(1))
+        bench.do(number * 0.0002, lambda: bench.inbox.record_completed(1))
 
-    assert bench.take_group() == (1, _LONGEST)
+    assert bench.take_group() == (1, _MAX_WAIT)
 
 
 @pytest.mark.parametrize(
@@ -196,15 +202,15 @@ def test_on_one_core_half_of_many_callers_are_answered_while_the_others_wait(
 ):
     """Each half leaves when it is complete, and is answered after the next one has left."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: cores, raising=False)
-    crowd = make_crowd(ROOM, THREADS)
-    crowd.left(callers)
-    crowd.answered(callers, 0)
+    crowd = make_request_batcher(ROOM, THREADS)
+    crowd.record_dispatched(callers)
+    crowd.record_completed(callers, 0)
 
     seen = []
     for _ in groups:
-        seen.append(crowd.expected)
-        crowd.left(crowd.expected)
+        seen.append(crowd.target_size)
+        crowd.record_dispatched(crowd.target_size)
         if sum(seen) >= callers:
-            crowd.answered(seen[-1], 0)
+            crowd.record_completed(seen[-1], 0)
 
     assert seen == groups

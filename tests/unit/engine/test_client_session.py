@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.fsm.forwarded_calls import Call
+from raft.engine.fsm.forwarded_calls import ForwardedCall
 from raft.errors import (
     AnswerLostError,
     ConnectionLostError,
@@ -21,7 +21,7 @@ from raft.types import Log, LogType
 from tests.unit.engine.test_forwarding import TERM, Way
 
 LOST = ConnectionLostError("reset")
-FORGOTTEN = Refused("the session is not known", is_forgotten=True)
+FORGOTTEN = Refused("the session is not known", is_session_unknown=True)
 
 
 class Session(Way):
@@ -86,7 +86,7 @@ def test_nothing_is_sent_once_all_callers_have_left():
     (call,) = way.begin(b"1")
     way.runtime.advance(0.1)
 
-    way.forwarder.give_up(call)
+    way.forwarder.time_out(call)
     way.runtime.advance(0.05)
     count = len(way.wire.requests)
     way.runtime.advance(1.0)
@@ -102,7 +102,7 @@ def test_a_command_that_comes_back_while_another_is_dropped_is_not_lost(monkeypa
     """The FSM thread puts it before the one that this thread looks at."""
     way = Session()
     forwarder = way.forwarder
-    gone, back = (Call(name, b"x", ApplyFuture()) for name in (b"gone", b"back"))
+    gone, back = (ForwardedCall(name, b"x", ApplyFuture()) for name in (b"gone", b"back"))
     forwarder._queue.append(gone)
 
     def has(call):
@@ -110,9 +110,9 @@ def test_a_command_that_comes_back_while_another_is_dropped_is_not_lost(monkeypa
             forwarder._queue.appendleft(back)
         return call is back
 
-    monkeypatch.setattr(forwarder.calls, "has", has)
+    monkeypatch.setattr(forwarder.calls, "is_pending", has)
 
-    assert forwarder._is_wanted()
+    assert forwarder._has_waiting_calls()
     assert list(forwarder._queue) == [back]
 
 
@@ -129,7 +129,7 @@ def test_a_command_says_which_answers_are_needed():
 def test_an_operation_id_goes_along():
     way = opened()
 
-    way.forwarder.begin(b"2", ApplyFuture(), "order/17")
+    way.forwarder.submit(b"2", ApplyFuture(), "order/17")
     way.runtime.run()
 
     assert way.sent() == ["once/n1/9-ab/2/1/order/17"]
@@ -178,7 +178,7 @@ def test_a_command_that_may_have_been_applied_before_its_session_was_forgotten_i
 @pytest.mark.parametrize(
     ("refused", "error"),
     [
-        (Refused("order-17 is that of another command", is_another=True), OperationIDError),
+        (Refused("order-17 is that of another command", is_id_conflict=True), OperationIDError),
         (Refused("its answer was not kept", is_applied=True), AnswerLostError),
     ],
 )
@@ -204,7 +204,7 @@ def test_who_gives_up_is_told_whether_the_command_may_have_an_effect(is_lost, gi
     (first,) = way.calls
     way.runtime.advance(0.03)
 
-    way.forwarder.give_up(first)
+    way.forwarder.time_out(first)
     assert type(first.future.exception(0)) is given_up
 
     (second,) = way.begin(b"2")

@@ -5,7 +5,7 @@ The commit floor is part of disk-loss detection.
 
 import pytest
 
-from raft.engine.disk_loss.incarnations import TOLD_KEY, Told, forget_told
+from raft.engine.disk_loss.incarnations import COMMIT_FLOOR_KEY, CommitFloor, clear_commit_floor
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.errors import StorageFailedError
 from raft.messages import AppendEntriesRequest
@@ -78,16 +78,16 @@ def test_an_emptied_server_does_not_lead_while_it_catches_up():
 def test_it_outlives_a_restart_of_a_blank_server_and_costs_others_no_write():
     node = ScriptedNode(configuration=servers())
     told(node, (4, 60), 60)
-    again = Told(node.store, node.core.raft_log)
+    again = CommitFloor(node.store, node.core.raft_log)
     again.load()
-    assert again.upto == EntryID(4, 60)
+    assert again.floor == EntryID(4, 60)
 
     told(node, (0, 0), 61, entries(1, terms=[4, 4]))
     node.store.writes.clear()
     told(node, (4, 2), 70, entries(3, terms=[4]))
 
-    assert node.core.told.upto.index == 70
-    assert not any(TOLD_KEY in str(write).encode() for write in node.store.writes)
+    assert node.core.commit_floor.floor.index == 70
+    assert not any(COMMIT_FLOOR_KEY in str(write).encode() for write in node.store.writes)
 
 
 @pytest.mark.parametrize("commit", [0, 1, 3])
@@ -95,18 +95,18 @@ def test_a_follower_that_keeps_up_takes_no_note(commit):
     node = ScriptedNode(log=entries(2, terms=[1, 1]))
     told(node, (1, 3), commit, entries(4, terms=[5]))
 
-    assert node.core.told.upto == EntryID(0, 0)
+    assert node.core.commit_floor.floor == EntryID(0, 0)
 
 
 def test_a_recovery_by_hand_forgets_it():
     node = ScriptedNode(configuration=servers())
     told(node, (4, 60), 60)
 
-    forget_told(node.store)
+    clear_commit_floor(node.store)
 
-    again = Told(node.store, node.core.raft_log)
+    again = CommitFloor(node.store, node.core.raft_log)
     again.load()
-    assert again.upto == EntryID(0, 0)
+    assert again.floor == EntryID(0, 0)
 
 
 def test_once_the_log_reaches_as_far_it_speaks_for_itself():

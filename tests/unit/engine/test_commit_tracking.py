@@ -187,7 +187,7 @@ def test_a_damaged_entry_is_not_applied(store, runtime):
     core = started(store, runtime, fsm=fsm).core
 
     assert fsm.commands() == [b"2/1"]
-    assert (core.state.applied_index, core.damage.is_whole()) == (2, False)
+    assert (core.state.applied_index, core.corruption.is_intact()) == (2, False)
 
 
 def test_a_store_that_tracks_no_commits_is_refused(runtime):

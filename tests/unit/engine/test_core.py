@@ -138,7 +138,7 @@ def test_a_tail_that_is_not_durable_is_forgotten_with_its_configuration():
     node = node_with(1)
     changed = servers("n1", "n2", "n3", "n4")
     node.core.raft_log.append([*entries(3, terms=(1,)), configuration_entry(4, 1, changed)])
-    node.core.membership.append_own(4, changed)
+    node.core.membership.append_as_leader(4, changed)
     node.core.publish_log()
 
     wait_for_writes(node.core)
@@ -175,7 +175,7 @@ def committed_ahead_of_the_disk(tail):
     node.core.raft_log.append(tail)
     for log in tail:
         if log.type is LogType.CONFIGURATION:
-            node.core.membership.append_own(log.index, servers("n1", "n2", "n3", "n4"))
+            node.core.membership.append_as_leader(log.index, servers("n1", "n2", "n3", "n4"))
     node.core.apply_committed(tail[-1].index)
     node.runtime.run()
     return node
@@ -218,7 +218,7 @@ def test_a_log_that_ends_before_the_own_snapshot_is_dropped_whole(is_late):
     node = committed_ahead_of_the_disk(entries(3, terms=(1, 1)))
     if is_late:
         wait_for_writes(node.core)
-    node.core.snapshot_taken(SnapshotMeta("s", 4, 1, node.configuration, 1))
+    node.core.on_snapshot_taken(SnapshotMeta("s", 4, 1, node.configuration, 1))
     if not is_late:
         wait_for_writes(node.core)
 
@@ -232,7 +232,7 @@ def test_a_log_that_ends_before_the_own_snapshot_is_dropped_whole(is_late):
 def test_a_log_that_cannot_be_dropped_now_is_dropped_once_the_disk_is_fit():
     """Covers stepping down: until then nothing is decided."""
     node = committed_ahead_of_the_disk(entries(3, terms=(1, 1)))
-    node.core.snapshot_taken(SnapshotMeta("s", 4, 1, node.configuration, 1))
+    node.core.on_snapshot_taken(SnapshotMeta("s", 4, 1, node.configuration, 1))
     node.store.before_write = failing
 
     wait_for_writes(node.core)
@@ -258,7 +258,7 @@ def test_a_fault_lasts_until_a_probe_succeeds(is_fit):
 
     assert recover_disk(node.core) is is_fit
 
-    assert (node.core.fault is None, node.core.disk.is_fit()) == (is_fit, is_fit)
+    assert (node.core.storage_error is None, node.core.disk.is_healthy()) == (is_fit, is_fit)
 
 
 def test_what_a_failed_write_stored_all_the_same_is_found():
@@ -296,7 +296,7 @@ def test_a_vote_record_that_fell_back_halts():
 def test_a_snapshot_compacts_the_log(trailing, covered, first):
     node = node_with(*[1] * 9, config={"trailing_logs": trailing})
 
-    node.core.snapshot_taken(SnapshotMeta("s", covered, 1, node.configuration, 1))
+    node.core.on_snapshot_taken(SnapshotMeta("s", covered, 1, node.configuration, 1))
     node.runtime.run()
 
     assert [index for index, _ in node.stored()] == list(range(first, 11))
@@ -310,7 +310,7 @@ def test_a_refusal_names_the_leader():
     node = node_with()
     node.core.set_leader("n2", "n2:1")
 
-    error = node.core.not_leader()
+    error = node.core.not_leader_error()
 
     assert (type(error), error.leader_id, error.leader_address) == (NotLeaderError, "n2", "n2:1")
 
@@ -325,9 +325,9 @@ def test_leftovers_of_a_closed_inbox_are_answered():
     inbox.deliver(asked.rpc)
     inbox.post(SnapshotReceived(snapshot.rpc, None, None))
     inbox.close()
-    inbox.tell(ReadConfirmed(7, (reader,)))
+    inbox.handle_or_post(ReadConfirmed(7, (reader,)))
 
-    node.core.refuse_leftovers()
+    node.core.fail_queued_requests()
 
     for error in (command.error(0), reader.exception(0), asked.error, snapshot.error):
         assert isinstance(error, ShutdownNotAppliedError)

@@ -5,10 +5,10 @@ import io
 import pytest
 
 from raft.engine.inbox_messages import LogCorrupted, SnapshotTaken
-from raft.engine.log.corruption import DAMAGE_KEY
+from raft.engine.log.corruption import CORRUPTION_KEY
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
-from raft.engine.state import HardState, note_committed_configuration
+from raft.engine.state import HardState, save_committed_configuration
 from raft.engine.store_recovery import recover_disk
 from raft.errors import LogCorruptError, RaftInternalError, StorageFailedError
 from raft.futures import Future
@@ -74,8 +74,8 @@ def test_the_log_ends_before_what_is_spoiled_and_nothing_is_deleted(spoiled):
 
     assert node.core.raft_log.last() == EntryID(1, min(spoiled) - 1)
     assert node.stored() == ALL
-    assert node.core.damage.end == EntryID(1, 6)
-    assert node.store.get(DAMAGE_KEY) == b"6 1"
+    assert node.core.corruption.former_end == EntryID(1, 6)
+    assert node.store.get(CORRUPTION_KEY) == b"6 1"
 
 
 def test_what_is_behind_gives_way_to_a_leaders_entries_once_the_old_end_is_noted():
@@ -83,8 +83,8 @@ def test_what_is_behind_gives_way_to_a_leaders_entries_once_the_old_end_is_noted
     order = []
     node.store.before_write = order.append
 
-    assert node.store.get(DAMAGE_KEY) == b"6 1"
-    assert node.restarted().core.damage.end == EntryID(1, 6)
+    assert node.store.get(CORRUPTION_KEY) == b"6 1"
+    assert node.restarted().core.corruption.former_end == EntryID(1, 6)
 
     node.ask(AppendEntriesRequest(header("n2"), 2, 3, 1, tuple(entries(4, terms=(2,))), 0))
 
@@ -170,22 +170,22 @@ def test_an_end_that_is_spoiled_itself_counts_as_of_the_latest_term():
     """Its own term cannot be read, and was not later than that."""
     node = damaged(6)
     HardState(3).save(node.store)
-    node.store.set(DAMAGE_KEY, b"0")
+    node.store.set(CORRUPTION_KEY, b"0")
 
     again = node.restarted()
 
-    assert again.core.damage.end == EntryID(3, 6)
+    assert again.core.corruption.former_end == EntryID(3, 6)
 
 
 def test_a_log_that_can_be_read_again_up_to_its_end_is_whole():
     node = damaged(6)
     HardState(3).save(node.store)
     again = node.restarted()
-    assert not again.core.damage.is_whole()
+    assert not again.core.corruption.is_intact()
 
     again.store.replace_suffix(6, entries(6, terms=(1,)))
 
-    assert again.restarted().core.damage.is_whole()
+    assert again.restarted().core.corruption.is_intact()
 
 
 def test_members_stay_known_when_their_entry_is_spoiled():
@@ -206,10 +206,10 @@ def test_members_stay_known_when_their_entry_is_spoiled():
 def test_the_mark_of_an_early_version_counts_as_of_the_latest_term():
     runtime = ManualRuntime()
     store = ScriptedStore(runtime)
-    store.set(DAMAGE_KEY, b"9")
+    store.set(CORRUPTION_KEY, b"9")
     HardState(4).save(store)
 
-    assert ScriptedNode(runtime=runtime, store=store).core.damage.end == EntryID(4, 9)
+    assert ScriptedNode(runtime=runtime, store=store).core.corruption.former_end == EntryID(4, 9)
 
 
 def test_a_damaged_node_does_not_say_who_the_voters_are():
@@ -231,12 +231,12 @@ def test_entries_up_to_the_old_end_make_it_whole():
     node = damaged(4, 6)
 
     assert append(node, 3, entries(4, terms=(1, 1))).response.success
-    assert not node.core.damage.is_whole()
+    assert not node.core.corruption.is_intact()
     assert append(node, 5, entries(6, terms=(1,))).response.success
 
-    assert node.core.damage.is_whole()
-    assert int(node.store.get(DAMAGE_KEY)) == 0
-    assert node.restarted().core.damage.is_whole()
+    assert node.core.corruption.is_intact()
+    assert int(node.store.get(CORRUPTION_KEY)) == 0
+    assert node.restarted().core.corruption.is_intact()
 
 
 @pytest.mark.parametrize(
@@ -261,7 +261,7 @@ def test_a_snapshot_over_the_damage_makes_it_whole_and_keeps_what_goes_on(term, 
     node.runtime.run()
 
     assert asked.response.success
-    assert node.core.damage.is_whole()
+    assert node.core.corruption.is_intact()
     assert [each for each, _ in node.stored() if each > index] == left
     assert node.core.raft_log.last_index() == max([index, *left])
 
@@ -283,12 +283,12 @@ def test_an_entry_that_is_spoiled_when_it_shall_be_applied_comes_again():
     node.deliver(AppendEntriesRequest(header("n2"), 1, 4, 1, (), 4))
     node.runtime.advance(0.25)
     assert node.core.raft_log.last_index() == 2
-    assert not node.core.damage.is_whole()
+    assert not node.core.corruption.is_intact()
     node.deliver(AppendEntriesRequest(header("n2"), 1, 2, 1, tuple(entries(3, terms=(1, 1))), 4))
     node.runtime.advance(0.25)
 
     assert node.fsm.commands() == [b"2/1", b"3/1", b"4/1"]
-    assert node.core.damage.is_whole()
+    assert node.core.corruption.is_intact()
     assert node.crashes == []
 
 
@@ -299,7 +299,10 @@ def test_a_second_damage_does_not_forget_how_far_the_log_once_went():
 
     again = node.restarted()
 
-    assert (again.core.raft_log.last_index(), again.core.damage.end) == (3, EntryID(1, 6))
+    assert (again.core.raft_log.last_index(), again.core.corruption.former_end) == (
+        3,
+        EntryID(1, 6),
+    )
 
 
 @pytest.mark.parametrize(("term", "is_whole"), [(1, False), (2, True)])
@@ -311,9 +314,9 @@ def test_an_entry_of_a_later_term_makes_a_shorter_log_whole(term, is_whole):
 
     assert node.ask(request).response.success
 
-    assert node.core.damage.is_whole() is is_whole
+    assert node.core.corruption.is_intact() is is_whole
     node.runtime.run()
-    assert node.restarted().core.damage.is_whole() is is_whole
+    assert node.restarted().core.corruption.is_intact() is is_whole
 
 
 def test_a_late_report_does_not_harm_what_has_come_again():
@@ -324,19 +327,19 @@ def test_a_late_report_does_not_harm_what_has_come_again():
     node.runtime.advance(0.3)
 
     assert node.stored() == [(1, 1), (2, 1), (3, 1), (4, 1)]
-    assert (node.core.damage.is_whole(), node.core.fault) == (True, None)
+    assert (node.core.corruption.is_intact(), node.core.storage_error) == (True, None)
 
 
 def test_below_the_snapshot_it_is_merely_dropped():
     node = running(1, 1, 1)
-    node.core.raft_log.set_boundary(EntryID(1, 3))
+    node.core.raft_log.set_snapshot_boundary(EntryID(1, 3))
     spoil(node.store, 2)
 
     node.core.inbox.post(LogCorrupted(LogCorruptError("entry 2", 2)))
     node.runtime.run()
 
     assert node.stored() == [(3, 1), (4, 1)]
-    assert (node.core.damage.is_whole(), node.core.fault) == (True, None)
+    assert (node.core.corruption.is_intact(), node.core.storage_error) == (True, None)
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
@@ -370,7 +373,7 @@ def test_a_leader_that_lacks_what_it_has_to_apply_leaves():
 
 def test_a_leader_whose_snapshot_covers_it_leads_on():
     bench = Bench(storing=["n2", "n3"])
-    bench.core.raft_log.set_boundary(EntryID(TERM, NOOP))
+    bench.core.raft_log.set_snapshot_boundary(EntryID(TERM, NOOP))
     spoil(bench.node.store, 2)
 
     bench.core.inbox.post(LogCorrupted(LogCorruptError("entry 2", 2)))
@@ -402,7 +405,7 @@ def test_a_snapshot_of_our_own_behind_the_old_end_makes_it_whole():
     spoil(node.store, 4)
     node.core.inbox.post(LogCorrupted(LogCorruptError("entry 4", 4)))
     node.runtime.advance(0.25)
-    assert not node.core.damage.is_whole()
+    assert not node.core.corruption.is_intact()
 
     future = Future(node.host)
     node.core.fsm.capture(future)
@@ -414,7 +417,7 @@ def test_a_snapshot_of_our_own_behind_the_old_end_makes_it_whole():
     node.core.inbox.post(SnapshotTaken(node.snapshots.list()[0]))
     node.runtime.advance(0.02)
 
-    assert node.core.damage.is_whole()
+    assert node.core.corruption.is_intact()
 
 
 def test_a_damaged_last_entry_is_not_taken_for_one_of_a_term_that_began_after_it():
@@ -426,7 +429,7 @@ def test_a_damaged_last_entry_is_not_taken_for_one_of_a_term_that_began_after_it
     again = node.restarted()
     again.ask(vote(3))
 
-    assert again.restarted().core.damage.end == EntryID(1, 6)
+    assert again.restarted().core.corruption.former_end == EntryID(1, 6)
 
 
 @pytest.mark.parametrize("index", [6, 7])
@@ -436,7 +439,7 @@ def test_a_damaged_entry_that_came_after_the_vote_may_be_of_its_term(index):
     node.ask(AppendEntriesRequest(header("n2"), 2, index - 1, 1, tuple(entries(index, terms=[2]))))
     spoil(node.store, index)
 
-    assert node.restarted().core.damage.end == EntryID(2, index)
+    assert node.restarted().core.corruption.former_end == EntryID(2, index)
 
 
 def test_a_server_that_has_lost_the_members_knows_by_its_notes_that_there_are_others():
@@ -444,14 +447,14 @@ def test_a_server_that_has_lost_the_members_knows_by_its_notes_that_there_are_ot
     spoil(node.store, 1)
     with pytest.raises(LogCorruptError):
         node.restarted()
-    node.core.incarnations.plan("n2", "0b0b")()
+    node.core.incarnations.prepare_record("n2", "0b0b")()
 
     again = node.restarted()
 
-    assert again.core.damage.end == EntryID(1, 6)
+    assert again.core.corruption.former_end == EntryID(1, 6)
     first = (configuration_entry(1, 1, MEMBERS), *entries(2, terms=[1]))
     again.ask(AppendEntriesRequest(header("n2"), 1, entries=first))
-    assert again.core.damage.is_whole()
+    assert again.core.corruption.is_intact()
     assert again.core.membership.latest == MEMBERS
 
 
@@ -465,7 +468,7 @@ def two(*spoiled):
 def left_alone():
     """The damaged last entry has removed the other one."""
     node = two(6)
-    note_committed_configuration(node.store, 6)
+    save_committed_configuration(node.store, 6)
     return node
 
 

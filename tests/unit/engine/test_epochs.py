@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.diagnostics.explain import own_troubles
-from raft.engine.disk_loss.incarnations import RUNS_KEY
+from raft.engine.diagnostics.explain import describe_local_problems
+from raft.engine.disk_loss.incarnations import EPOCHS_KEY
 from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
@@ -24,17 +24,17 @@ def node_with_a_run():
 
 def begin_run(node, term=None):
     """Return the run that a node begins with a leader of another term."""
-    node.core.runs.keep_up(term or node.core.runs.latest() + 1, 0)
+    node.core.epochs.advance_if_due(term or node.core.epochs.latest() + 1, 0)
     node.runtime.run()
-    return node.core.runs.latest()
+    return node.core.epochs.latest()
 
 
 def copy_and_later_run():
     """Return a node over an older copy, and the note on it that others have."""
     node = node_with_a_run()
-    copied = node.store.get(RUNS_KEY)
+    copied = node.store.get(EPOCHS_KEY)
     note = note_on(node, begin_run(node))
-    node.store.set(RUNS_KEY, copied)
+    node.store.set(EPOCHS_KEY, copied)
     return node.restarted(), note
 
 
@@ -51,18 +51,18 @@ def probe(note, leader="n2"):
 
 def test_a_run_begins_with_each_start_and_each_leader_but_not_without_one():
     node = ScriptedNode(config={"heartbeat_timeout": 0.1})
-    seen = [node.core.runs.latest()]
+    seen = [node.core.epochs.latest()]
 
     for term, restarts in [(1, False), (1, False), (2, False), (2, True)]:
         node = node.restarted() if restarts else node
         node.play(Follower, Asked(AppendEntriesRequest(header("n2"), term)), DEADLINE)
         node.runtime.run()
-        seen.append(node.core.runs.latest())
+        seen.append(node.core.epochs.latest())
     node = node.restarted()
     node.play(Follower, DEADLINE)
     node.runtime.run()
 
-    assert seen[0] == 0 < seen[1] == seen[2] < seen[3] < seen[4] == node.core.runs.latest()
+    assert seen[0] == 0 < seen[1] == seen[2] < seen[3] < seen[4] == node.core.epochs.latest()
 
 
 @pytest.mark.parametrize(
@@ -76,31 +76,31 @@ def test_under_one_leader_a_run_ends_after_600_timeouts_if_commands_have_come(
     first = begin_run(node, term=1)
 
     node.runtime.advance(seconds)
-    node.core.runs.keep_up(1, commit)
+    node.core.epochs.advance_if_due(1, commit)
     node.runtime.run()
 
-    assert (node.core.runs.latest() > first) is begins
+    assert (node.core.epochs.latest() > first) is begins
 
 
 def test_a_run_is_named_only_once_it_is_durable():
     node = node_with_a_run()
-    first, door = node.core.runs.latest(), node.runtime.event()
+    first, door = node.core.epochs.latest(), node.runtime.event()
     node.store.before_write = lambda _: door.wait()
 
     assert begin_run(node) == first
     door.set()
     node.runtime.run()
-    assert node.core.runs.latest() > first
+    assert node.core.epochs.latest() > first
 
 
 def test_a_directory_knows_its_own_runs_however_old_they_are():
     node = node_with_a_run()
-    runs = [node.core.runs.latest(), *(begin_run(node) for _ in range(120))]
+    runs = [node.core.epochs.latest(), *(begin_run(node) for _ in range(120))]
 
     again = node.restarted()
 
-    assert not any(map(again.core.runs.lacks, [0, *runs]))
-    assert again.core.runs.lacks(runs[-1] ^ 1), "the number alone is not enough"
+    assert not any(map(again.core.epochs.is_unknown, [0, *runs]))
+    assert again.core.epochs.is_unknown(runs[-1] ^ 1), "the number alone is not enough"
 
 
 # ---- hearing of itself ----
@@ -116,20 +116,22 @@ def test_a_directory_knows_its_own_runs_however_old_they_are():
 )
 def test_whoever_asks_a_copy_for_something_tells_it_what_it_is(ask):
     node, note = copy_and_later_run()
-    assert own_troubles(node.core) == ""
+    assert describe_local_problems(node.core) == ""
 
     node.ask(ask(note))
 
-    assert own_troubles(node.restarted().core).startswith("n1 has come back over an older copy")
+    assert describe_local_problems(node.restarted().core).startswith(
+        "n1 was started on an older copy"
+    )
 
 
 @pytest.mark.parametrize(("has", "is_copy"), [(3, False), (4, True)])
 def test_a_copy_within_one_run_lacks_what_it_has_acknowledged(has, is_copy):
     node = node_with_a_run()
 
-    node.ask(probe(note_on(node, node.core.runs.latest(), has)))
+    node.ask(probe(note_on(node, node.core.epochs.latest(), has)))
 
-    assert node.core.runs.is_copy is is_copy
+    assert node.core.epochs.is_rolled_back is is_copy
 
 
 def test_a_note_on_another_directory_or_of_a_stranger_accuses_nobody():
@@ -138,7 +140,7 @@ def test_a_note_on_another_directory_or_of_a_stranger_accuses_nobody():
     node.ask(probe(note._replace(incarnation="0b0b")))
     node.ask(replace(pre_vote(2, "n9"), known=(note,)))
 
-    assert not node.core.runs.is_copy
+    assert not node.core.epochs.is_rolled_back
 
 
 def test_a_voter_tells_a_candidate_the_latest_run_that_any_leader_has_named():
@@ -155,7 +157,7 @@ def test_a_voter_tells_a_candidate_the_latest_run_that_any_leader_has_named():
 
 def found_out():
     node, note = copy_and_later_run()
-    node.core.incarnations.plan("n3", "0c0c")()
+    node.core.incarnations.prepare_record("n3", "0c0c")()
     return node, note, node.ask(probe(note)).response
 
 
@@ -165,8 +167,8 @@ def test_a_copy_answers_from_another_incarnation_at_once_and_for_good():
     again = node.restarted()
 
     assert note.incarnation != answer.header.incarnation == again.core.header.incarnation
-    assert again.core.runs.latest() > note.run
-    assert again.core.incarnations.notes == (), "n3 may have been added again since"
+    assert again.core.epochs.latest() > note.run
+    assert again.core.incarnations.records == (), "n3 may have been added again since"
 
 
 def test_a_copy_does_not_campaign_until_somebody_counts_on_it():
@@ -186,7 +188,7 @@ def test_a_copy_that_campaigns_hears_what_it_is_and_gives_up():
 
     node.start(Candidate)
 
-    assert node.core.runs.is_copy
+    assert node.core.epochs.is_rolled_back
     assert (node.core.state.role, node.core.state.term) == (RaftState.FOLLOWER, 1)
 
 
@@ -198,7 +200,7 @@ def test_copies_help_only_where_all_agree_and_count_from_then_on(n2, n3, wins):
     node = ScriptedNode(config={"pre_vote_disabled": True})
     kinds = {"n2": n2, "n3": n3}
     for name in kinds:
-        node.core.incarnations.plan(name, "old")()
+        node.core.incarnations.prepare_record(name, "old")()
 
     def respond(call):
         kind, sender = kinds[call.server_id], replace(header(call.server_id), incarnation="new")
@@ -209,7 +211,9 @@ def test_copies_help_only_where_all_agree_and_count_from_then_on(n2, n3, wins):
     node.start(Candidate)
 
     assert (node.core.state.role is RaftState.LEADER) is wins
-    assert {note.incarnation for note in node.core.incarnations.notes} == {"new" if wins else "old"}
+    assert {note.incarnation for note in node.core.incarnations.records} == {
+        "new" if wins else "old"
+    }
 
 
 def test_a_copy_of_a_candidate_gets_no_vote_in_a_term_in_which_that_one_has_it():
@@ -236,11 +240,11 @@ def test_a_leader_spreads_runs_and_reminds_each_voter_of_what_it_has():
 
     told = [call for call in bench.transport.calls if call.server_id == "n2" and call.request.notes]
     assert set(told[-1].request.notes) == {
-        Note("n1", bench.core.header.incarnation, 1, bench.core.runs.latest()),
+        Note("n1", bench.core.header.incarnation, 1, bench.core.epochs.latest()),
         Note("n2", "b", 1, 7, has=last),
         Note("n3", "c", 1, 9),
     }
-    assert bench.core.runs.latest()
+    assert bench.core.epochs.latest()
     bench.runtime.advance(1.0)
     assert sum(
         call.server_id == "n2" and bool(call.request.notes) for call in bench.transport.calls

@@ -8,10 +8,10 @@ from collections.abc import Callable
 import pytest
 
 from raft.engine.core import Core
-from raft.engine.diagnostics.explain import explain, is_ready, own_troubles
-from raft.engine.diagnostics.network_hints import advise
+from raft.engine.diagnostics.explain import describe_local_problems, explain, is_ready
+from raft.engine.diagnostics.network_hints import add_advice
 from raft.engine.election_history import LostRound
-from raft.engine.fsm.divergence import Refusals
+from raft.engine.fsm.divergence import RejectionReport
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
 from raft.engine.roles.base import Role
 from raft.errors import StoreError
@@ -54,8 +54,10 @@ def test_a_healthy_leader_and_a_healthy_follower_have_nothing_to_say() -> None:
 
 def test_servers_that_have_started_at_other_times_do_not_differ() -> None:
     """What a state machine has refused since its start goes where a digest would."""
-    core = leader_with(n2={"digest": Refusals(3, 7).pack()}, n3={"digest": Refusals(5, 7).pack()})
-    core.header = dataclasses.replace(core.header, digest=Refusals(0, 7).pack())
+    core = leader_with(
+        n2={"digest": RejectionReport(3, 7).pack()}, n3={"digest": RejectionReport(5, 7).pack()}
+    )
+    core.header = dataclasses.replace(core.header, digest=RejectionReport(0, 7).pack())
 
     assert explain(core) == []
 
@@ -72,7 +74,9 @@ def test_a_server_without_a_cluster_and_one_that_was_removed_say_so() -> None:
 
 def test_without_a_leader_each_refused_vote_is_named() -> None:
     core = node_with(servers("n1", "n2", "n3"))
-    core.elections.last = LostRound(1, 3, {"n2": "connection refused", "n3": "log is damaged"})
+    core.elections.last_lost_round = LostRound(
+        1, 3, {"n2": "connection refused", "n3": "log is damaged"}
+    )
 
     assert explain(core) == [
         "No leader is known here, so no command works on this host.",
@@ -105,7 +109,9 @@ def test_a_list_of_revoked_certificates_that_has_ended_is_to_be_renewed(
 
 def test_a_server_that_the_leader_does_not_reach_is_told_so() -> None:
     core = node_with(servers("n1", "n2", "n3"))
-    core.elections.last = LostRound(1, 3, {"n2": "leader n2 is known", "n3": "no answer"})
+    core.elections.last_lost_round = LostRound(
+        1, 3, {"n2": "leader n2 is known", "n3": "no answer"}
+    )
 
     assert explain(core)[-1] == (
         "So there is a leader that does not reach n1. Run `raft doctor` on its host. If n1 has a"
@@ -118,7 +124,7 @@ def test_recovery_is_named_only_where_a_majority_is_silent(silent: int, is_told:
     others = ("n2", "n3", "n4", "n5")
     core = node_with(servers("n1", *others))
     reasons = ["[Errno 111] Connection refused"] * silent + ["log is damaged"] * (4 - silent)
-    core.elections.last = LostRound(1, 5, dict(zip(others, reasons, strict=True)))
+    core.elections.last_lost_round = LostRound(1, 5, dict(zip(others, reasons, strict=True)))
 
     assert ("`raft recover`" in explain(core)[-1]) is is_told
 
@@ -126,7 +132,7 @@ def test_recovery_is_named_only_where_a_majority_is_silent(silent: int, is_told:
 def test_recovery_is_named_where_a_majority_has_lost_its_data() -> None:
     core = node_with(servers("n1", "n2", "n3"))
     lost = "another data directory, or another history, than before"
-    core.elections.last = LostRound(1, 3, {"n2": lost, "n3": lost})
+    core.elections.last_lost_round = LostRound(1, 3, {"n2": lost, "n3": lost})
 
     assert "`raft recover`" in explain(core)[-1]
 
@@ -134,8 +140,8 @@ def test_recovery_is_named_where_a_majority_has_lost_its_data() -> None:
 def test_a_server_that_has_moved_is_not_to_be_started() -> None:
     core = node_with(servers("n1", "n2", "n3"))
     refused = "failed to connect to peer: 10.0.0.2:1: [Errno 111] Connection refused"
-    core.elections.last = LostRound(1, 3, {"n2": refused, "n3": refused})
-    core.given = {"n1": "n1:1", "n2": "10.1.0.2:1", "n3": "n3:1"}
+    core.elections.last_lost_round = LostRound(1, 3, {"n2": refused, "n3": refused})
+    core.seed_addresses = {"n1": "n1:1", "n2": "10.1.0.2:1", "n3": "n3:1"}
 
     moved, down, back, gone = explain(core)[2:]
 
@@ -147,7 +153,7 @@ def test_a_server_that_has_moved_is_not_to_be_started() -> None:
 
 def test_a_server_that_was_never_added_is_named() -> None:
     core = leader_with(n2={})
-    core.given = {"n1": "n1:1", "n2": "n2:1", "n3": "n3:1"}
+    core.seed_addresses = {"n1": "n1:1", "n2": "n2:1", "n3": "n3:1"}
     core.state.set_configuration(core.membership.latest, 1)
 
     assert explain(core) == ["MEMBERS names n3, which is not a member: run `raft add n3 n3:1`."]
@@ -161,7 +167,7 @@ def test_a_host_that_takes_its_own_name_for_another_address() -> None:
     """Debian and Ubuntu write such a line into /etc/hosts."""
     core = leader_with(n2={})
     core.header = dataclasses.replace(core.header, address="127.0.1.1:7000")
-    core.given = {"n1": "shop1:7000", "n2": "n2:1"}
+    core.seed_addresses = {"n1": "shop1:7000", "n2": "n2:1"}
 
     said = explain(core)[0]
 
@@ -170,13 +176,13 @@ def test_a_host_that_takes_its_own_name_for_another_address() -> None:
 
 def test_a_server_that_the_cluster_has_at_another_address_tells_the_leader_too() -> None:
     core = leader_with(n2={})
-    core.given = {"n1": "n1:2", "n2": "n2:1"}
+    core.seed_addresses = {"n1": "n1:2", "n2": "n2:1"}
     core.header = dataclasses.replace(core.header, address="n1:2")
 
-    assert explain(core) == [own_troubles(core)]
+    assert explain(core) == [describe_local_problems(core)]
     assert (
         "The cluster has n1 at n1:1, and MEMBERS at n1:2. Run `raft move n1 n1:2`"
-        in own_troubles(core)
+        in describe_local_problems(core)
     )
 
 
@@ -192,7 +198,7 @@ def test_a_machine_that_was_removed_is_named_while_it_asks_for_votes() -> None:
 
     refusal = ask_for_a_vote(node.core, RPCHeader("n9", "old:1"))
 
-    assert "If this server was removed, stop it" in advise(refusal)
+    assert "If this server was removed, stop it" in add_advice(refusal)
     (said,) = explain(node.core)
     assert said.startswith("A machine at old:1 asks for votes as n9, which is not a member")
     node.runtime.advance(1.1)
@@ -206,13 +212,13 @@ def test_a_machine_that_was_replaced_is_named_and_not_the_member(
     calls_itself: str, is_named: bool
 ) -> None:
     core = leader_with(n2={}, n3={})
-    core.incarnations.plan("n3", "new")()
+    core.incarnations.prepare_record("n3", "new")()
     core.leadership.headers = [RPCHeader("n3", calls_itself, incarnation="new")]
 
     refusal = ask_for_a_vote(core, RPCHeader("n3", "10.0.0.3:1", incarnation="old"))
 
     assert refusal.endswith("The cluster has n3 at n3:1: if that is another machine, stop this one")
-    assert core.incarnations.replaced() == []
+    assert core.incarnations.replaced_voters() == []
     assert explain(core) == is_named * [
         "A machine at 10.0.0.3:1 claims to be n3, which responds at n3:1. Stop the service"
         " there, and empty its data directory."
@@ -221,7 +227,7 @@ def test_a_machine_that_was_replaced_is_named_and_not_the_member(
 
 def test_a_server_is_told_that_its_own_certificate_is_refused() -> None:
     tail = ": it speaks another protocol, TLS is on at one end only or"
-    said = advise(f"lost (connection lost: sslv3 alert certificate expired){tail}")
+    said = add_advice(f"lost (connection lost: sslv3 alert certificate expired){tail}")
 
     assert said.startswith("lost (connection lost: sslv3 alert certificate expired). The cert")
 
@@ -287,19 +293,19 @@ def test_a_leader_passes_on_what_others_say_of_themselves() -> None:
 
 
 def fail_write(core: Core) -> None:
-    core.fault = StoreError("disk I/O error")
+    core.storage_error = StoreError("disk I/O error")
 
 
 def fill_disk(core: Core) -> None:
-    core.disk._upkeep.is_full = True
+    core.disk._maintenance.is_full = True
 
 
 def damage_log(core: Core) -> None:
-    core.damage.end = EntryID(3, 812)
+    core.corruption.former_end = EntryID(3, 812)
 
 
 def stall_write(core: Core) -> None:
-    core.disk._begun = core.runtime.monotonic() - 11.0
+    core.disk._operation_started_at = core.runtime.monotonic() - 11.0
 
 
 def slow_down(core: Core) -> None:
@@ -307,7 +313,7 @@ def slow_down(core: Core) -> None:
 
 
 def wear_out_disk(core: Core) -> None:
-    core.disk.pace = 0.31
+    core.disk.average_write_seconds = 0.31
 
 
 def hang(core: Core) -> None:
@@ -315,19 +321,19 @@ def hang(core: Core) -> None:
 
 
 def poison(core: Core) -> None:
-    core.fsm.restores.poison = ValueError("unknown version")
+    core.fsm.restores.failure = ValueError("unknown version")
 
 
 def hold_interpreter(core: Core) -> None:
-    Role(core, SnapshotReceiver(core)).report_stall(2.0)
+    Role(core, SnapshotReceiver(core)).report_process_pause(2.0)
 
 
 def halt(core: Core) -> None:
-    core.halted_at = 7
+    core.halted_index = 7
 
 
 def lead_in_vain(core: Core) -> None:
-    core.elections.stalls = 2
+    core.elections.commit_stalls = 2
 
 
 def hand_over(core: Core) -> None:

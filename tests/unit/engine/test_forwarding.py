@@ -7,11 +7,11 @@ import pytest
 
 from raft.config import Config
 from raft.encoding.results import Raised
-from raft.engine.context import World
+from raft.engine.context import NodeContext
 from raft.engine.forwarding.forwarder import Forwarder
-from raft.engine.forwarding.leader_client import Line
-from raft.engine.fsm.forwarded_calls import Call, ForwardedCalls
-from raft.engine.fsm.versions import Program
+from raft.engine.forwarding.leader_client import LeaderClient
+from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
+from raft.engine.fsm.versions import VersionTracker
 from raft.errors import (
     ConnectionLostError,
     OutcomeUnknownError,
@@ -44,7 +44,7 @@ class Bench:
         return not is_in_doubt
 
     def call(self, name=b"id", *, sent=True):
-        call = Call(name, b"x", ApplyFuture())
+        call = ForwardedCall(name, b"x", ApplyFuture())
         self.calls.add(call)
         assert not sent or call.claim()
         return call
@@ -64,7 +64,9 @@ def test_the_state_machine_of_the_caller_s_server_answers(bench, knows_first):
     """The entry may be applied before the leader has said where it stands."""
     call = bench.call()
 
-    for step in (bench.calls.expect, None) if knows_first else (None, bench.calls.expect):
+    for step in (
+        (bench.calls.record_entry, None) if knows_first else (None, bench.calls.record_entry)
+    ):
         if step is None:
             bench.apply(5, b"id")
         else:
@@ -86,7 +88,7 @@ def test_what_the_state_machine_raises_goes_to_the_caller(bench):
 def test_a_command_whose_place_another_has_taken_is_sent_again(bench):
     """A new leader had another entry there, so it has no effect, and never will."""
     call = bench.call()
-    bench.calls.expect(call, 5, TERM)
+    bench.calls.record_entry(call, 5, TERM)
 
     bench.apply(5, b"other", term=TERM + 1)
 
@@ -98,13 +100,13 @@ def test_a_command_whose_place_another_has_taken_is_sent_again(bench):
 def test_a_command_is_sent_again_once_a_later_term_has_an_entry_before_it(bench, knows_first):
     """Terms never fall along a log. Nobody else may write for long, so its place stays empty."""
     call, later = bench.call(), bench.call(b"later")
-    bench.calls.expect(later, 8, TERM + 1)
+    bench.calls.record_entry(later, 8, TERM + 1)
     if knows_first:
-        bench.calls.expect(call, 7, TERM)
+        bench.calls.record_entry(call, 7, TERM)
 
     bench.apply(5, b"other", term=TERM + 1)
     if not knows_first:
-        bench.calls.expect(call, 7, TERM)
+        bench.calls.record_entry(call, 7, TERM)
 
     assert [each for each, _ in bench.again] == [call]
 
@@ -112,8 +114,8 @@ def test_a_command_is_sent_again_once_a_later_term_has_an_entry_before_it(bench,
 def test_two_leaders_may_have_put_two_commands_at_one_index(bench):
     """The first one was cut off, and its command is lost when the second one's is committed."""
     lost, kept = bench.call(b"1"), bench.call(b"2")
-    bench.calls.expect(lost, 5, TERM)
-    bench.calls.expect(kept, 5, TERM + 1)
+    bench.calls.record_entry(lost, 5, TERM)
+    bench.calls.record_entry(kept, 5, TERM + 1)
 
     bench.apply(5, b"2", term=TERM + 1)
 
@@ -123,10 +125,10 @@ def test_two_leaders_may_have_put_two_commands_at_one_index(bench):
 
 def test_the_answer_to_a_command_in_a_snapshot_is_not_known(bench):
     before, after = bench.call(b"1"), bench.call(b"2")
-    bench.calls.expect(before, 5, TERM)
+    bench.calls.record_entry(before, 5, TERM)
 
     bench.calls.restored(9)
-    bench.calls.expect(after, 6, TERM)
+    bench.calls.record_entry(after, 6, TERM)
 
     for call in (before, after):
         assert isinstance(call.future.exception(0), OutcomeUnknownError)
@@ -136,7 +138,7 @@ def test_the_answer_to_a_command_in_a_snapshot_is_not_known(bench):
 @pytest.mark.parametrize("term", [TERM, TERM + 1])
 def test_the_command_of_a_caller_that_has_left_is_not_sent_again(bench, term):
     call = bench.call()
-    bench.calls.expect(call, 5, TERM)
+    bench.calls.record_entry(call, 5, TERM)
     bench.calls.drop(call)
 
     bench.apply(5, b"other", term=term)
@@ -204,21 +206,21 @@ class Way:
         self.wire, self.state = Wire(*answers), State()
         self.state.leader_id = leader
         self.delivered = []
-        world = World(self.runtime, Config("n1", election_timeout=1.0), get_logger(__name__))
-        line = Line(
+        world = NodeContext(self.runtime, Config("n1", election_timeout=1.0), get_logger(__name__))
+        line = LeaderClient(
             world,
             self.wire,
             header("n1"),
             self.state,
             self.delivered.append,
-            Program(RecordingFSM()),
+            VersionTracker(RecordingFSM()),
         )
         self.forwarder = Forwarder(world, line, **options)
         self.runtime.spawn("forward", self.forwarder.run)
         self.runtime.run()
 
     def begin(self, *commands):
-        calls = [self.forwarder.begin(command, ApplyFuture()) for command in commands]
+        calls = [self.forwarder.submit(command, ApplyFuture()) for command in commands]
         self.runtime.run()
         return calls
 
@@ -339,7 +341,7 @@ def test_a_server_that_leads_by_now_asks_itself():
 
 def begin_together(way, *commands):
     together = deque()
-    calls = [way.forwarder.begin(command, ApplyFuture(), together=together) for command in commands]
+    calls = [way.forwarder.submit(command, ApplyFuture(), batch=together) for command in commands]
     way.forwarder.send(together)
     assert not together
     return calls
@@ -381,7 +383,9 @@ def test_this_node_refuses_one_command_and_takes_the_others():
 def test_what_cannot_leave_yet_waits_for_the_thread():
     """`send` went round for ever, and that stopped all clients of the node."""
     way = Way(leader="n1", lifetime=60.0)
-    together = deque([Call(b"id", b"x", ApplyFuture())])  # has lost its session, and has no other
+    together = deque(
+        [ForwardedCall(b"id", b"x", ApplyFuture())]
+    )  # has lost its session, and has no other
     way.forwarder.calls.add(together[0])
 
     way.forwarder.send(together)

@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from raft.engine.fsm.restores import Trial
-from raft.engine.inbox_messages import Apply, FSMPoisoned
+from raft.engine.fsm.restores import TrialRestore
+from raft.engine.inbox_messages import Apply, FSMRestoreFailed
 from raft.engine.store_recovery import wait_for_writes
 from raft.errors import (
     FSMFailedError,
@@ -21,7 +21,7 @@ from raft.futures import STANDALONE, ApplyFuture, Future
 from raft.testing.fsm import RecordedSnapshot, RecordingFSM
 from raft.testing.script import ScriptedNode, entries, servers
 from raft.types import EntryID, LogType
-from raft.util.lockfree import Place
+from raft.util.lockfree import ChainWaiter
 
 
 def node_with(count, fsm=None, **more):
@@ -95,7 +95,9 @@ def test_a_caller_who_is_held_up_does_not_keep_the_answers_of_others():
     node = node_with(3)
     held_up, other = waiting(2, node.host), waiting(3, node.host)
     answers = []
-    held_up[1].future._followers.append(partial(node.host.relay.open, Place(node.runtime.gate())))
+    held_up[1].future._listeners.append(
+        partial(node.host.relay.enqueue, ChainWaiter(node.runtime.gate()))
+    )
     node.runtime.spawn("caller", lambda: answers.append(other[1].future.result()))
     node.runtime.run()
 
@@ -112,19 +114,19 @@ def test_callers_who_are_slow_to_wake_each_other_are_not_woken_at_once():
     slow, next_one, last = waiting(2, node.host), waiting(3, node.host), waiting(4, node.host)
     answers = []
     for caller in (slow, next_one):
-        caller[1].future._followers.append(
-            partial(node.host.relay.open, Place(node.runtime.gate()))
+        caller[1].future._listeners.append(
+            partial(node.host.relay.enqueue, ChainWaiter(node.runtime.gate()))
         )
     node.runtime.spawn("caller", lambda: answers.append(last[1].future.result()))
     node.runtime.run()
 
     node.core.fsm.commit(4, [slow, next_one, last])
     node.runtime.advance(0.006)
-    node.host.relay.pass_on()
+    node.host.relay.wake_next()
     node.runtime.advance(0.006)
 
     assert answers == []
-    assert node.host.relay.is_under_way()
+    assert node.host.relay.has_waiters()
 
 
 def test_what_the_fsm_raises_is_the_callers_answer():
@@ -178,7 +180,7 @@ def test_answers_of_a_slow_machine_do_not_wait_for_all_others():
     commit(node, 7)
 
     assert seen == [4, 5, 6, 7]
-    assert node.core.fsm.pace == pytest.approx(0.3)
+    assert node.core.fsm.seconds_per_entry == pytest.approx(0.3)
 
 
 def test_a_fault_of_the_machine_halts_before_anything_later_is_applied():
@@ -215,9 +217,9 @@ def test_a_restore_that_fails_poisons():
 
     restore(node, write_snapshot(node, 4, 1, 3))
 
-    assert node.core.fsm.restores.poison is Broken.trouble
+    assert node.core.fsm.restores.failure is Broken.trouble
     assert node.core.state.applied_index == 0
-    assert node.core.inbox.take(node.runtime.now) == FSMPoisoned(Broken.trouble)
+    assert node.core.inbox.take(node.runtime.now) == FSMRestoreFailed(Broken.trouble)
     node.core.fsm.commit(6)
     assert isinstance(capture(node).error(0), SnapshotError)
     assert (node.fsm.commands(), node.crashes) == ([], [])
@@ -263,7 +265,7 @@ def test_a_restore_that_succeeds_at_last_heals():
     node.runtime.advance(0.1)
     commit(node, 6)
 
-    assert (node.core.fsm.restores.poison, node.core.state.applied_index) == (None, 6)
+    assert (node.core.fsm.restores.failure, node.core.state.applied_index) == (None, 6)
     assert len(node.fsm.commands()) == 5
 
 
@@ -305,7 +307,7 @@ def test_a_restore_asked_for_meanwhile_is_not_lost():
     node.fsm.trouble = None
     restore(node, write_snapshot(node, 7, 1, 6))
 
-    assert (node.core.fsm.restores.poison, node.core.state.applied_index) == (None, 7)
+    assert (node.core.fsm.restores.failure, node.core.state.applied_index) == (None, 7)
 
 
 def test_callers_whose_entries_a_snapshot_swallowed_are_told_unknown():
@@ -447,12 +449,12 @@ def test_a_capture_that_waits_is_answered_when_the_fsm_halts():
 def test_the_fsm_thread_knows_itself():
     node = node_with(1)
     seen = []
-    node.fsm._on_apply = lambda _: seen.append(node.core.fsm.is_current())
+    node.fsm._on_apply = lambda _: seen.append(node.core.fsm.on_fsm_thread())
 
     commit(node, 2)
 
     assert seen == [True]
-    assert not node.core.fsm.is_current()
+    assert not node.core.fsm.on_fsm_thread()
 
 
 def test_a_snapshot_that_comes_in_between_commits_none_of_the_entries_in_the_log():
@@ -460,19 +462,19 @@ def test_a_snapshot_that_comes_in_between_commits_none_of_the_entries_in_the_log
     node = node_with(5)
     meta = write_snapshot(node, index=5, term=2, commands=0)
     given = []
-    apply, apply_some = node.core.fsm._machine.apply, node.core.fsm._apply_some
+    apply, apply_some = node.core.fsm._machine.apply, node.core.fsm._apply_next_batch
 
     def recording(logs):
         given.extend(log.index for log in logs)
         return apply(logs)
 
     def late():
-        node.core.fsm._apply_some = apply_some
+        node.core.fsm._apply_next_batch = apply_some
         node.core.fsm.restore(meta)  # the main thread, after the FSM thread has decided to apply
         apply_some()
 
     node.core.fsm._machine.apply = recording
-    node.core.fsm._apply_some = late
+    node.core.fsm._apply_next_batch = late
     commit(node, 2)
 
     assert given == []
@@ -485,10 +487,10 @@ def test_no_read_is_answered_between_a_trial_that_fails_and_the_way_back():
     commit(node, 4)
     meta = write_snapshot(node, 4, 1, 3)
     restores, seen = node.core.fsm.restores, []
-    look = restores._another_snapshot
-    restores._another_snapshot = lambda: seen.append(restores.are_done()) or look()
+    look = restores._next_usable_snapshot
+    restores._next_usable_snapshot = lambda: seen.append(restores.is_ready()) or look()
 
-    restores.try_out(Trial(meta, lambda error: seen.append(type(error).__name__)))
+    restores.start_trial(TrialRestore(meta, lambda error: seen.append(type(error).__name__)))
     node.runtime.run()
 
     assert seen[0] is False
@@ -507,7 +509,7 @@ class Asked(RecordingFSM):
 
 def ask(node, question=b""):
     future = Future(node.host)
-    node.core.fsm.questions.ask(question, future)
+    node.core.fsm.queries.submit(question, future)
     node.runtime.run()
     return future
 
@@ -526,7 +528,7 @@ def test_constant_questions_do_not_keep_commands_out():
         def query(self, _):
             counts.append(len(self.commands()))
             if len(counts) < 5:
-                node.core.fsm.questions.ask(b"", Future(node.host))
+                node.core.fsm.queries.submit(b"", Future(node.host))
 
     node = node_with(3, Curious())
     node.core.fsm.commit(3)

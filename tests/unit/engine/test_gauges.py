@@ -3,7 +3,7 @@
 import pytest
 
 from raft.engine.diagnostics.gauges import Gauges
-from raft.engine.diagnostics.stats import describe
+from raft.engine.diagnostics.stats import collect_stats
 from raft.engine.state import HardState
 from raft.metrics import InmemSink
 from raft.testing.script import ScriptedNode, entries
@@ -124,7 +124,7 @@ def test_the_thread_ends_with_the_main_thread_and_says_that_the_node_leads_no_mo
     assert bench.gauges()["raft.role"] == RaftState.LEADER
 
     bench.core.become(RaftState.SHUTDOWN)
-    bench.core.main_ended.set()
+    bench.core.main_exited.set()
     bench.runtime.run()
     gauges = bench.gauges()
     bench.runtime.advance(60)
@@ -143,11 +143,11 @@ def test_it_is_seen_how_long_a_certificate_is_valid_yet():
 
     left = bench.gauges()["raft.certificate.secondsLeft"]
     assert left == pytest.approx(30 * day, abs=60)
-    assert describe(bench.core)["certificate_days_left"] == "30.0"
+    assert collect_stats(bench.core)["certificate_days_left"] == "30.0"
 
     bench.core.transport.revocations_end = lambda: end - 20 * day
     bench.runtime.advance(10)
-    assert describe(bench.core)["certificate_days_left"] == "10.0", "the first of both counts"
+    assert collect_stats(bench.core)["certificate_days_left"] == "10.0", "the first of both counts"
 
 
 def test_role_and_whether_a_leader_is_known_are_seen():
@@ -155,9 +155,9 @@ def test_role_and_whether_a_leader_is_known_are_seen():
 
     bench.runtime.advance(10.1)
     assert (bench.gauges()["raft.role"], bench.gauges()["raft.leaderKnown"]) == (0, 0)
-    assert describe(bench.core)["leader_seconds"] == ""
+    assert collect_stats(bench.core)["leader_seconds"] == ""
     bench.core.set_leader("n2", "n2:1")
     bench.runtime.advance(10.1)
 
     assert bench.gauges()["raft.leaderKnown"] == 1
-    assert describe(bench.core)["leader_seconds"] == "10"
+    assert collect_stats(bench.core)["leader_seconds"] == "10"

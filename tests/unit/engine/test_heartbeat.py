@@ -4,9 +4,9 @@ from itertools import pairwise
 
 import pytest
 
-from raft.engine.inbox_messages import BeatAnswered, NewerTermSeen, PeerMet
-from raft.engine.replication.heartbeat import Heartbeats, Links
-from raft.engine.validation import FURTHEST_AHEAD
+from raft.engine.inbox_messages import HeartbeatAcknowledged, NewerTermSeen, PeerIncarnationSeen
+from raft.engine.replication.heartbeat import HeartbeatSender, ReplicationContext
+from raft.engine.validation import MAX_TERM_JUMP
 from raft.errors import PeerUnreachableError
 from raft.messages import AppendEntriesResponse, RPCHeader
 from raft.observer import FailedHeartbeatObservation, ResumedHeartbeatObservation
@@ -31,7 +31,7 @@ class Bench:
         self.runtime.chance = chance
         self.posted, self.observed, self.resumed = [], [], []
         self.sequence, self.overdue = 0, 0.0
-        links = Links(
+        links = ReplicationContext(
             runtime=core.runtime,
             config=core.config,
             threads=core.threads,
@@ -45,12 +45,12 @@ class Bench:
             commit_index=lambda: 7,
             verify_sequence=lambda: self.sequence,
             post=self.posted.append,
-            tell=self.posted.append,
+            post_urgent=self.posted.append,
             emit=self.observed.append,
-            overdue=lambda: self.overdue,
+            lease_check_overdue=lambda: self.overdue,
         )
         self.stopped = core.runtime.event()
-        self.heart = Heartbeats(
+        self.heart = HeartbeatSender(
             links, Server("n2", "n2:1"), self.stopped, lambda: self.resumed.append(self.runtime.now)
         )
         core.threads.spawn("beat", self.heart.run)
@@ -151,7 +151,7 @@ def test_contact_is_when_the_answer_came(bench):
 def test_an_answer_of_no_honest_server_is_a_failure_and_ends_nothing(bench):
     bench.runtime.advance(0.1)
 
-    bench.answer(success=False, term=TERM + FURTHEST_AHEAD + 1)
+    bench.answer(success=False, term=TERM + MAX_TERM_JUMP + 1)
     bench.runtime.advance(1.0)
 
     assert bench.beat
@@ -177,13 +177,13 @@ def test_a_round_asked_for_while_one_is_under_way_follows_it(bench):
     """Covers leadership verification."""
     bench.runtime.advance(0.1)
     bench.sequence = 1
-    bench.heart.beat_now()
+    bench.heart.request_heartbeat()
 
     bench.answer()
     assert bench.posted == []
     bench.answer()
 
-    assert bench.posted == [BeatAnswered(TERM, "n2", 1)]
+    assert bench.posted == [HeartbeatAcknowledged(TERM, "n2", 1)]
 
 
 def test_the_same_request_is_confirmed_once(bench):
@@ -193,7 +193,7 @@ def test_the_same_request_is_confirmed_once(bench):
         bench.next_beat()
         bench.answer()
 
-    assert bench.posted == [BeatAnswered(TERM, "n2", 1)]
+    assert bench.posted == [HeartbeatAcknowledged(TERM, "n2", 1)]
 
 
 def test_a_refused_beat_confirms_nothing(bench):
@@ -255,7 +255,7 @@ def test_a_peer_whose_entries_were_answered_meanwhile_does_not_start_over(bench)
     bench.next_beat()
     bench.fail()
     bench.runtime.advance(0.001)
-    bench.heart.touch(header("n2"), bench.runtime.now)
+    bench.heart.record_contact(header("n2"), bench.runtime.now)
 
     bench.next_beat()
     bench.answer()
@@ -270,7 +270,7 @@ def test_only_another_answer_hurries_the_beats_of_a_peer_that_fails(bench):
         bench.fail()
     count = len(bench.transport.calls)
 
-    bench.heart.beat_now()
+    bench.heart.request_heartbeat()
     bench.runtime.run()
     assert len(bench.transport.calls) == count
     bench.heart.end_backoff()
@@ -288,7 +288,7 @@ def test_a_beat_without_an_answer_fails_in_a_heartbeat_timeout(bench):
 
 
 def test_a_peer_that_moved_is_beaten_at_its_new_address(bench):
-    bench.heart.move(Server("n2", "elsewhere:1"))
+    bench.heart.update_address(Server("n2", "elsewhere:1"))
 
     bench.next_beat()
 
@@ -323,12 +323,12 @@ def test_a_late_answer_does_not_say_which_directory_gets_a_vote():
     bench = Bench()
     old, new = (RPCHeader("n2", "n2:1", incarnation=each) for each in ("old", "new"))
     asked_at = bench.runtime.now
-    bench.heart.touch(old, asked_at)
+    bench.heart.record_contact(old, asked_at)
     bench.posted.clear()
     bench.runtime.advance(0.01)
 
-    bench.heart.meet_again()
-    bench.heart.touch(old, asked_at)
-    bench.heart.touch(new, bench.runtime.now)
+    bench.heart.reset_incarnation()
+    bench.heart.record_contact(old, asked_at)
+    bench.heart.record_contact(new, bench.runtime.now)
 
-    assert bench.posted == [PeerMet(TERM, "n2", "new")]
+    assert bench.posted == [PeerIncarnationSeen(TERM, "n2", "new")]

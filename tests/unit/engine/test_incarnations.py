@@ -3,7 +3,11 @@
 import pytest
 
 from raft.codec import dumps
-from raft.engine.disk_loss.incarnations import INCARNATION_KEY, NOTES_KEY, Verdict
+from raft.engine.disk_loss.incarnations import (
+    INCARNATION_KEY,
+    INCARNATION_RECORDS_KEY,
+    IncarnationVerdict,
+)
 from raft.messages import AppendEntriesRequest, Note, RequestVoteRequest, RPCHeader
 from raft.observer import VoterReplacedObservation
 from raft.testing.script import ScriptedNode, configuration_entry, entries, header, servers
@@ -17,7 +21,7 @@ def node_with(configuration=THREE, **more):
 
 
 def note(node, server_id="n2", incarnation=B):
-    node.core.incarnations.plan(server_id, incarnation)()
+    node.core.incarnations.prepare_record(server_id, incarnation)()
 
 
 def verdict(node, incarnation, server_id="n2"):
@@ -40,20 +44,23 @@ def test_a_data_directory_gets_its_incarnation_once():
 def test_the_first_incarnation_is_new_then_known_and_another_one_is_another():
     node = node_with()
 
-    assert verdict(node, B) is Verdict.NEW
+    assert verdict(node, B) is IncarnationVerdict.NEW
     note(node)
-    assert (verdict(node, B), verdict(node, OTHER)) == (Verdict.KNOWN, Verdict.ANOTHER)
+    assert (verdict(node, B), verdict(node, OTHER)) == (
+        IncarnationVerdict.KNOWN,
+        IncarnationVerdict.ANOTHER,
+    )
 
 
 def test_a_note_counts_only_once_it_is_durable():
     node = node_with()
 
-    write = node.core.incarnations.plan("n2", B)
+    write = node.core.incarnations.prepare_record("n2", B)
 
-    assert verdict(node, B) is Verdict.NEW
+    assert verdict(node, B) is IncarnationVerdict.NEW
     write()
-    assert verdict(node, B) is Verdict.KNOWN
-    assert NOTES_KEY in node.store._values
+    assert verdict(node, B) is IncarnationVerdict.KNOWN
+    assert INCARNATION_RECORDS_KEY in node.store._values
 
 
 def test_notes_outlive_a_restart():
@@ -62,19 +69,25 @@ def test_notes_outlive_a_restart():
 
     again = node.restarted()
 
-    assert (verdict(again, B), verdict(again, OTHER)) == (Verdict.KNOWN, Verdict.ANOTHER)
-    assert verdict(again, "") is Verdict.KNOWN, "what says nothing counts"
+    assert (verdict(again, B), verdict(again, OTHER)) == (
+        IncarnationVerdict.KNOWN,
+        IncarnationVerdict.ANOTHER,
+    )
+    assert verdict(again, "") is IncarnationVerdict.KNOWN, "what says nothing counts"
 
 
 def test_two_notes_planned_at_once_are_both_kept():
     node = node_with()
-    first = node.core.incarnations.plan("n2", B)
-    second = node.core.incarnations.plan("n3", OTHER)
+    first = node.core.incarnations.prepare_record("n2", B)
+    second = node.core.incarnations.prepare_record("n3", OTHER)
 
     first()
     second()
 
-    assert (verdict(node, B), verdict(node, OTHER, "n3")) == (Verdict.KNOWN, Verdict.KNOWN)
+    assert (verdict(node, B), verdict(node, OTHER, "n3")) == (
+        IncarnationVerdict.KNOWN,
+        IncarnationVerdict.KNOWN,
+    )
 
 
 def test_a_restart_finds_that_an_id_was_removed_and_added_again():
@@ -85,17 +98,17 @@ def test_a_restart_finds_that_an_id_was_removed_and_added_again():
     )
 
     again = node.restarted()
-    assert verdict(again, OTHER) is Verdict.NEW
+    assert verdict(again, OTHER) is IncarnationVerdict.NEW
     note(again)
 
-    assert verdict(again.restarted(), OTHER) is Verdict.ANOTHER, "the note is newer"
+    assert verdict(again.restarted(), OTHER) is IncarnationVerdict.ANOTHER, "the note is newer"
 
 
 def test_of_two_voters_either_may_come_back_empty_also_after_a_restart():
     node = node_with(servers("n1", "n2"))
     note(node)
 
-    assert verdict(node.restarted(), OTHER) is Verdict.NEW
+    assert verdict(node.restarted(), OTHER) is IncarnationVerdict.NEW
 
 
 def test_a_change_to_two_voters_that_is_not_committed_is_not_enough():
@@ -106,9 +119,9 @@ def test_a_change_to_two_voters_that_is_not_committed_is_not_enough():
 
     node.core.membership.append(3, servers("n1", "n2"))
 
-    assert verdict(node, OTHER) is Verdict.ANOTHER
+    assert verdict(node, OTHER) is IncarnationVerdict.ANOTHER
     node.core.membership.commit(3)
-    assert verdict(node, OTHER) is Verdict.NEW
+    assert verdict(node, OTHER) is IncarnationVerdict.NEW
 
 
 # ---- learning from a leader ----
@@ -124,7 +137,7 @@ def test_a_follower_takes_a_leaders_notes_over_before_it_answers():
 
     told(node, Note("n2", B, 1))
 
-    assert verdict(node.restarted(), OTHER) is Verdict.ANOTHER
+    assert verdict(node.restarted(), OTHER) is IncarnationVerdict.ANOTHER
 
 
 def test_a_follower_believes_its_own_note_unless_the_leaders_is_newer():
@@ -132,9 +145,9 @@ def test_a_follower_believes_its_own_note_unless_the_leaders_is_newer():
     note(node)
 
     told(node, Note("n2", OTHER, 1))
-    assert verdict(node, B) is Verdict.KNOWN
+    assert verdict(node, B) is IncarnationVerdict.KNOWN
     told(node, Note("n2", OTHER, 2))
-    assert verdict(node, B) is Verdict.ANOTHER
+    assert verdict(node, B) is IncarnationVerdict.ANOTHER
 
 
 def test_nobody_is_told_about_himself():
@@ -142,7 +155,7 @@ def test_nobody_is_told_about_himself():
 
     told(node, Note("n1", OTHER, 9))
 
-    assert node.core.incarnations.notes == ()
+    assert node.core.incarnations.records == ()
 
 
 def test_what_is_known_is_not_written_again():
@@ -159,21 +172,21 @@ def test_a_note_is_void_once_the_removal_of_its_server_is_committed():
     """It may come from a server that lied, and claim to be newer than anything."""
     node = node_with()
     told(node, Note("n2", OTHER, 2**63))
-    assert verdict(node, B) is Verdict.ANOTHER
+    assert verdict(node, B) is IncarnationVerdict.ANOTHER
 
     node.core.membership.append(3, servers("n1", "n3"))
     node.core.apply_committed(3)
     node.core.membership.append(4, THREE)
 
-    assert verdict(node, B) is Verdict.NEW
-    assert node.core.incarnations.notes == ()
+    assert verdict(node, B) is IncarnationVerdict.NEW
+    assert node.core.incarnations.records == ()
 
 
 # ---- leaders with another past (conflict truncation) ----
 
 
 def disown(node):
-    node.core.incarnations.disown("n2")()
+    node.core.incarnations.distrust("n2")()
 
 
 def test_others_do_not_hear_of_a_disowned_leader_and_cannot_speak_for_it():
@@ -183,8 +196,10 @@ def test_others_do_not_hear_of_a_disowned_leader_and_cannot_speak_for_it():
 
     told(node, Note("n2", B, 9))
 
-    assert verdict(node, B) is verdict(node, "") is Verdict.ANOTHER
-    assert "n2" not in {note.server_id for note in node.core.incarnations.told(header("n1"))}
+    assert verdict(node, B) is verdict(node, "") is IncarnationVerdict.ANOTHER
+    assert "n2" not in {
+        note.server_id for note in node.core.incarnations.records_to_broadcast(header("n1"))
+    }
 
 
 def test_a_disowned_leader_counts_once_it_was_removed_and_added_again():
@@ -195,9 +210,9 @@ def test_a_disowned_leader_counts_once_it_was_removed_and_added_again():
     members.append(3, servers("n1", "n3"))
     members.append(4, THREE)
 
-    assert verdict(node, OTHER) is Verdict.NEW
+    assert verdict(node, OTHER) is IncarnationVerdict.NEW
     told(node, Note("n2", B, 4))
-    assert verdict(node, B) is Verdict.KNOWN
+    assert verdict(node, B) is IncarnationVerdict.KNOWN
 
 
 # ---- voting ----
@@ -222,7 +237,7 @@ def test_a_voter_that_has_forgotten_is_reported_with_what_to_do(caplog):
         node.ask(RequestVoteRequest(from_directory(OTHER), term, 9, 4))
 
     assert node.events.count(VoterReplacedObservation("n2", B, OTHER)) == 1
-    assert node.core.incarnations.replaced() == ["n2"]
+    assert node.core.incarnations.replaced_voters() == ["n2"]
     assert caplog.text.count("Remove the server and add it again") == 1
 
 
@@ -245,15 +260,18 @@ def test_a_server_that_knows_of_a_vote_knows_the_directory():
 
     stored(node, pinned(3, B))
 
-    assert (verdict(node, B), verdict(node, OTHER)) == (Verdict.KNOWN, Verdict.ANOTHER)
-    assert verdict(node.restarted(), OTHER) is Verdict.ANOTHER
+    assert (verdict(node, B), verdict(node, OTHER)) == (
+        IncarnationVerdict.KNOWN,
+        IncarnationVerdict.ANOTHER,
+    )
+    assert verdict(node.restarted(), OTHER) is IncarnationVerdict.ANOTHER
 
 
 def test_a_restart_reads_pins_from_the_log():
     node = node_with(servers("n1", "n3"))
     node.store.store_logs([pinned(3, B)])
 
-    assert verdict(node.restarted(), OTHER) is Verdict.ANOTHER
+    assert verdict(node.restarted(), OTHER) is IncarnationVerdict.ANOTHER
 
 
 def test_a_pin_outlives_the_compaction_of_its_entry():
@@ -261,7 +279,7 @@ def test_a_pin_outlives_the_compaction_of_its_entry():
     stored(node, pinned(3, B))
     node.runtime.run()
 
-    assert B.encode() in node.store.get(NOTES_KEY)
+    assert B.encode() in node.store.get(INCARNATION_RECORDS_KEY)
 
 
 def test_a_pin_of_a_server_that_was_added_again_takes_the_place_of_the_note():
@@ -270,7 +288,10 @@ def test_a_pin_of_a_server_that_was_added_again_takes_the_place_of_the_note():
 
     stored(node, configuration_entry(3, 1, servers("n1", "n3")), pinned(4, OTHER))
 
-    assert (verdict(node, OTHER), verdict(node, B)) == (Verdict.KNOWN, Verdict.ANOTHER)
+    assert (verdict(node, OTHER), verdict(node, B)) == (
+        IncarnationVerdict.KNOWN,
+        IncarnationVerdict.ANOTHER,
+    )
 
 
 def test_extensions_of_somebody_else_say_nothing():
@@ -279,7 +300,7 @@ def test_extensions_of_somebody_else_say_nothing():
 
     stored(node, entry)
 
-    assert verdict(node, OTHER) is Verdict.NEW
+    assert verdict(node, OTHER) is IncarnationVerdict.NEW
 
 
 @pytest.mark.parametrize("then", [servers("n1", "n3"), servers("n1", "n3", nonvoters=["n2"])])
@@ -290,39 +311,42 @@ def test_a_note_on_a_server_that_lost_its_vote_is_void(then):
     """
     node = node_with()
     note(node, "n2")
-    assert verdict(node, OTHER) is Verdict.ANOTHER
+    assert verdict(node, OTHER) is IncarnationVerdict.ANOTHER
 
     node.core.membership.append(3, then)
-    assert verdict(node, OTHER) is Verdict.NEW
+    assert verdict(node, OTHER) is IncarnationVerdict.NEW
     node.core.membership.append(4, THREE)
 
-    assert verdict(node, OTHER) is Verdict.NEW
+    assert verdict(node, OTHER) is IncarnationVerdict.NEW
 
 
 def test_a_voter_that_was_rebuilt_is_not_named_any_more():
     """Each leadership that its newer term ended would have cost it more."""
     node = node_with()
     note(node)
-    node.core.incarnations.report("n2", OTHER)
-    assert node.core.incarnations.replaced() == ["n2"]
+    node.core.incarnations.report_excluded_voter("n2", OTHER)
+    assert node.core.incarnations.replaced_voters() == ["n2"]
 
     members = node.core.membership
     members.append(3, servers("n1", "n3"))
     members.append(4, THREE)
     note(node, incarnation="third")
 
-    assert node.core.incarnations.replaced() == []
+    assert node.core.incarnations.replaced_voters() == []
 
 
 def test_a_pin_goes_with_its_entry():
     """The next leader adds another directory under the same id, and earlier in the log."""
     node = node_with(servers("n1", "n3"))
     stored(node, *entries(3, terms=(1, 1)), pinned(5, B))
-    assert verdict(node, OTHER) is Verdict.ANOTHER
+    assert verdict(node, OTHER) is IncarnationVerdict.ANOTHER
 
     later = pinned(4, OTHER)._replace(term=3, checksum=0).sealed()
     logs = (*entries(3, terms=(3,)), later)
     asked = node.ask(AppendEntriesRequest(from_directory("", "n3"), 3, 2, 1, entries=logs))
 
     assert asked.response.success
-    assert (verdict(node, B), verdict(node, OTHER)) == (Verdict.ANOTHER, Verdict.KNOWN)
+    assert (verdict(node, B), verdict(node, OTHER)) == (
+        IncarnationVerdict.ANOTHER,
+        IncarnationVerdict.KNOWN,
+    )

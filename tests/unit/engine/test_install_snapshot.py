@@ -10,7 +10,7 @@ from raft.engine.receivers.install_snapshot import SnapshotReceiver
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
 from raft.engine.snapshotting.writer import copy_snapshot
-from raft.engine.state import CLUSTER_ID_KEY, HardState, restore_under_way
+from raft.engine.state import CLUSTER_ID_KEY, HardState, load_unfinished_restore
 from raft.errors import NoThreadError, SnapshotError, StorageFailedError
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from raft.snapshots import FileSnapshotStore
@@ -135,13 +135,13 @@ def test_a_candidate_yields_to_a_snapshot_of_its_own_term():
 def test_a_snapshot_that_replaces_the_log_ends_what_was_held_against_leaders(make):
     """The one that contradicted it may have been removed and added again in what it covers."""
     node = make()
-    node.core.incarnations.disown("n3")()
-    assert node.core.incarnations.disowned() == ["n3"]
+    node.core.incarnations.distrust("n3")()
+    assert node.core.incarnations.distrusted_servers() == ["n3"]
 
     send(node, install(2, 9, 2))
 
-    assert node.core.incarnations.disowned() == []
-    assert node.restarted().core.incarnations.disowned() == []
+    assert node.core.incarnations.distrusted_servers() == []
+    assert node.restarted().core.incarnations.distrusted_servers() == []
 
 
 @pytest.mark.parametrize("index", [1, 2, 3])
@@ -222,7 +222,7 @@ def test_a_snapshot_of_the_oldest_version_is_installed_as_one_of_today(make):
 
 def test_a_node_whose_disk_failed_takes_none(make):
     node = make()
-    node.core.fault = OSError("disk")
+    node.core.storage_error = OSError("disk")
     term = node.core.state.term
 
     assert isinstance(send(node, install(term + 1, 9, 2)).error, StorageFailedError)
@@ -232,7 +232,7 @@ def test_a_node_whose_disk_failed_takes_none(make):
 def test_a_disk_that_failed_meanwhile_ends_the_installation(make):
     node = make()
     asked, go_on = send_slowly(node, install(2, 9, 2))
-    node.core.fault = OSError("disk")
+    node.core.storage_error = OSError("disk")
 
     go_on()
 
@@ -388,7 +388,7 @@ def test_a_log_that_was_compacted_further_meanwhile_stays(make):
     _, go_on = send_slowly(node, install(1, 3, 1))
     node.deliver(AppendEntriesRequest(header("n2"), 1, 2, 1, tuple(entries(3, terms=(1, 1, 1))), 5))
     later = copy_snapshot(node.snapshots, announced(install(1, 4, 1)), io.BytesIO(CONTENT))
-    node.core.snapshot_taken(later)
+    node.core.on_snapshot_taken(later)
     node.runtime.run()
     assert node.store.first_index() == 5
 
@@ -408,7 +408,7 @@ def test_a_log_that_holds_the_snapshots_last_entry_is_kept(make):
 
     assert node.stored() == [(1, 1), (2, 1), (3, 1), (4, 1)]
     assert node.core.raft_log.last() == EntryID(1, 4)
-    assert node.core.raft_log.boundary() == EntryID(1, 3)
+    assert node.core.raft_log.snapshot_boundary() == EntryID(1, 3)
 
 
 @pytest.mark.parametrize(
@@ -458,7 +458,7 @@ def test_a_log_that_cannot_be_dropped_is_a_failed_disk(make):
     asked = send(node, install(1, 9, 1))
 
     assert isinstance(asked.error, StorageFailedError)
-    assert node.core.fault is not None
+    assert node.core.storage_error is not None
 
 
 def test_a_crash_before_the_log_was_dropped_is_made_up_for_at_start(make):
@@ -552,6 +552,6 @@ def test_a_restore_that_fails_is_acknowledged_all_the_same():
     asked = send(node, install(2, 9, 2))
 
     assert asked.response.success
-    assert isinstance(node.core.fsm.restores.poison, ValueError)
+    assert isinstance(node.core.fsm.restores.failure, ValueError)
     assert node.core.state.applied_index == 0
-    assert restore_under_way(node.store) == EntryID(2, 9)  # also for one that keeps its state
+    assert load_unfinished_restore(node.store) == EntryID(2, 9)  # also for one that keeps its state

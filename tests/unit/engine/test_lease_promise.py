@@ -3,7 +3,7 @@
 import pytest
 
 from raft.engine.inbox_messages import ConfigReloaded
-from raft.engine.receivers.append_entries import answer_heartbeat
+from raft.engine.receivers.append_entries import receive_heartbeat
 from raft.engine.roles.follower import Follower
 from raft.messages import (
     AppendEntriesRequest,
@@ -19,7 +19,7 @@ LENGTH = 0.1  # seconds; the heartbeat timeout of a scripted node
 def beat(node, leader="n2", term=1):
     """The answer to a heartbeat, off the main thread; None if it goes there."""
     asked = Asked(AppendEntriesRequest(header(leader), term))
-    answer_heartbeat(node.core, asked.rpc)
+    receive_heartbeat(node.core, asked.rpc)
     return asked.response
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.log.writer import PROBE_KEY, Disk
+from raft.engine.log.writer import PROBE_KEY, DiskWriter
 from raft.errors import RaftInternalError, StorageFailedError
 from raft.logs import get_logger
 from raft.stores import InmemStore
@@ -45,14 +45,14 @@ def store(notes):
 
 @pytest.fixture
 def disk(runtime):
-    disk = Disk(runtime, [], STALL, get_logger(__name__))
+    disk = DiskWriter(runtime, [], STALL, get_logger(__name__))
     runtime.spawn("disk", disk.run)
     return disk
 
 
 @pytest.fixture
 def careful_disk(runtime, store):
-    disk = Disk(runtime, [store, store], STALL, get_logger(__name__))
+    disk = DiskWriter(runtime, [store, store], STALL, get_logger(__name__))
     runtime.spawn("disk", disk.run)
     return disk
 
@@ -120,7 +120,7 @@ def test_writes_that_nobody_waits_for_are_repeated_before_the_disk_is_fit(runtim
     disk.submit("c", noting(notes, "c"), ignoring)
     disk.probe(InmemStore(), ignoring)
     runtime.run()
-    assert (notes, disk.is_fit()) == (["a", "a"], False)
+    assert (notes, disk.is_healthy()) == (["a", "a"], False)
 
     is_broken = False
     disk.probe(InmemStore(), ignoring)
@@ -128,22 +128,22 @@ def test_writes_that_nobody_waits_for_are_repeated_before_the_disk_is_fit(runtim
     runtime.run()
 
     assert notes == ["a", "a", "a", "b", "d"]
-    assert disk.is_fit()
+    assert disk.is_healthy()
 
 
 def test_a_disk_that_failed_is_unfit_until_a_probe_is_durable(runtime, disk):
     """Covers disk failure handling."""
     disk.submit("a", failing, ignoring)
     runtime.run()
-    assert not disk.is_fit()
+    assert not disk.is_healthy()
 
     disk.submit("b", lambda: None)
     runtime.run()
-    assert not disk.is_fit(), "a success proves nothing about what was lost before"
+    assert not disk.is_healthy(), "a success proves nothing about what was lost before"
 
     disk.probe(InmemStore(), lambda _: None)
     runtime.run()
-    assert disk.is_fit()
+    assert disk.is_healthy()
 
 
 def test_a_probe_opens_the_stores_anew_before_it_writes(runtime, careful_disk, store, notes):
@@ -166,7 +166,7 @@ def test_a_probe_that_fails_leaves_the_disk_unfit(runtime, careful_disk, store):
     runtime.run()
 
     assert probe.error is store.trouble
-    assert not careful_disk.is_fit()
+    assert not careful_disk.is_healthy()
 
 
 def test_a_write_under_way_for_too_long_is_a_stall(runtime, disk):
@@ -175,14 +175,14 @@ def test_a_write_under_way_for_too_long_is_a_stall(runtime, disk):
     write = disk.submit("a", door.wait)
 
     runtime.advance(STALL)
-    assert (disk.is_stalled(), disk.is_fit()) == (False, True)
+    assert (disk.is_stalled(), disk.is_healthy()) == (False, True)
     runtime.advance(0.001)
-    assert (disk.is_stalled(), disk.is_fit()) == (True, False)
+    assert (disk.is_stalled(), disk.is_healthy()) == (True, False)
     door.set()
     runtime.run()
 
     assert (write.done, write.error) == (True, None)
-    assert (disk.is_stalled(), disk.is_fit()) == (False, False)
+    assert (disk.is_stalled(), disk.is_healthy()) == (False, False)
 
 
 def test_waiting_for_a_write_is_no_stall(runtime, disk):
@@ -233,7 +233,7 @@ def test_background_work_that_fails_makes_the_disk_unfit_and_is_dropped(runtime,
 
     runtime.run()
 
-    assert (disk.is_fit(), notes) == (False, ["next"])
+    assert (disk.is_healthy(), notes) == (False, ["next"])
 
 
 def test_background_work_that_overran_makes_the_disk_unfit(runtime, disk):
@@ -246,7 +246,7 @@ def test_background_work_that_overran_makes_the_disk_unfit(runtime, disk):
     door.set()
     runtime.run()
 
-    assert not disk.is_fit()
+    assert not disk.is_healthy()
 
 
 def test_upkeep_follows_soon_after_writes_once_for_a_store_given_twice(
@@ -299,7 +299,7 @@ def test_upkeep_that_fails_is_reported_and_no_more(runtime, careful_disk, store,
     write = careful_disk.submit("a", lambda: None)
     runtime.advance(1.0)
 
-    assert (write.error, careful_disk.is_fit()) == (None, True)
+    assert (write.error, careful_disk.is_healthy()) == (None, True)
     assert "store maintenance failed" in caplog.text
 
 
@@ -318,7 +318,7 @@ def test_a_write_that_failed_has_the_store_look_how_full_it_is(runtime):
         def is_full(self):
             return True
 
-    disk = Disk(runtime, [Full()], STALL, get_logger(__name__))
+    disk = DiskWriter(runtime, [Full()], STALL, get_logger(__name__))
     runtime.spawn("disk", disk.run)
 
     disk.submit("a", failing, ignoring)
@@ -348,7 +348,7 @@ def test_a_guest_writes_on_its_own_thread_after_what_was_submitted_before(runtim
         writers.append(runtime.current())
         notes.append("guest")
 
-    guest = runtime.spawn("guest", lambda: disk.do("b", write))
+    guest = runtime.spawn("guest", lambda: disk.write_inline("b", write))
     runtime.run()
 
     assert (notes, writers) == (["a", "guest"], [guest.greenlet])
@@ -364,7 +364,7 @@ def test_a_guest_waits_for_one_step_of_background_work_at_most(runtime, disk, no
 
     disk.submit_background(step)
     runtime.run()
-    runtime.spawn("guest", lambda: disk.do("b", noting(notes, "guest")))
+    runtime.spawn("guest", lambda: disk.write_inline("b", noting(notes, "guest")))
     runtime.run()
     for door in doors:
         door.set()
@@ -375,9 +375,9 @@ def test_a_guest_waits_for_one_step_of_background_work_at_most(runtime, disk, no
 
 def test_upkeep_follows_the_writes_of_guests(runtime, careful_disk, notes):
     """The disk thread looks when one of them writes, and again as soon as that has ended."""
-    careful_disk.do("a", noting(notes, "a"))
+    careful_disk.write_inline("a", noting(notes, "a"))
     door = runtime.event()
-    runtime.spawn("guest", lambda: careful_disk.do("b", door.wait))
+    runtime.spawn("guest", lambda: careful_disk.write_inline("b", door.wait))
     runtime.advance(1.0)
     assert notes == ["a"]
 
@@ -390,7 +390,7 @@ def test_upkeep_follows_the_writes_of_guests(runtime, careful_disk, notes):
 def test_a_guest_that_comes_when_the_disk_is_stopped_writes_nothing(runtime, disk, notes):
     disk.stop()
 
-    write = disk.do("a", noting(notes, "a"))
+    write = disk.write_inline("a", noting(notes, "a"))
 
     assert (str(write.error), notes) == ("not written: the node is shut down", [])
 
@@ -400,7 +400,7 @@ def test_stopping_lets_go_of_guests_that_wait(runtime, disk, notes):
     door = runtime.event()
     disk.submit("a", door.wait)
     runtime.run()
-    guest = runtime.spawn("guest", lambda: disk.do("b", noting(notes, "guest")))
+    guest = runtime.spawn("guest", lambda: disk.write_inline("b", noting(notes, "guest")))
     runtime.run()
 
     disk.stop()
@@ -413,7 +413,7 @@ def test_stopping_lets_go_of_guests_that_wait(runtime, disk, notes):
 
 
 def test_the_disk_thread_is_no_guest_of_itself(runtime, disk):
-    write = disk.submit("a", lambda: disk.do("b", lambda: None) and None)
+    write = disk.submit("a", lambda: disk.write_inline("b", lambda: None) and None)
 
     runtime.run()
 
@@ -423,7 +423,7 @@ def test_the_disk_thread_is_no_guest_of_itself(runtime, disk):
 def test_a_guest_does_not_overtake_what_waits_for_the_disk_thread(disk, notes):
     disk.submit("a", noting(notes, "a"))
 
-    disk.do("b", noting(notes, "guest"))
+    disk.write_inline("b", noting(notes, "guest"))
 
     assert notes == ["a", "guest"]
 
@@ -434,8 +434,8 @@ def test_the_disk_thread_that_found_a_guest_writing_still_does_the_upkeep(
     door = runtime.event()
 
     def write_twice():
-        careful_disk.do("a", lambda: None)  # wakes the disk thread
-        careful_disk.do("b", door.wait)  # and is faster
+        careful_disk.write_inline("a", lambda: None)  # wakes the disk thread
+        careful_disk.write_inline("b", door.wait)  # and is faster
 
     runtime.spawn("guest", write_twice)
     runtime.run()

@@ -135,7 +135,7 @@ def test_both_halves_hold_values_that_cannot_be_edited():
     """CON-02: the committed and the latest one are values of their own."""
     members = members_with((1, OLD), (2, NEW))
 
-    members.append_own(3, NEWER)
+    members.append_as_leader(3, NEWER)
 
     assert pairs(members) == ((1, OLD), (3, NEWER))
     assert isinstance(members.latest.servers, tuple)

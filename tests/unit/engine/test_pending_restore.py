@@ -5,10 +5,10 @@ import io
 import pytest
 
 from raft.engine.inbox_messages import RestoreStored
-from raft.engine.log.corruption import note_replaced
+from raft.engine.log.corruption import record_replacing_snapshot
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
-from raft.engine.state import HardState, restore_under_way
+from raft.engine.state import HardState, load_unfinished_restore
 from raft.errors import LogCorruptError, NothingNewToSnapshotError, SnapshotError
 from raft.futures import Future, IndexFuture
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
@@ -167,7 +167,7 @@ def test_who_goes_back_takes_its_own_snapshot_if_that_reaches_further(tmp_path):
 
     assert node.fsm.commands() == [b"2/1", b"3/1", b"4/1"]
     assert node.core.state.published().last_snapshot == EntryID(1, 4)
-    assert restore_under_way(node.store) == NO_ENTRY
+    assert load_unfinished_restore(node.store) == NO_ENTRY
     assert append(node, TERM + 1, 2, 1, entries(3, terms=(1, 1, 3)), commit=5).response.success
     assert node.fsm.commands() == [b"2/1", b"3/1", b"4/1", b"5/3"]
 
@@ -218,7 +218,7 @@ def test_readers_do_not_see_it():
     node.fsm.restore = restore
     send(node, TERM, INDEX + 5, TERM, BY_HAND, unsettled=True)
     future = IndexFuture(node.host)
-    node.core.fsm.answer_when_applied(4, future)
+    node.core.fsm.notify_when_applied(4, future)
     door.set()
     node.runtime.run()
     assert not future.done()
@@ -240,18 +240,18 @@ def test_who_went_back_does_not_vote_before_it_has_everything_again():
     assert node.core.raft_log.last() == EntryID(1, 3)
 
     assert not asks_for_a_vote(node, EntryID(1, 3)).granted
-    assert not node.restarted().core.damage.is_whole()
+    assert not node.restarted().core.corruption.is_intact()
 
 
 def test_an_entry_of_a_later_leader_shows_that_it_has_everything_again():
     node = holding()
     send(node, TERM + 1, 3, 1, content(2, 3))
     append(node, TERM + 1, 3, 1, entries(4, terms=(1,)))
-    assert not node.core.damage.is_whole()
+    assert not node.core.corruption.is_intact()
 
     append(node, TERM + 1, 4, 1, entries(5, terms=(TERM + 1,)))
 
-    assert node.core.damage.is_whole()
+    assert node.core.corruption.is_intact()
     assert asks_for_a_vote(node, EntryID(TERM + 1, 5)).granted
 
 
@@ -304,7 +304,7 @@ def test_a_poisoned_fsm_is_not_given_a_restore_that_nobody_adopted():
     send(node, TERM, 6, TERM, b"not a snapshot")
     node.runtime.advance(1.0)
 
-    assert node.core.fsm.restores.poison is not None
+    assert node.core.fsm.restores.failure is not None
 
 
 def test_who_is_still_going_back_takes_the_next_snapshot_all_the_same(monkeypatch):
@@ -334,7 +334,7 @@ def test_a_restore_whose_index_the_log_has_never_happened():
         configuration=MEMBERS, log=entries(2, terms=(1, 1, 1, TERM, TERM)), snapshots=snapshots
     )
 
-    assert node.core.raft_log.boundary() == EntryID(0, 0)
+    assert node.core.raft_log.snapshot_boundary() == EntryID(0, 0)
     assert node.core.pending_restore.meta is None
     assert node.fsm.restores == 0
     node.runtime.run()
@@ -351,7 +351,7 @@ def stored(log, *, also_settled=None, took_hold=False):
     if not log:
         store = ScriptedStore(ManualRuntime())
         HardState(TERM + 1).save(store)
-        note_replaced(store, RESTORED if took_hold else EntryID(1, 4))
+        record_replacing_snapshot(store, RESTORED if took_hold else EntryID(1, 4))
     return ScriptedNode(
         configuration=MEMBERS,
         log=log,
@@ -418,7 +418,7 @@ def test_a_later_leaders_snapshot_that_was_not_installed_yet_replaces_it_at_star
 
     core = started.core
     assert (core.raft_log.last(), started.stored()) == (EntryID(TERM + 1, INDEX - 1), [])
-    assert (core.pending_restore.meta, core.damage.is_whole()) == (None, True)
+    assert (core.pending_restore.meta, core.corruption.is_intact()) == (None, True)
     assert [meta.unsettled for meta in started.snapshots.list()] == [False]
     assert core.state.applied_index == INDEX - 1
 
@@ -462,7 +462,7 @@ def test_a_restore_that_the_fsm_does_not_take_poisons_it():
 
     send(node, TERM, INDEX, TERM, b"not a snapshot", unsettled=True)
 
-    assert node.core.fsm.restores.poison is not None
+    assert node.core.fsm.restores.failure is not None
 
 
 def test_nothing_applied_is_nothing_to_snapshot():

@@ -48,7 +48,7 @@ def loaded(runtime, store, *logs, boundary=NO_ENTRY, memory=PLENTY):
     if logs:
         store.store_logs(list(logs))
     log = RaftLog(runtime, store, memory)
-    log.set_boundary(boundary)
+    log.set_snapshot_boundary(boundary)
     log.reload()
     return log
 
@@ -122,7 +122,7 @@ def test_a_dropped_tail_is_not_stored_and_forgotten_when_read_anew(runtime, stor
     log = loaded(runtime, store, *entries(1, terms=(1,)))
     log.append(entries(2, terms=(2,)))
 
-    log.drop_tail()
+    log.stop_tail_writes()
     assert log.store_tail() == 1
     log.reload()
 
@@ -318,9 +318,9 @@ def test_a_suffix_from_the_first_entry_on_replaces_the_whole_log(runtime, store)
 def test_an_older_boundary_changes_nothing(runtime, store):
     log = loaded(runtime, store, *entries(1, terms=(1,) * 9), boundary=EntryID(1, 5))
 
-    log.set_boundary(EntryID(1, 3))
+    log.set_snapshot_boundary(EntryID(1, 3))
 
-    assert log.boundary() == EntryID(1, 5)
+    assert log.snapshot_boundary() == EntryID(1, 5)
 
 
 def test_compaction_deletes_from_the_front_in_steps(runtime):
@@ -405,7 +405,7 @@ def test_dropping_everything_begins_behind_the_snapshot(runtime, store):
     log.drop_all(EntryID(4, 9))
 
     assert (store.last_index(), log.first_index(), log.durable_index()) == (0, 0, 0)
-    assert (log.last(), log.boundary()) == (EntryID(4, 9), EntryID(4, 9))
+    assert (log.last(), log.snapshot_boundary()) == (EntryID(4, 9), EntryID(4, 9))
     assert log.term_at(9) == 4
     log.replace_suffix(10, entries(10, terms=(4,)))
     assert log.last() == EntryID(4, 10)
@@ -433,7 +433,7 @@ def test_at_start_the_log_is_kept_only_if_it_holds_the_snapshots_last_entry(
     """Covers snapshot installation."""
     log = loaded(runtime, store, *entries(first, terms=log_terms), boundary=boundary)
 
-    assert log.must_drop() is drops
+    assert log.is_superseded_by_snapshot() is drops
 
 
 @pytest.mark.parametrize(("first", "boundary"), [(6, EntryID(2, 4)), (2, NO_ENTRY)])
@@ -442,7 +442,7 @@ def test_a_gap_above_the_snapshot_is_refused(runtime, store, first, boundary):
     log = loaded(runtime, store, *entries(first, terms=(2, 2)), boundary=boundary)
 
     with pytest.raises(LogGapError, match="entries are missing"):
-        log.must_drop()
+        log.is_superseded_by_snapshot()
 
 
 def test_a_spoiled_entry_does_not_tell_whether_the_log_goes_on(runtime, store):
@@ -451,4 +451,4 @@ def test_a_spoiled_entry_does_not_tell_whether_the_log_goes_on(runtime, store):
     store.store_logs([store.get_log(2)._replace(data=b"rotten")])
 
     with pytest.raises(LogCorruptError):
-        log.must_drop()
+        log.is_superseded_by_snapshot()

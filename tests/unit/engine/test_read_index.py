@@ -3,7 +3,7 @@
 import pytest
 
 from raft.config import Config
-from raft.engine.context import World
+from raft.engine.context import NodeContext
 from raft.engine.forwarding.read_index import FollowerReads
 from raft.errors import NotLeaderError, PeerUnreachableError, ShutdownNotAppliedError
 from raft.futures import IndexFuture
@@ -20,7 +20,7 @@ class Bench:
     def __init__(self):
         self.runtime = ManualRuntime()
         self.asked, self.answers, self.waiting = 0, [], []
-        world = World(self.runtime, Config("n1", election_timeout=1.0), get_logger(__name__))
+        world = NodeContext(self.runtime, Config("n1", election_timeout=1.0), get_logger(__name__))
         self.reads = FollowerReads(world, self, self.tell)
         self.answered = self.runtime.event()
         self.runtime.spawn("read", self.reads.run)

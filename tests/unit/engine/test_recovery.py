@@ -7,7 +7,7 @@ import pytest
 from raft import recover_cluster
 from raft.config import Config
 from raft.engine.lifecycle.recovery import derive_cluster_id
-from raft.engine.log.corruption import note_replaced
+from raft.engine.log.corruption import record_replacing_snapshot
 from raft.engine.state import CLUSTER_ID_KEY, HardState
 from raft.errors import (
     CantRecoverError,
@@ -122,7 +122,7 @@ class Site:
     def contents(self):
         store = self.store
         snapshots = [(m.index, m.term, m.configuration) for m in self.snapshots.list()]
-        return (dict(store._logs), dict(store._values), dict(store._numbers), snapshots)
+        return (dict(store._logs), dict(store._values), dict(store._integers), snapshots)
 
     def cluster_id(self):
         return self.store.get(CLUSTER_ID_KEY).decode()
@@ -205,13 +205,13 @@ def test_only_commands_are_applied_and_one_by_one():
 def test_a_server_that_waited_for_spoiled_entries_waits_no_more():
     """Covers entry checksums: it may lack what it acknowledged, and nobody is left to send it."""
     site = Site()
-    site.node().core.damage.note(EntryID(4, 9))
-    assert not site.node().core.damage.is_whole()
+    site.node().core.corruption.record_former_end(EntryID(4, 9))
+    assert not site.node().core.corruption.is_intact()
 
     writes = site.recover()
 
     assert writes[-2:] == ["delete 1-6", "set DamagedUpto"]
-    assert site.node().core.damage.is_whole()
+    assert site.node().core.corruption.is_intact()
 
 
 # ---- what the FSM may do ----
@@ -393,12 +393,12 @@ def test_a_snapshot_whose_metadata_was_spoiled_is_missed(tmp_path):
 def test_what_is_recovered_without_a_snapshot_that_is_gone_misses_nothing_afterwards(caplog):
     """Nobody else has it either: this is the last resort."""
     site = Site(log=[])
-    note_replaced(site.store, EntryID(2, 9))
+    record_replacing_snapshot(site.store, EntryID(2, 9))
 
     site.recover()
 
     assert "continuing without a lost snapshot term=2 index=9" in caplog.text
-    assert site.node().core.damage.is_whole()
+    assert site.node().core.corruption.is_intact()
 
 
 def test_a_log_is_not_deleted_for_a_snapshot_that_is_not_kept():

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft.engine.lifecycle.reload_config import change_all
+from raft.engine.lifecycle.reload_config import reload_all_members
 from raft.errors import DeadlockError, InvalidConfigError, NotLeaderError
 from raft.messages import AppendEntriesRequest, SettingsRequest, SettingsResponse
 from raft.testing.script import ScriptedNode, entries, header
@@ -56,10 +56,10 @@ def test_a_leader_among_go_servers_changes_its_own_settings_and_says_so():
     """Their protocol has no such message, and so the transport has no such method."""
     node, _ = with_settings()
     with pytest.raises(NotLeaderError):
-        change_all(node.core, {"trailing_logs": 7})
+        reload_all_members(node.core, {"trailing_logs": 7})
     node.core.state.set_role(RaftState.LEADER)
 
-    refusals = change_all(node.core, {"trailing_logs": 7})
+    refusals = reload_all_members(node.core, {"trailing_logs": 7})
 
     why = "the transport cannot send settings to other servers"
     assert refusals == {"n2": why, "n3": why}

@@ -5,10 +5,10 @@ from collections import deque
 import pytest
 
 from raft.engine.inbox_messages import LogCorrupted, NewerTermSeen
-from raft.engine.replication.heartbeat import Links
-from raft.engine.replication.pipeline import Sent, Window
+from raft.engine.replication.heartbeat import ReplicationContext
+from raft.engine.replication.pipeline import InflightRequest, InflightWindow
 from raft.engine.replication.replicator import PeerReplicator
-from raft.engine.validation import FURTHEST_AHEAD
+from raft.engine.validation import MAX_TERM_JUMP
 from raft.errors import ConnectionLostError, PeerUnreachableError, RemoteError, RPCTimeoutError
 from raft.messages import (
     AppendEntriesRequest,
@@ -22,7 +22,7 @@ from raft.testing.script import ScriptedNode, ScriptedPipeline, entries, header,
 from raft.types import EntryID, Server
 
 TERM = 3
-IMPOSSIBLE = TERM + FURTHEST_AHEAD + 1
+IMPOSSIBLE = TERM + MAX_TERM_JUMP + 1
 PEER = Server("n2", "n2:1")
 
 
@@ -43,7 +43,7 @@ class Bench:
         self.peer_beats = peer_beats
         self.transport.respond = self._beat
         self.transport.has_pipelines = has_pipelines
-        links = Links(
+        links = ReplicationContext(
             runtime=core.runtime,
             config=core.config,
             threads=core.threads,
@@ -57,7 +57,7 @@ class Bench:
             commit_index=lambda: self.commit_index,
             verify_sequence=lambda: 0,
             post=self.posted.append,
-            tell=self.posted.append,
+            post_urgent=self.posted.append,
             emit=lambda _: None,
             metrics=Metrics(self, core.runtime),
         )
@@ -122,7 +122,7 @@ class Bench:
 
     def append(self, *terms):
         self.log.append(entries(self.log.last_index() + 1, terms=terms))
-        self.peer.kick()
+        self.peer.trigger_send()
         self.runtime.run()
 
     def into_pipeline(self):
@@ -217,7 +217,7 @@ def test_whatever_the_follower_has_becomes_what_the_leader_has(leader, follower,
     if compacted:
         node.core.apply_committed(compacted)
         node.runtime.run()
-        node.core.raft_log.set_boundary(EntryID(1, compacted))
+        node.core.raft_log.set_snapshot_boundary(EntryID(1, compacted))
         while node.core.raft_log.compact_step(compacted):
             pass
     bench = Bench(*leader, has_pipelines=False)
@@ -315,7 +315,7 @@ def test_no_more_requests_are_on_the_way_than_the_window_allows(config, window):
 def test_a_peer_that_is_far_away_gets_more_requests_at_a_time(most, round_trip, window):
     """Else each command waits for the answer to one of those before: half a round trip, or more."""
     bench = Bench(1, max_inflight_appends=most).into_pipeline()
-    bench.peer.heart.round_trip = round_trip
+    bench.peer.heartbeats.round_trip = round_trip
 
     bench.answer_pipeline(yes())
     for _ in range(window + 3):
@@ -624,7 +624,7 @@ def compacted(*terms, upto, with_snapshot=True, **more):
     """A bench whose log was compacted, and the peer behind it."""
     bench = Bench(*terms, next_index=2, start=False, **more)
     last = EntryID(terms[upto - 1], upto)
-    bench.log.set_boundary(last)
+    bench.log.set_snapshot_boundary(last)
     bench.log.compact_step(upto)
     if with_snapshot:
         sink = bench.node.snapshots.create(1, upto, last.term, servers("n1", "n2"), 1)
@@ -701,7 +701,7 @@ def test_a_log_compacted_while_the_pipeline_runs_falls_back_to_the_snapshot():
     sink = bench.node.snapshots.create(1, 4, 3, servers("n1", "n2"), 1)
     RecordedSnapshot([]).persist(sink)
     sink.close()
-    bench.log.set_boundary(EntryID(3, 4))
+    bench.log.set_snapshot_boundary(EntryID(3, 4))
     bench.log.compact_step(4)
 
     bench.answer_pipeline(yes(), yes())
@@ -738,7 +738,7 @@ def test_a_peer_that_moved_is_asked_at_its_new_address():
     bench = Bench(1).into_pipeline()
     old = bench.pipeline
 
-    bench.peer.move(Server("n2", "elsewhere:1"))
+    bench.peer.update_address(Server("n2", "elsewhere:1"))
     bench.runtime.run()
 
     assert old.is_closed
@@ -748,7 +748,7 @@ def test_a_peer_that_moved_is_asked_at_its_new_address():
 def test_a_removed_peer_learns_of_its_removal_and_is_left():
     bench = Bench(1).into_pipeline()
     bench.append(3)
-    bench.peer.finish(2, seconds=10.0)
+    bench.peer.stop_after_removal(2, seconds=10.0)
     assert bench.retired is bench.peer
     bench.answer_pipeline(yes(), yes())
 
@@ -764,7 +764,7 @@ def test_a_removed_peer_that_does_not_answer_is_left_in_time():
     bench = Bench(1).into_pipeline()
     bench.append(3)
 
-    bench.peer.finish(2, seconds=1.0)
+    bench.peer.stop_after_removal(2, seconds=1.0)
     bench.runtime.advance(1.1)
 
     assert bench.pipeline.is_closed
@@ -854,7 +854,7 @@ def test_one_thread_sends_at_a_time(with_room):
     bench.pipeline.append_entries = lambda request: (door.wait(), send(request))
     count = len(bench.pipeline.requests)
     bench.log.append(entries(2, terms=[3]))
-    bench.runtime.spawn("sender", bench.peer.kick)
+    bench.runtime.spawn("sender", bench.peer.trigger_send)
     bench.runtime.run()
 
     bench.append(3)
@@ -888,9 +888,9 @@ class Busy(deque):
 
 def test_a_window_may_be_looked_at_while_others_send():
     """The thread that waits for answers does so without a lock; it halted a leader once."""
-    window = Window(None, 2, 0.0)
-    window.unanswered = Busy()
+    window = InflightWindow(None, 2, 0.0)
+    window.inflight = Busy()
 
-    assert window.patience(5.0, 3.0) == 3.0
-    window.unanswered.append(Sent(1, 4.0, None))
-    assert window.patience(5.0, 3.0) == 2.0
+    assert window.time_until_timeout(5.0, 3.0) == 3.0
+    window.inflight.append(InflightRequest(1, 4.0, None))
+    assert window.time_until_timeout(5.0, 3.0) == 2.0

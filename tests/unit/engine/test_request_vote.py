@@ -102,7 +102,7 @@ def test_a_vote_that_cannot_be_stored_is_not_given():
 
     assert isinstance(asked.error, StorageFailedError)
     assert (node.core.hard_state, node.core.state.term) == (HardState(1), 1)
-    assert isinstance(node.core.fault, OSError)
+    assert isinstance(node.core.storage_error, OSError)
 
 
 @pytest.mark.parametrize(
@@ -300,9 +300,9 @@ def test_a_node_whose_disk_is_unfit_neither_votes_nor_adopts_a_term(ask, unfit):
     """Covers disk failure handling."""
     node = node_with(1)
     if unfit == "failed":
-        node.core.disk.is_unfit = True
+        node.core.disk.is_unhealthy = True
     else:
-        node.core.fault = OSError("disk")
+        node.core.storage_error = OSError("disk")
 
     asked = node.ask(ask(9))
 
@@ -408,11 +408,11 @@ def test_who_is_not_fit_to_lead_refuses_to_campaign(fault):
     """Covers disk failure handling and failed restores."""
     node = led_by("n2")
     if fault == "disk":
-        node.core.disk.is_unfit = True
+        node.core.disk.is_unhealthy = True
     elif fault == "fault":
-        node.core.fault = OSError("disk")
+        node.core.storage_error = OSError("disk")
     else:
-        node.core.fsm.restores.poison = ValueError("half restored")
+        node.core.fsm.restores.failure = ValueError("half restored")
 
     asked = node.ask(TimeoutNowRequest(header("n2")))
 

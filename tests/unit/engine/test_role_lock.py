@@ -75,7 +75,9 @@ def test_a_guest_that_ends_a_role_wakes_the_main_thread(node):
     bring(node, new_entries(1, term=9))
 
     assert node.core.state.role is RaftState.FOLLOWER
-    assert not node.core.inbox.turn.take(), "the main thread has the turn: it has left the role"
+    assert not node.core.inbox.role_lock.try_acquire(), (
+        "the main thread has the turn: it has left the role"
+    )
 
 
 def test_after_a_write_of_a_guest_that_failed_the_main_thread_probes_the_disk_soon():
@@ -89,10 +91,10 @@ def test_after_a_write_of_a_guest_that_failed_the_main_thread_probes_the_disk_so
     node.store.before_write = fail_once
     asked, _ = bring(node, new_entries(1))
     assert "broken" in str(asked.error)
-    assert not node.core.disk.is_fit()
+    assert not node.core.disk.is_healthy()
     node.runtime.advance(0.2)
 
-    assert node.core.disk.is_fit()
+    assert node.core.disk.is_healthy()
     assert bring(node, new_entries(1))[0].response.success
 
 

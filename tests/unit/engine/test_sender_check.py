@@ -6,7 +6,7 @@ long time without one.
 
 import pytest
 
-from raft.engine.receivers.sender_check import PATIENCE
+from raft.engine.receivers.sender_check import LEADERLESS_TRUST_TIMEOUTS
 from raft.engine.roles.follower import Follower
 from raft.engine.roles.leader import Leader
 from raft.errors import RemoteError
@@ -28,13 +28,13 @@ PAUSE = 0.1  # the heartbeat timeout of a scripted node
 def started(role=Follower, configuration=MEMBERS):
     log = entries(2, terms=(1,)) if configuration.servers else ()
     node = ScriptedNode(configuration, log=log)
-    node.core.elections.rest_until = float("inf")  # no election interferes
+    node.core.elections.no_campaign_until = float("inf")  # no election interferes
     node.runtime.chance = 0.5
     node.start(role)
     return node
 
 
-def without_a_leader(heartbeat_timeouts=PATIENCE + 0.1):
+def without_a_leader(heartbeat_timeouts=LEADERLESS_TRUST_TIMEOUTS + 0.1):
     node = started()
     node.runtime.advance(heartbeat_timeouts * PAUSE)
     return node
@@ -87,8 +87,11 @@ def test_after_a_long_time_without_a_leader_everybody_is_believed(sender, waited
     """All voters may have been replaced, and a non-voter may have become one."""
     request = pre_vote(7, sender, EntryID(7, 9))
 
-    assert without_a_leader(waited * PATIENCE).deliver(request).response.granted is is_believed
-    assert follows(without_a_leader(waited * PATIENCE), sender) is is_believed
+    assert (
+        without_a_leader(waited * LEADERLESS_TRUST_TIMEOUTS).deliver(request).response.granted
+        is is_believed
+    )
+    assert follows(without_a_leader(waited * LEADERLESS_TRUST_TIMEOUTS), sender) is is_believed
 
 
 def test_who_got_the_vote_of_a_server_is_followed_by_it():
@@ -110,7 +113,7 @@ def test_a_pause_of_this_process_is_no_time_without_a_leader():
     node = started()
     node.deliver(AppendEntriesRequest(header("n2"), 1))
 
-    node.runtime.now += 100 * PATIENCE * PAUSE
+    node.runtime.now += 100 * LEADERLESS_TRUST_TIMEOUTS * PAUSE
 
     assert not follows(node, "x")
 
@@ -141,7 +144,7 @@ def test_a_stranger_that_is_believed_cannot_take_a_vote_for_good():
     asked = node.deliver(entries_of("x", notes=(Note("n3", "another", 2**63),)))
 
     assert asked.response.success
-    assert node.core.incarnations.notes == ()
+    assert node.core.incarnations.records == ()
 
 
 def test_a_leader_without_an_id_is_known_by_its_address():

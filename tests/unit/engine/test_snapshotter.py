@@ -44,7 +44,7 @@ class Bench:
     def _take(self, message):
         assert isinstance(message, SnapshotTaken)
         self.taken.append(message.meta)
-        self.node.core.snapshot_taken(message.meta)
+        self.node.core.on_snapshot_taken(message.meta)
 
     def request(self):
         future = SnapshotFuture(self.node.host)
@@ -101,16 +101,16 @@ def test_a_snapshot_waits_a_moment_for_the_commit_of_a_restore():
     """Somebody who has restored the wrong backup restores another one at once."""
     bench = Bench()
     machine = bench.node.core.fsm._machine
-    machine._unsettled_index = 4
+    machine._uncommitted_restore_index = 4
     future = bench.request()
     bench.node.runtime.advance(0.5)
     assert not future.done()
 
-    machine._unsettled_index = 0
+    machine._uncommitted_restore_index = 0
     bench.node.runtime.advance(0.1)
     assert future.result(0) == bench.taken[0].id
 
-    machine._unsettled_index = 4
+    machine._uncommitted_restore_index = 4
     late = bench.request()
     bench.node.runtime.advance(10.1)
     with pytest.raises(SnapshotError, match="not committed yet"):

@@ -6,14 +6,14 @@ import json
 import pytest
 
 from raft.codec import encode_peers
-from raft.engine.fsm.versions import VERSIONS_MARK
+from raft.engine.fsm.versions import VERSION_HEADER_PREFIX
 from raft.engine.inbox_messages import Bootstrap
 from raft.engine.lifecycle.bootstrap import (
-    bootstrap_here,
+    bootstrap_running_node,
     check_bootstrap,
     choose_cluster_id,
     has_existing_state,
-    write_first_state,
+    write_initial_state,
 )
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
@@ -21,8 +21,8 @@ from raft.engine.state import (
     CLUSTER_ID_KEY,
     LEGACY_TERM_KEY,
     HardState,
-    note_restore,
-    restore_under_way,
+    load_unfinished_restore,
+    mark_restore_started,
 )
 from raft.engine.store_recovery import recover_disk
 from raft.errors import (
@@ -122,7 +122,10 @@ def test_the_newest_snapshot_is_restored_and_counts_as_committed(store, snapshot
 
     assert node.fsm.commands() == [b"2/1", b"3/1"]
     assert (node.core.state.commit_index, node.core.state.applied_index) == (3, 3)
-    assert (node.core.raft_log.boundary(), node.core.raft_log.last_index()) == (EntryID(1, 3), 4)
+    assert (node.core.raft_log.snapshot_boundary(), node.core.raft_log.last_index()) == (
+        EntryID(1, 3),
+        4,
+    )
 
 
 @pytest.mark.parametrize("was_cut_short", [False, True])
@@ -130,7 +133,7 @@ def test_an_fsm_that_keeps_its_state_is_not_restored(store, snapshots, runtime, 
     """SNP-07: unless the process ended in the midst of a restore, or it failed."""
     take_snapshot(snapshots, 3, 1)
     if was_cut_short:
-        note_restore(store, EntryID(1, 3))
+        mark_restore_started(store, EntryID(1, 3))
 
     node = started(store, snapshots, runtime, config={"no_snapshot_restore_on_start": True})
 
@@ -140,13 +143,13 @@ def test_an_fsm_that_keeps_its_state_is_not_restored(store, snapshots, runtime, 
 def test_a_restore_stays_due_while_the_program_is_too_old_for_it(store, snapshots, runtime):
     """Else the newer program would go on from the state that was kept, which is older."""
     sink = snapshots.create(1, 3, 1, MEMBERS, 1)
-    sink.write(VERSIONS_MARK + b"version 0 1\n")
+    sink.write(VERSION_HEADER_PREFIX + b"version 0 1\n")
     sink.close()
-    note_restore(store, EntryID(1, 3))
+    mark_restore_started(store, EntryID(1, 3))
 
     node = started(store, snapshots, runtime, config={"no_snapshot_restore_on_start": True})
 
-    assert (node.core.state.applied_index, restore_under_way(store)) == (0, EntryID(1, 3))
+    assert (node.core.state.applied_index, load_unfinished_restore(store)) == (0, EntryID(1, 3))
 
 
 def test_a_configuration_behind_the_snapshot_is_the_latest(store, snapshots, runtime):
@@ -193,8 +196,8 @@ def test_a_snapshot_that_cannot_be_read_gives_way_to_an_older_one(store, runtime
 
     core = started(store, shelf, runtime).core
 
-    assert (core.state.applied_index, core.raft_log.boundary()) == (3, EntryID(1, 3))
-    assert core.damage.is_whole()
+    assert (core.state.applied_index, core.raft_log.snapshot_boundary()) == (3, EntryID(1, 3))
+    assert core.corruption.is_intact()
 
 
 def fallen_back(store, runtime, configuration=MEMBERS):
@@ -211,7 +214,10 @@ def test_who_fell_back_behind_what_it_has_acknowledged_does_not_vote(store, runt
     node = fallen_back(store, runtime)
     ask = vote(2, last=EntryID(1, 7))
 
-    assert (node.core.raft_log.last(), node.core.damage.end) == (EntryID(1, 3), EntryID(1, 8))
+    assert (node.core.raft_log.last(), node.core.corruption.former_end) == (
+        EntryID(1, 3),
+        EntryID(1, 8),
+    )
     assert not node.ask(ask).response.granted
     assert not node.restarted().ask(ask).response.granted
 
@@ -233,7 +239,7 @@ def test_a_snapshot_whose_metadata_was_spoiled_is_missed(store, runtime, tmp_pat
     node = started(store, snapshots, runtime)
     asked = node.ask(vote(2, last=EntryID(1, 4)))
 
-    assert node.core.raft_log.boundary() == EntryID(1, 3)
+    assert node.core.raft_log.snapshot_boundary() == EntryID(1, 3)
     assert not asked.response.granted
 
 
@@ -248,7 +254,7 @@ def test_a_snapshot_that_is_gone_is_missed_where_the_log_is_empty(store, runtime
     if how == "installed":
         node.core.drop_log(EntryID(1, 8))
     else:
-        node.core.snapshot_taken(SnapshotMeta("id", 8, 1, MEMBERS, 1, 0))
+        node.core.on_snapshot_taken(SnapshotMeta("id", 8, 1, MEMBERS, 1, 0))
         runtime.run()
     assert node.stored() == []
 
@@ -260,7 +266,7 @@ def test_a_snapshot_that_is_gone_is_missed_where_the_log_is_empty(store, runtime
     node = node.restarted()
     assert not node.ask(vote(2, last=EntryID(1, 7))).response.granted
     take_snapshot(snapshots, 8, 1)
-    assert node.restarted().core.damage.is_whole()
+    assert node.restarted().core.corruption.is_intact()
 
 
 @pytest.mark.parametrize("older", [True, False])
@@ -286,23 +292,23 @@ def test_who_fell_back_votes_when_it_has_as_much_again(store, runtime):
     node = fallen_back(store, runtime)
 
     node.ask(AppendEntriesRequest(header("n2"), 1, 3, 1, tuple(entries(4, terms=(1,) * 4)), 7))
-    assert not node.core.damage.is_whole()
+    assert not node.core.corruption.is_intact()
     node.ask(AppendEntriesRequest(header("n2"), 1, 7, 1, tuple(entries(8, terms=(1,))), 8))
-    assert node.core.damage.is_whole()
+    assert node.core.corruption.is_intact()
 
 
 def test_a_snapshot_that_can_be_read_again_makes_a_node_whole(store, runtime):
     node = fallen_back(store, runtime)
     node.snapshots.broken = ()
 
-    assert node.restarted().core.damage.is_whole()
+    assert node.restarted().core.corruption.is_intact()
 
 
 def test_a_snapshot_for_which_no_log_was_dropped_yet_is_no_loss(store, runtime):
     """It came from a leader just before a crash, and nothing was answered."""
     store.store_logs([configuration_entry(1, 1, MEMBERS), *entries(2, terms=(1, 1, 1))])
 
-    assert fallen_back(store, runtime).core.damage.is_whole()
+    assert fallen_back(store, runtime).core.corruption.is_intact()
 
 
 def test_without_another_voter_nobody_falls_back_behind_what_was_acknowledged(store, runtime):
@@ -378,12 +384,15 @@ def test_a_gap_is_filled_by_a_leader_if_there_are_other_voters(store, runtime):
 
     node = started(store, shelf, runtime)
 
-    assert (node.core.raft_log.last(), node.core.damage.end) == (EntryID(1, 3), EntryID(1, 6))
+    assert (node.core.raft_log.last(), node.core.corruption.former_end) == (
+        EntryID(1, 3),
+        EntryID(1, 6),
+    )
     assert node.stored() == [(5, 1), (6, 1)]
     logs = tuple(entries(4, terms=(1, 1, 1)))
     assert node.ask(AppendEntriesRequest(header("n2"), 1, 3, 1, logs, 6)).response.success
     assert node.stored() == [(4, 1), (5, 1), (6, 1)]
-    assert node.core.damage.is_whole()
+    assert node.core.corruption.is_intact()
 
 
 def test_a_snapshot_of_the_oldest_version_is_restored(store, runtime, tmp_path):
@@ -492,7 +501,7 @@ def test_the_originals_keys_are_imported(store, snapshots, runtime):
 
 
 def test_the_first_state_is_written_so_that_a_crash_leaves_nothing_half_done(store):
-    write_first_state(store, store, MEMBERS, "c1")
+    write_initial_state(store, store, MEMBERS, "c1")
 
     assert store.writes == ["set ClusterID", "store 1-1", "set HardState"]
     assert store.get_log(1) == configuration_entry(1, 1, MEMBERS)
@@ -579,7 +588,7 @@ def test_a_configuration_without_us_as_a_voter_is_refused(configuration, error):
     node = blank()
 
     with pytest.raises(error):
-        bootstrap_here(node.core, configuration, None)
+        bootstrap_running_node(node.core, configuration, None)
 
     assert node.store.writes == []
 
@@ -588,7 +597,7 @@ def test_a_node_with_entries_cannot_be_bootstrapped():
     node = ScriptedNode()
 
     with pytest.raises(CantBootstrapError):
-        bootstrap_here(node.core, servers("n1"), None)
+        bootstrap_running_node(node.core, servers("n1"), None)
 
 
 def test_a_blank_node_that_was_asked_for_a_vote_first_is_bootstrapped_and_keeps_it():
@@ -596,7 +605,7 @@ def test_a_blank_node_that_was_asked_for_a_vote_first_is_bootstrapped_and_keeps_
     vote = HardState(3, "n2", "n2:1")
     node = blank(hard_state=vote)
 
-    bootstrap_here(node.core, MEMBERS, None)
+    bootstrap_running_node(node.core, MEMBERS, None)
 
     assert HardState.load(node.store) == node.core.hard_state == vote
     assert node.core.membership.latest == MEMBERS
@@ -608,7 +617,7 @@ def test_a_node_of_another_cluster_cannot_be_bootstrapped_though_it_has_no_entry
     node.core.cluster_id = "another"
 
     with pytest.raises(CantBootstrapError, match="another"):
-        bootstrap_here(node.core, MEMBERS, "this")
+        bootstrap_running_node(node.core, MEMBERS, "this")
 
 
 def test_a_candidate_cannot_be_bootstrapped():
@@ -633,7 +642,7 @@ def test_a_bootstrap_that_fails_half_way_is_answered_and_finished_later(restarts
     message = bootstrap(MEMBERS, "cluster-1")
     node.play(Follower, message)
     assert isinstance(message.future.error(0), StorageFailedError)
-    assert node.core.fault is not None
+    assert node.core.storage_error is not None
     node.store.before_write = lambda _: None
     if restarts:
         node = node.restarted()

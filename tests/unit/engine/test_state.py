@@ -4,8 +4,12 @@ import pytest
 
 from raft import Config, Raft
 from raft.codec import encode_hard_state
-from raft.engine.disk_loss.incarnations import INCARNATION_KEY, NOTES_KEY, TOLD_KEY
-from raft.engine.log.corruption import DAMAGE_KEY, REPLACED_KEY
+from raft.engine.disk_loss.incarnations import (
+    COMMIT_FLOOR_KEY,
+    INCARNATION_KEY,
+    INCARNATION_RECORDS_KEY,
+)
+from raft.engine.log.corruption import CORRUPTION_KEY, LOG_REPLACED_KEY
 from raft.engine.state import (
     CLUSTER_ID_KEY,
     HARD_STATE_KEY,
@@ -46,8 +50,14 @@ def test_term_and_vote_are_one_record(runtime):
 @pytest.mark.parametrize(
     "key",
     [
-        *(HARD_STATE_KEY, CLUSTER_ID_KEY, INCARNATION_KEY, NOTES_KEY, TOLD_KEY),
-        *(DAMAGE_KEY, REPLACED_KEY),
+        *(
+            HARD_STATE_KEY,
+            CLUSTER_ID_KEY,
+            INCARNATION_KEY,
+            INCARNATION_RECORDS_KEY,
+            COMMIT_FLOOR_KEY,
+        ),
+        *(CORRUPTION_KEY, LOG_REPLACED_KEY),
     ],
 )
 def test_a_node_does_not_start_over_values_that_are_not_its_own(key):
@@ -128,7 +138,7 @@ def test_everything_published_is_one_copy(state):
     state.set_last_log(EntryID(3, 8))
     state.set_leader("n2", "n2:1")
     state.set_configuration(servers("n1"), 1)
-    state.touch(5.0)
+    state.set_last_contact(5.0)
 
     before = state.published()
     state.set_term(4)
@@ -170,7 +180,7 @@ def test_a_heartbeat_to_no_follower_is_not(state, role):
     state.set_role(role)
     state.set_leader("n2", "n2:1")
 
-    assert state.contact(3, "n2", "n2:1", 7.5) is False
+    assert state.try_record_heartbeat(3, "n2", "n2:1", 7.5) is False
 
     assert (state.role, state.last_contact) == (role, None)
 

@@ -20,7 +20,7 @@ from raft.errors import (
     RaftInternalError,
     SnapshotError,
 )
-from raft.sessions import ExactlyOnce, encode_opening
+from raft.sessions import ExactlyOnce, encode_open_session
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.fsm import BatchingRecordingFSM, ConfigurationRecordingFSM, RecordingFSM
 from raft.testing.script import configuration_entry, entries, servers
@@ -434,7 +434,7 @@ def test_a_restore_that_fails_leaves_the_position_to_be_forgotten():
 
     with pytest.raises(ValueError, match="bad snapshot"):
         machine.restore(meta)
-    machine.forget()
+    machine.reset_position()
 
     assert machine.position == EntryID(0, 0)
 
@@ -442,7 +442,7 @@ def test_a_restore_that_fails_leaves_the_position_to_be_forgotten():
 def test_an_fsm_that_keeps_its_state_only_takes_the_position():
     machine = machine_of(RecordingFSM())
 
-    machine.move_to(SnapshotMeta("id", 9, 3, servers("a"), 1))
+    machine.set_position(SnapshotMeta("id", 9, 3, servers("a"), 1))
 
     assert (machine.position, machine.configuration_index) == (EntryID(3, 9), 1)
 
@@ -450,10 +450,10 @@ def test_an_fsm_that_keeps_its_state_only_takes_the_position():
 def test_the_sessions_of_one_that_keeps_its_state_come_from_the_snapshot(runtime):
     """Without them this server would refuse what the others apply."""
     store, fsm = InmemSnapshotStore(), ExactlyOnce(RecordingFSM())
-    opening = Log(9, 3, data=b"", extensions=encode_opening("n1", b"some", fsm.lifetime))
+    opening = Log(9, 3, data=b"", extensions=encode_open_session("n1", b"some", fsm.lifetime))
     meta = snapshot_of(store, 9, 3, [opening], ExactlyOnce(RecordingFSM()))
 
-    machine_of(fsm, store).begin_at(meta, runtime)
+    machine_of(fsm, store).resume_at(meta, runtime)
 
     assert (len(fsm._sessions), fsm.fsm.restores) == (1, 0)
 

@@ -4,7 +4,7 @@ import pytest
 
 from raft.engine.roles.candidate import Candidate
 from raft.engine.state import HardState
-from raft.engine.validation import FURTHEST_AHEAD, LARGEST_INDEX
+from raft.engine.validation import MAX_INDEX, MAX_TERM_JUMP
 from raft.errors import RemoteError
 from raft.messages import (
     AppendEntriesRequest,
@@ -18,7 +18,7 @@ from raft.types import Log, RaftState
 
 FROM = header("n2")
 MEMBERS = servers("n1", "n2", "n3")
-TOO_LATE = 1 + FURTHEST_AHEAD + 1  # the node is in term 1
+TOO_LATE = 1 + MAX_TERM_JUMP + 1  # the node is in term 1
 IMPOSSIBLE = {
     "append in a term that cannot be": AppendEntriesRequest(FROM, TOO_LATE),
     "vote in a term that cannot be": RequestVoteRequest(FROM, TOO_LATE, 9, 9),
@@ -33,7 +33,7 @@ IMPOSSIBLE = {
         FROM, 3, 2, 1, tuple(entries(3, terms=(3, 4)))
     ),
     "a snapshot of a log that cannot be": InstallSnapshotRequest(
-        FROM, 3, LARGEST_INDEX + 1, 1, MEMBERS
+        FROM, 3, MAX_INDEX + 1, 1, MEMBERS
     ),
     "a snapshot of nothing": InstallSnapshotRequest(FROM, 3, 0, 0, MEMBERS),
     "a snapshot of a later term": InstallSnapshotRequest(FROM, 3, 9, 4, MEMBERS),
@@ -63,7 +63,7 @@ def test_a_term_as_far_ahead_as_can_be_is_adopted_and_elections_go_on():
 def test_a_new_server_can_be_added_to_a_cluster_that_has_had_many_elections():
     blank = ScriptedNode(configuration=servers())
 
-    assert blank.ask(AppendEntriesRequest(FROM, FURTHEST_AHEAD * 10)).response.success
+    assert blank.ask(AppendEntriesRequest(FROM, MAX_TERM_JUMP * 10)).response.success
 
 
 def test_an_answer_with_a_term_that_cannot_be_is_not_believed():

@@ -8,21 +8,27 @@ from raft import SnapshotError, TooOldError, VersionedFSM
 from raft.codec import decode_message, encode_message
 from raft.encoding.values import dump_value
 from raft.engine.fsm.state_machine import StateMachine
-from raft.engine.fsm.versions import VERSIONS_MARK, Program, Versions, raising, read_versions
+from raft.engine.fsm.versions import (
+    VERSION_HEADER_PREFIX,
+    Versions,
+    VersionTracker,
+    make_version_entry,
+    read_versions,
+)
 from raft.engine.snapshotting.writer import persist, write_snapshot
 from raft.interfaces import WrappingFSM
 from raft.messages import RPCHeader, TimeoutNowRequest
 from raft.runtime import THREADS
-from raft.sessions import ExactlyOnce, encode_opening
+from raft.sessions import ExactlyOnce, encode_open_session
 from raft.shared import SharedMachine
-from raft.shared.fsm.commands import MARK
+from raft.shared.fsm.commands import V1_PREFIX
 from raft.snapshots import InmemSnapshotStore
 from raft.testing.script import servers
 from raft.types import Log, LogType, SnapshotMeta
 
-COUNT = MARK + dump_value(["count", "c", "", 1, None])
+COUNT = V1_PREFIX + dump_value(["count", "c", "", 1, None])
 ABOVE = b"\0raft.shared 2\n" + dump_value(["above", 10**18])
-OPENING = LogType.COMMAND, b"", encode_opening("n1", b"abcd", 60.0)
+OPENING = LogType.COMMAND, b"", encode_open_session("n1", b"abcd", 60.0)
 
 
 class Plain:
@@ -66,7 +72,7 @@ def command(data, extensions=b""):
 
 
 def rise(**versions):
-    return raising(Versions(**versions), Versions())
+    return make_version_entry(Versions(**versions), Versions())
 
 
 def log_of(*entries):
@@ -77,7 +83,7 @@ def applied(fsm, *entries):
     """Apply entries as a node does; return the machine, and the answers."""
     machine, answers, logs = StateMachine(fsm, InmemSnapshotStore(), None), [], log_of(*entries)
     while len(answers) < len(logs):
-        answers += machine.apply(machine.program.known_part(logs[len(answers) :]))
+        answers += machine.apply(machine.program.next_batch(logs[len(answers) :]))
     return machine, answers
 
 
@@ -109,9 +115,9 @@ def test_rules_change_at_the_entry_and_never_go_back():
 def test_a_program_applies_all_before_an_entry_that_needs_more(fsm, entry, lacking):
     logs = log_of((LogType.NOOP, b"", b""), entry, command(b"b"))
 
-    assert Program(fsm).known_part(logs) == logs[:1]
+    assert VersionTracker(fsm).next_batch(logs) == logs[:1]
     with pytest.raises(TooOldError, match=f"entry 2 needs {lacking}$"):
-        Program(fsm).known_part(logs[1:])
+        VersionTracker(fsm).next_batch(logs[1:])
 
 
 @pytest.mark.parametrize(
@@ -141,7 +147,11 @@ def test_a_later_command_of_the_parts_is_the_user_s_before_its_entry():
 
 def test_early_releases_halt_only_where_they_would_differ_and_can_be_made_to():
     assert rise(shared=1)[0] is rise(own=1)[0] is LogType.BARRIER
-    assert rise(shared=2)[0] is raising(Versions(own=1), Versions(1, 1))[0] is LogType.COMMAND
+    assert (
+        rise(shared=2)[0]
+        is make_version_entry(Versions(own=1), Versions(1, 1))[0]
+        is LogType.COMMAND
+    )
 
 
 def test_a_use_version_that_raises_halts_nobody():
@@ -162,7 +172,7 @@ def test_a_snapshot_brings_its_version(wrap, is_read):
     shop = Shop()
     machine = StateMachine(wrap(shop), store, None)
 
-    (machine.restore if is_read else machine.begin_at)(meta, THREADS)
+    (machine.restore if is_read else machine.resume_at)(meta, THREADS)
 
     assert (shop.rules, shop.given) == (1, b"b" if is_read else b"")
 
@@ -206,7 +216,7 @@ def test_a_snapshot_has_only_what_the_state_uses():
 @pytest.mark.parametrize("line", [b"", b"version 1\n", b"version 1 " + b"9" * 5000 + b"\n"])
 def test_a_damaged_line_of_versions_is_an_error(line):
     with pytest.raises(SnapshotError, match="version header"):
-        read_versions(io.BufferedReader(io.BytesIO(VERSIONS_MARK + line)))
+        read_versions(io.BufferedReader(io.BytesIO(VERSION_HEADER_PREFIX + line)))
 
 
 def test_a_version_counts_only_where_the_class_inherits_the_contract():
@@ -216,13 +226,13 @@ def test_a_version_counts_only_where_the_class_inherits_the_contract():
         def use_version(self, version):
             raise AssertionError
 
-    assert Program(Own()).knows == Versions()
+    assert VersionTracker(Own()).supported == Versions()
 
 
 @pytest.mark.parametrize("version", ["2", 1.5, True, -1, None])
 def test_a_version_is_a_whole_number(version):
     with pytest.raises(TypeError, match="needs a whole number"):
-        Program(type("Odd", (Shop,), {"version": version})())
+        VersionTracker(type("Odd", (Shop,), {"version": version})())
 
 
 def test_only_one_layer_has_a_version():
@@ -230,7 +240,7 @@ def test_only_one_layer_has_a_version():
         fsm = Shop()
 
     with pytest.raises(TypeError, match="Outer and Shop"):
-        Program(Outer())
+        VersionTracker(Outer())
 
 
 @pytest.mark.parametrize("versions", [(), (0, 0), (2, 7)])

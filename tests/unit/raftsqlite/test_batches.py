@@ -58,9 +58,9 @@ def test_entries_that_are_stored_together_are_one_row(tmp_path):
 
 
 def test_no_row_has_many_entries_or_much_data():
-    many = [len(batch) for batch in batches.cut(entries(1, 600))]
-    large = [len(batch) for batch in batches.cut(entries(1, 5, size=400_000))]
-    largest = [len(batch) for batch in batches.cut(entries(1, 3, size=2 << 20))]
+    many = [len(batch) for batch in batches.split_into_rows(entries(1, 600))]
+    large = [len(batch) for batch in batches.split_into_rows(entries(1, 5, size=400_000))]
+    largest = [len(batch) for batch in batches.split_into_rows(entries(1, 3, size=2 << 20))]
 
     assert (many, large, largest) == ([256, 256, 88], [2, 2, 1], [1, 1, 1])
-    assert list(batches.cut([])) == []
+    assert list(batches.split_into_rows([])) == []

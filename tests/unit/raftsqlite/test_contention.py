@@ -169,7 +169,7 @@ def test_two_backups_to_one_path_publish_nothing_half_done(store, tmp_path, monk
     """The first to end published what the second had just begun."""
     store.store_logs(entries(1, 2000, size=2000))
     target, begun, go_on = tmp_path / "copy.db", threading.Event(), threading.Event()
-    let_others_in, publish = Database._let_others_in, raftsqlite.database.publish
+    let_others_in, publish = Database._yield_lock, raftsqlite.database.rename_durably
     seconds = []
 
     def pausing(self, *args):
@@ -185,8 +185,8 @@ def test_two_backups_to_one_path_publish_nothing_half_done(store, tmp_path, monk
             assert begun.wait(8.0)
         publish(unfinished, path)
 
-    monkeypatch.setattr(Database, "_let_others_in", pausing)
-    monkeypatch.setattr("raftsqlite.database.publish", publishing)
+    monkeypatch.setattr(Database, "_yield_lock", pausing)
+    monkeypatch.setattr("raftsqlite.database.rename_durably", publishing)
     store.backup(target)
     shutil.copy(target, tmp_path / "as it was.db")
     go_on.set()
@@ -205,7 +205,7 @@ def test_a_backup_never_replaces_a_file(store, path, tmp_path):
 
 @pytest.mark.parametrize("end", ["close", "reopen"])
 def test_closing_and_reopening_interrupt_a_backup(store, tmp_path, monkeypatch, end):
-    monkeypatch.setattr(raftsqlite.database, "_BACKUP_PAUSE", 3600)  # nobody waits for its end
+    monkeypatch.setattr(raftsqlite.database, "_BACKUP_STEP_DELAY", 3600)  # nobody waits for its end
     store.store_logs(entries(1, 3000, size=2000))
     faults = []
 
@@ -216,13 +216,13 @@ def test_closing_and_reopening_interrupt_a_backup(store, tmp_path, monkeypatch, 
             faults.append(fault)
 
     pausing = threading.Event()
-    let_others_in = store._database._let_others_in
+    let_others_in = store._database._yield_lock
 
     def watched(*progress):
         pausing.set()
         let_others_in(*progress)
 
-    store._database._let_others_in = watched
+    store._database._yield_lock = watched
     backup = run_in_thread(back_up)
     assert pausing.wait(5)
 
@@ -238,12 +238,12 @@ def test_a_store_closed_while_its_reopening_waits_for_a_backup_stays_closed(stor
     database = store._database
 
     def wait():
-        database._backups = 0
+        database._active_backups = 0
         database._lock.release()
         store.close()
         database._lock.acquire()
 
-    database._backups, database._backups_changed.wait = 1, wait
+    database._active_backups, database._backups_changed.wait = 1, wait
 
     with pytest.raises(StoreClosedError):
         store.reopen()

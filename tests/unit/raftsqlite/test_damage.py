@@ -17,7 +17,7 @@ from raft.testing.contracts import entries
 from raft.testing.fsm import RecordingFSM
 from raft.transport import InmemTransport
 from raftsqlite import SQLiteStore
-from raftsqlite.high_water_mark import Mark, Position
+from raftsqlite.high_water_mark import HighWaterMark, StorePosition
 from raftsqlite.wal import check_write_ahead_log
 from tests.unit.raftsqlite.spoil import spoil
 
@@ -204,7 +204,7 @@ def test_a_change_interrupted_before_it_was_marked_is_no_loss(
 
     store.store_logs(entries(1, 9))
     with monkeypatch.context() as patch:
-        patch.setattr(Mark, "advance", interrupted)
+        patch.setattr(HighWaterMark, "advance", interrupted)
         with pytest.raises(interruption):
             store.delete_range(5, 9)
     with pytest.raises(StoreError, match=r"until reopen\(\)"):
@@ -231,13 +231,13 @@ def test_a_store_that_syncs_or_writes_nothing_keeps_no_mark(store, path, option)
 
 
 def test_marks_are_ordered_by_changes_and_then_by_the_last_entry(tmp_path):
-    mark = Mark(str(tmp_path / "store"), is_kept=True)
-    mark.check(Position(3, 7))
+    mark = HighWaterMark(str(tmp_path / "store"), enabled=True)
+    mark.check(StorePosition(3, 7))
 
-    for fine in (Position(3, 7), Position(3, 8), Position(4, 1)):
+    for fine in (StorePosition(3, 7), StorePosition(3, 8), StorePosition(4, 1)):
         mark.check(fine)
-        mark.advance(Position(3, 7))
-    for lost in (Position(3, 6), Position(2, 9)):
+        mark.advance(StorePosition(3, 7))
+    for lost in (StorePosition(3, 6), StorePosition(2, 9)):
         with pytest.raises(StoreError):
             mark.check(lost)
     mark.close()

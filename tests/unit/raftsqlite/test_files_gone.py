@@ -9,7 +9,7 @@ import pytest
 from raft.errors import StoreError
 from raft.testing.contracts import entries, stored
 from raftsqlite import SQLiteStore
-from raftsqlite.locking import FilesInPlace
+from raftsqlite.locking import FileIdentityCheck
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def path(tmp_path):
 
 @pytest.fixture
 def store(path, monkeypatch):
-    monkeypatch.setattr(FilesInPlace, "period", 0.0)  # look before each write
+    monkeypatch.setattr(FileIdentityCheck, "check_interval", 0.0)  # look before each write
     with SQLiteStore(path) as store:
         store.store_logs(entries(1, 3))
         yield store
@@ -47,7 +47,7 @@ def test_nothing_is_acknowledged_that_goes_into_removed_files(store, path, write
 
 
 def test_a_busy_store_notices_when_its_folder_is_gone(store, path, monkeypatch):
-    monkeypatch.setattr(FilesInPlace, "period", 60.0)
+    monkeypatch.setattr(FileIdentityCheck, "check_interval", 60.0)
     store.store_logs(entries(4, 4))
     shutil.rmtree(path.parent)
 
@@ -58,7 +58,7 @@ def test_a_busy_store_notices_when_its_folder_is_gone(store, path, monkeypatch):
 
 
 def test_a_busy_store_does_not_look_at_each_write(store, path, monkeypatch):
-    monkeypatch.setattr(FilesInPlace, "period", 60.0)
+    monkeypatch.setattr(FileIdentityCheck, "check_interval", 60.0)
     store.store_logs(entries(4, 4))
     os.unlink(path)
 

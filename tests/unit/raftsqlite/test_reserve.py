@@ -7,7 +7,7 @@ import pytest
 
 import raftsqlite.database
 from raftsqlite import SQLiteStore
-from raftsqlite.reserve import Reserve, free_bytes
+from raftsqlite.reserve import DiskReserve, free_bytes
 
 SIZE, LOW = 1 << 20, 4 << 20
 
@@ -29,8 +29,8 @@ def path(tmp_path):
 
 def make(path, left):
     disk = Disk(left)
-    reserve = Reserve(str(path), SIZE, LOW, free=disk)
-    reserve.hold()
+    reserve = DiskReserve(str(path), SIZE, LOW, free=disk)
+    reserve.allocate()
     return disk, reserve
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from raft.errors import DiskFullError
 from raftsqlite import SQLiteStore, schema
-from raftsqlite.batches import pack_log, room_to_pack
+from raftsqlite.batches import pack_log, space_needed_to_pack
 
 VECTORS = Path(__file__).parents[2] / "vectors"
 
@@ -42,14 +42,14 @@ def test_the_room_that_is_asked_for_is_enough(count: int, size: int, tmp_path: P
     connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
     for step in schema.MIGRATIONS[:2]:
         step(connection)
-    schema._set_up(connection, "OFF")
+    schema._configure(connection, "OFF")
     connection.execute("BEGIN")
     rows = ((index, 1, 0, bytes(size), b"", 10**18, 2**31) for index in range(1, count + 1))
     connection.executemany("INSERT INTO log VALUES (?, ?, ?, ?, ?, ?, ?)", rows)
     connection.execute("COMMIT")
     connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     before = path.stat().st_size
-    room = room_to_pack(connection)
+    room = space_needed_to_pack(connection)
 
     connection.execute("BEGIN")
     pack_log(connection)

@@ -321,7 +321,7 @@ def test_the_file_appears_only_when_it_is_complete(path, monkeypatch):
         raise OSError("crash")
 
     with monkeypatch.context() as patch:
-        patch.setattr(schema, "publish", fail)
+        patch.setattr(schema, "rename_durably", fail)
         with pytest.raises(OSError, match="crash"):
             SQLiteStore(path)
     assert not path.exists()
@@ -390,7 +390,7 @@ def test_a_full_disk_may_leave_the_write_ahead_log_short(path, monkeypatch, numb
 
 
 def test_freed_space_returns_to_the_file_system_in_steps(path, monkeypatch):
-    monkeypatch.setattr(store_module, "_SPARE_PAGES", 16)
+    monkeypatch.setattr(store_module, "_RETAINED_FREE_PAGES", 16)
     with SQLiteStore(path, unsafe_no_sync=True) as store:
         store.store_logs(entries(1, 500, size=10_000))
         store.delete_range(1, 490)

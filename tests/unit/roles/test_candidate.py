@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.inbox_messages import ConfigReloaded, FSMPoisoned, LogCorrupted, VoteReceived
+from raft.engine.inbox_messages import ConfigReloaded, FSMRestoreFailed, LogCorrupted, VoteReceived
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
 from raft.engine.state import HardState
@@ -358,9 +358,9 @@ def test_a_candidate_that_is_not_fit_any_more_becomes_a_follower(what):
 
     def spoil():
         if what == "disk":
-            node.core.disk.is_unfit = True
+            node.core.disk.is_unhealthy = True
         else:
-            node.core.fsm.restores.poison = ValueError("half restored")
+            node.core.fsm.restores.failure = ValueError("half restored")
 
     node.play(Candidate, spoil, DEADLINE)
 
@@ -378,8 +378,8 @@ def test_a_candidate_that_is_not_fit_any_more_does_not_win(pre_vote, what):
 
     def spoil():
         if what == "fsm":
-            node.core.fsm.restores.poison = ValueError("half restored")
-            node.core.inbox.post(FSMPoisoned(node.core.fsm.restores.poison))
+            node.core.fsm.restores.failure = ValueError("half restored")
+            node.core.inbox.post(FSMRestoreFailed(node.core.fsm.restores.failure))
         else:
             node.core.inbox.post(LogCorrupted(LogCorruptError("spoiled", 2)))
 
@@ -445,7 +445,7 @@ def test_a_lost_round_says_what_became_of_each_request(caplog):
         " n5 timed out waiting for a response"
     )
     assert said.endswith(why)
-    assert str(node.core.elections.last) == why
+    assert str(node.core.elections.last_lost_round) == why
 
 
 def test_lost_rounds_are_told_once_in_ten_seconds(caplog):

@@ -3,9 +3,9 @@
 import pytest
 
 from raft.engine.replication.commitment import Commitment
-from raft.engine.replication.replicator import Reach
+from raft.engine.replication.replicator import TransferProgress
 from raft.engine.roles.follower import Follower
-from raft.engine.roles.leadership.commit_stall import CommitWatch
+from raft.engine.roles.leadership.commit_stall import CommitStallDetector
 from raft.errors import LeadershipLostError, OutcomeUnknownError
 from raft.testing.script import DEADLINE, ScriptedNode, servers
 from raft.types import RaftState
@@ -67,7 +67,7 @@ def test_a_voter_that_came_back_empty_shows_no_progress():
 
 def test_who_led_in_vain_leaves_the_next_election_to_the_others():
     node = ScriptedNode()
-    node.core.elections.rest_until = node.runtime.now + 1.0
+    node.core.elections.no_campaign_until = node.runtime.now + 1.0
 
     node.play(Follower, DEADLINE, DEADLINE)
     assert node.core.state.role is RaftState.FOLLOWER
@@ -82,12 +82,12 @@ def test_others_have_longer_each_time_until_something_is_committed():
     node = ScriptedNode(config={"commit_stall_timeout": STALL})
     for _ in range(5):
         Watch(node).advance(1.2 * STALL)
-        pauses.append(round(node.core.elections.rest_until - node.runtime.now, 1))
+        pauses.append(round(node.core.elections.no_campaign_until - node.runtime.now, 1))
     node.core.apply_committed(1)
     Watch(node).advance(1.2 * STALL)
 
     assert pauses == [0.4, 0.8, 1.0, 1.0, 1.0]
-    assert round(node.core.elections.rest_until - node.runtime.now, 1) == 0.4
+    assert round(node.core.elections.no_campaign_until - node.runtime.now, 1) == 0.4
 
 
 class Watch:
@@ -99,11 +99,11 @@ class Watch:
         voters = self.core.membership.latest
         self.commitment = Commitment(self.core.runtime, voters, start_index, lambda: None)
         self.way, self.arrived, self.match = object(), 0.0, 0
-        self.watch = CommitWatch(self.core, self.commitment, self)
+        self.watch = CommitStallDetector(self.core, self.commitment, self)
         self.loss = None
 
-    def reach(self):
-        return {"n2": Reach(self.match, self.way, self.arrived)}
+    def progress(self):
+        return {"n2": TransferProgress(self.match, self.way, self.arrived)}
 
     def advance(self, seconds, rate=0.0):
         """Let time pass, with looks, while so much arrives in a second."""

@@ -7,7 +7,7 @@ import pytest
 from raft.engine.inbox_messages import (
     Bootstrap,
     ConfigReloaded,
-    FSMPoisoned,
+    FSMRestoreFailed,
     NewerTermSeen,
     VoteReceived,
 )
@@ -285,9 +285,9 @@ def test_the_first_vote_is_given_at_once_and_the_next_when_the_leader_is_silent(
 def test_a_poisoned_fsm_keeps_a_node_from_campaigning():
     """Covers failed restores."""
     node = ScriptedNode()
-    node.core.fsm.restores.poison = ValueError("half restored")
+    node.core.fsm.restores.failure = ValueError("half restored")
 
-    node.play(Follower, FSMPoisoned(node.core.fsm.restores.poison), DEADLINE, DEADLINE)
+    node.play(Follower, FSMRestoreFailed(node.core.fsm.restores.failure), DEADLINE, DEADLINE)
 
     assert node.core.state.role is RaftState.FOLLOWER
 
@@ -297,12 +297,12 @@ def test_a_failed_disk_keeps_a_node_from_campaigning_until_a_probe_is_durable():
     node = ScriptedNode()
     node.store.before_write = failing
     node.play(Follower, Asked(vote(2)), DEADLINE, DEADLINE)
-    assert (node.core.state.role, node.core.fault is None) == (RaftState.FOLLOWER, False)
+    assert (node.core.state.role, node.core.storage_error is None) == (RaftState.FOLLOWER, False)
 
     node.store.before_write = lambda _: None
     node.play(Follower, DEADLINE)
 
-    assert (node.core.state.role, node.core.fault) == (RaftState.CANDIDATE, None)
+    assert (node.core.state.role, node.core.storage_error) == (RaftState.CANDIDATE, None)
 
 
 def test_a_failed_disk_is_probed_with_a_leader_as_well():
@@ -377,7 +377,7 @@ def test_a_shorter_heartbeat_timeout_counts_at_once():
 
 def test_a_shorter_timeout_is_counted_from_the_last_contact_and_is_no_stall():
     node = ScriptedNode(config={"heartbeat_timeout": 0.5, "election_timeout": 0.5})
-    node.core.state.touch(node.runtime.now)
+    node.core.state.set_last_contact(node.runtime.now)
 
     def reload():
         node.core.config.heartbeat_timeout = 0.05

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from raft.engine.diagnostics.explain import tell_state
-from raft.engine.fsm.apply_lag import Lateness
+from raft.engine.diagnostics.explain import update_advertised_health
+from raft.engine.fsm.apply_lag import ApplyLag
 from raft.errors import DiskFullError, NotAppliedError, SnapshotError
 from raft.messages import TimeoutNowRequest
 from raft.testing.script import servers
@@ -16,8 +16,8 @@ def full(configuration=None, **config):
     config = {"election_timeout": 0.1, "leader_lease_timeout": 0.05} | config
     bench = Bench(configuration or servers("n1", "n2", "n3"), storing=["n2", "n3"], **config)
     bench.is_full = True
-    bench.core.disk._upkeep._reserving = [Says(bench)]
-    bench.core.disk.look_for_room()
+    bench.core.disk._maintenance._reserving_stores = [Says(bench)]
+    bench.core.disk.schedule_space_check()
     bench.runtime.run()
     return bench
 
@@ -53,12 +53,12 @@ def test_memberships_and_reads_go_on():
 def test_it_ends_when_space_is_back_without_a_write():
     """Until then others do not prefer this server: it would hand leadership back at once."""
     bench = full(priority=7)
-    tell_state(bench.core)
+    update_advertised_health(bench.core)
     assert bench.core.header.priority == 0
     bench.is_full = False
 
     bench.runtime.advance(0.05)
-    tell_state(bench.core)
+    update_advertised_health(bench.core)
 
     assert bench.core.header.priority == 7
     assert bench.node.apply(b"x").result(0) == 2
@@ -84,8 +84,10 @@ def test_after_some_time_in_office_leadership_is_handed_over():
 def test_a_server_with_room_is_asked_before_another_full_one():
     """Two full ones would hand leadership to each other for ever, and no command would work."""
     bench = full()
-    heart = bench.leader.peers._replicators["n2"].heart
-    heart.touch = lambda peer, at: type(heart).touch(heart, replace(peer, lacks_room=True), at)
+    heart = bench.leader.peers._replicators["n2"].heartbeats
+    heart.record_contact = lambda peer, at: type(heart).touch(
+        heart, replace(peer, lacks_room=True), at
+    )
 
     bench.runtime.advance(1.1)
 
@@ -105,16 +107,16 @@ def test_what_a_snapshot_covers_gives_way_to_commands():
     """It had stayed until the next snapshot, for which there was no room: no write for ever."""
     bench = full()
     bench.is_full = False
-    bench.core.disk.look_for_room()
+    bench.core.disk.schedule_space_check()
     bench.runtime.advance(0.1)
     for _ in range(20):
         bench.node.apply(b"x")
     assert bench.node.store.first_index() == 1
-    bench.node.core.snapshotter._take_now = lambda: None
+    bench.node.core.snapshotter._capture_and_write = lambda: None
 
-    bench.core.snapshot_taken(SnapshotMeta("s", NOOP + 10, 2, bench.node.configuration, 1))
+    bench.core.on_snapshot_taken(SnapshotMeta("s", NOOP + 10, 2, bench.node.configuration, 1))
     bench.is_full = True
-    bench.core.disk.look_for_room()
+    bench.core.disk.schedule_space_check()
     bench.runtime.advance(0.1)
 
     assert bench.node.store.first_index() == NOOP + 11
@@ -128,7 +130,7 @@ def failing_snapshots(bench):
         tries.append(bench.runtime.monotonic())
         raise SnapshotError("no room")
 
-    bench.core.snapshotter._take_now = fail
+    bench.core.snapshotter._capture_and_write = fail
     bench.runtime.spawn("snapshots", bench.core.snapshotter.run)
     return tries
 
@@ -163,7 +165,7 @@ def test_who_is_late_with_its_state_machine_lets_somebody_lead_who_is_not():
 
     bench.runtime.advance(0.9)
     assert asked(bench) == []
-    tell_state(bench.core)
+    update_advertised_health(bench.core)
     assert (bench.core.header.lacks_room, bench.core.header.priority) == (True, 0)
     bench.runtime.advance(0.3)
 
@@ -174,8 +176,10 @@ def test_where_all_are_late_the_leader_stays():
     """They may be at one slow command, and an election would not help."""
     bench = Bench(storing=["n2", "n3"], election_timeout=0.1, disk_stall_timeout=1.0)
     for replicator in bench.leader.peers._replicators.values():
-        replicator.heart.touch(replace(replicator.heart.peer, lacks_room=True), bench.runtime.now)
-        replicator.heart.touch = lambda *_: None
+        replicator.heartbeats.record_contact(
+            replace(replicator.heartbeats.peer_header, lacks_room=True), bench.runtime.now
+        )
+        replicator.heartbeats.record_contact = lambda *_: None
     bench.node.fsm.watch(lambda _: bench.runtime.event().wait(), lambda _: None)
     bench.node.apply(b"hangs")
 
@@ -186,11 +190,11 @@ def test_where_all_are_late_the_leader_stays():
 
 def test_a_slow_machine_that_has_just_got_somewhere_is_still_slow():
     runtime = Bench().runtime
-    lateness = Lateness(runtime)
-    assert lateness.look(10, 0) == 0.0
+    lateness = ApplyLag(runtime)
+    assert lateness.measure(10, 0) == 0.0
     runtime.advance(3.0)
-    assert lateness.look(20, 9) == 3.0
-    assert lateness.look(20, 10) == 3.0  # now it waits for the next
+    assert lateness.measure(20, 9) == 3.0
+    assert lateness.measure(20, 10) == 3.0  # now it waits for the next
     runtime.advance(1.0)
-    assert lateness.look(20, 15) == 3.0
-    assert lateness.look(20, 20) == 1.0
+    assert lateness.measure(20, 15) == 3.0
+    assert lateness.measure(20, 20) == 1.0

@@ -1,7 +1,7 @@
 """Test how the leader tracks in-flight entries and completes their futures."""
 
 from raft.engine.inbox_messages import Apply
-from raft.engine.roles.leadership.inflight import Dispatches, InFlight
+from raft.engine.roles.leadership.inflight import DispatchMetrics, InFlight
 from raft.errors import LeadershipLostError
 from raft.futures import IndexFuture
 from raft.metrics import Aggregate, InmemSink, Metrics
@@ -19,9 +19,9 @@ def waiting(*indexes):
 def test_what_is_committed_is_taken_out_in_order():
     inflight = waiting(4, 5, 6)
 
-    assert [index for index, _ in inflight.committed(5)] == [4, 5]
+    assert [index for index, _ in inflight.pop_committed(5)] == [4, 5]
     assert [index for index, _ in inflight.entries] == [6]
-    assert inflight.committed(5) == []
+    assert inflight.pop_committed(5) == []
 
 
 def test_everybody_is_answered_when_leadership_is_lost():
@@ -37,15 +37,15 @@ def test_everybody_is_answered_when_leadership_is_lost():
 def test_the_time_to_commit_counts_from_the_dispatch_of_each_entry():
     runtime = ManualRuntime()
     sink = InmemSink(runtime=runtime)
-    dispatches = Dispatches(Metrics(sink, runtime))
+    dispatches = DispatchMetrics(Metrics(sink, runtime))
 
-    dispatches.dispatched(runtime.now, 2, 2)
+    dispatches.record_dispatch(runtime.now, 2, 2)
     runtime.now += 1.0
-    dispatches.dispatched(runtime.now, 5, 3)
+    dispatches.record_dispatch(runtime.now, 5, 3)
     runtime.now += 1.0
-    dispatches.committed([1, 2, 3])
+    dispatches.record_commit([1, 2, 3])
     runtime.now += 1.0
-    dispatches.committed([5])  # 4 was aborted by a restore
+    dispatches.record_commit([5])  # 4 was aborted by a restore
 
     (interval,) = sink.intervals()
     assert interval.samples["raft.commitTime", ()] == Aggregate(4, 7000.0, 1000.0, 2000.0, 2000.0)

@@ -11,14 +11,14 @@ from raft.engine.inbox_messages import (
     Apply,
     ChangeConfiguration,
     CommitAdvanced,
-    FSMPoisoned,
+    FSMRestoreFailed,
     NewerTermSeen,
 )
 from raft.engine.roles.candidate import Candidate
 from raft.engine.roles.follower import Follower
 from raft.engine.roles.leader import Leader
 from raft.engine.state import HardState
-from raft.engine.validation import FURTHEST_AHEAD
+from raft.engine.validation import MAX_TERM_JUMP
 from raft.errors import (
     ConfigurationChangedError,
     EnqueueTimeoutError,
@@ -144,7 +144,7 @@ def test_the_own_match_moves_only_when_the_own_write_has_ended():
 def test_what_waits_while_the_disk_is_busy_goes_into_one_transaction():
     """Group commit."""
     bench = Bench(storing=["n2"])
-    bench.core.inbox.crowd = None  # each command leaves at once
+    bench.core.inbox.batcher = None  # each command leaves at once
     bench.node.store.writes.clear()
     door = bench.shut_disk()
 
@@ -200,7 +200,7 @@ def test_a_failed_write_ends_the_leadership_and_its_callers_are_told_unknown():
 
     assert isinstance(future.error(0), StorageFailedError)
     assert bench.state.role is RaftState.FOLLOWER
-    assert isinstance(bench.core.fault, OSError)
+    assert isinstance(bench.core.storage_error, OSError)
 
 
 def test_nothing_more_is_appended_in_a_term_whose_write_failed():
@@ -284,7 +284,7 @@ def test_a_write_that_overran_ends_the_leadership_although_it_has_ended():
     """Covers disk failure handling: a probe has to be durable first."""
     bench = Bench(storing=["n2", "n3"])
 
-    bench.core.disk.is_unfit = True
+    bench.core.disk.is_unhealthy = True
     bench.runtime.advance(0.2)
 
     assert not bench.is_leading()
@@ -311,7 +311,7 @@ def test_a_write_of_an_earlier_leadership_moves_no_match_of_a_later_one():
     old = bench.leader
     later = Leader(bench.core, bench.node.receiver)
 
-    old._tail_written(old.tail_write)
+    old._on_tail_written(old.tail_write)
 
     assert later.commitment.match_indexes()["n1"] == 0
 
@@ -429,8 +429,8 @@ def test_a_nonvoter_that_ends_leaderships_is_not_believed_for_a_while(times, pau
     node = ScriptedNode(configuration=members, hard_state=HardState(TERM, "n1", "n1:1"))
     former = Leader(node.core, node.receiver)
     for _ in range(times):
-        former.peers.deposed_by("n2", "", TERM + 1)  # a voter is believed always
-        former.peers.deposed_by("n3", "", TERM + 1)
+        former.peers.record_deposed_by("n2", "", TERM + 1)  # a voter is believed always
+        former.peers.record_deposed_by("n3", "", TERM + 1)
     leader = node.start(Leader)
     assert "n3" in leader.peers.last_contacts()
 
@@ -449,7 +449,7 @@ def test_a_poisoned_fsm_ends_the_leadership():
     """Covers failed restores."""
     bench = Bench()
 
-    bench.core.inbox.post(FSMPoisoned(ValueError("half restored")))
+    bench.core.inbox.post(FSMRestoreFailed(ValueError("half restored")))
     bench.runtime.run()
 
     assert not bench.is_leading()
@@ -517,7 +517,7 @@ def test_another_leader_of_the_same_term_is_not_believed(request_):
     asked = bench.node.deliver(request_)
 
     assert isinstance(asked.error, RaftInternalError)
-    assert (bench.node.crashes, bench.core.fault) == ([], None)
+    assert (bench.node.crashes, bench.core.storage_error) == ([], None)
     assert bench.is_leading()
     assert bench.node.apply(b"x").error(0) is None
 
@@ -945,7 +945,7 @@ def test_a_batch_that_breaks_the_node_leaves_no_caller_behind(monkeypatch):
 @pytest.mark.parametrize(
     ("sender", "term"),
     [
-        (header("n2"), TERM + FURTHEST_AHEAD + 1),
+        (header("n2"), TERM + MAX_TERM_JUMP + 1),
         (replace(header("n2"), protocol_version=2), TERM + 1),
     ],
 )

@@ -3,7 +3,12 @@
 import pytest
 
 from raft.engine.inbox_messages import VerifyLeader
-from raft.engine.roles.leadership.lease import SHORTEST_CHECK, Lease, Verifications, quorum_contact
+from raft.engine.roles.leadership.lease import (
+    MIN_CHECK_INTERVAL,
+    LeaderLease,
+    Verifications,
+    quorum_contact,
+)
 from raft.futures import Future
 from raft.testing.script import servers
 
@@ -49,7 +54,7 @@ def test_the_next_look_is_when_the_oldest_contact_would_run_out():
 
 
 def test_looks_are_never_closer_than_the_shortest_check():
-    assert contact(THREE, n2=LEASE)[1] == SHORTEST_CHECK
+    assert contact(THREE, n2=LEASE)[1] == MIN_CHECK_INTERVAL
 
 
 # ---- leadership verification ----
@@ -57,7 +62,7 @@ def test_looks_are_never_closer_than_the_shortest_check():
 
 def settle(verifications, configuration, local_id):
     """Answer what is settled, as the leader does."""
-    for message in verifications.take_confirmed(configuration, local_id, lambda *_: True):
+    for message in verifications.pop_confirmed(configuration, local_id, lambda *_: True):
         message.future.respond(None)
 
 
@@ -117,45 +122,45 @@ def test_a_late_confirmation_of_an_older_round_takes_nothing_back():
 
 
 def test_a_lease_is_looked_at_several_times_before_it_is_over():
-    lease = Lease(1.0, now=0.0)
+    lease = LeaderLease(1.0, now=0.0)
 
-    assert lease.look_at == pytest.approx(0.2)
-    assert lease.note_tick(0.2) == 0.0
-    assert (lease.is_over(0.9), lease.is_over(1.0)) == (False, True)
+    assert lease.next_check_at == pytest.approx(0.2)
+    assert lease.detect_pause(0.2) == 0.0
+    assert (lease.is_expired(0.9), lease.is_expired(1.0)) == (False, True)
 
 
 def test_a_stall_of_the_process_is_excused_by_one_whole_lease():
-    lease = Lease(1.0, now=0.0)
+    lease = LeaderLease(1.0, now=0.0)
 
-    stalled = lease.note_tick(5.0)
+    stalled = lease.detect_pause(5.0)
 
     assert stalled == pytest.approx(4.8)
-    assert (lease.is_over(5.9), lease.is_over(6.0)) == (False, True)
+    assert (lease.is_expired(5.9), lease.is_expired(6.0)) == (False, True)
 
 
 def test_further_stalls_are_excused_by_their_length_up_to_one_lease():
     """Half of the time held for 0.2 s, a leader had not even half a lease to be answered."""
-    lease = Lease(1.0, now=0.0)
-    lease.note_tick(0.5)  # at 1.5 now
+    lease = LeaderLease(1.0, now=0.0)
+    lease.detect_pause(0.5)  # at 1.5 now
 
-    assert lease.note_tick(0.6) == 0.0
-    assert lease.note_tick(1.1) == pytest.approx(0.3)
-    assert (lease.is_over(1.9), lease.is_over(2.0)) == (False, True)
-    assert lease.note_tick(2.2) > 0.0
-    assert (lease.is_over(2.4), lease.is_over(2.5)) == (False, True)  # no more than one
-    assert lease.note_tick(2.9) > 0.0
-    assert lease.is_over(2.9)
+    assert lease.detect_pause(0.6) == 0.0
+    assert lease.detect_pause(1.1) == pytest.approx(0.3)
+    assert (lease.is_expired(1.9), lease.is_expired(2.0)) == (False, True)
+    assert lease.detect_pause(2.2) > 0.0
+    assert (lease.is_expired(2.4), lease.is_expired(2.5)) == (False, True)  # no more than one
+    assert lease.detect_pause(2.9) > 0.0
+    assert lease.is_expired(2.9)
 
     lease.renew(3.0, 1.0)
-    assert lease.note_tick(8.0) > 0.0
-    assert (lease.is_over(8.9), lease.is_over(9.0)) == (False, True)
+    assert lease.detect_pause(8.0) > 0.0
+    assert (lease.is_expired(8.9), lease.is_expired(9.0)) == (False, True)
 
 
 def test_the_time_of_stalls_is_taken_off_a_contact_that_waited_meanwhile():
     """It counts from when the question was sent, and the answer could not be read."""
-    lease = Lease(LEASE, NOW)
-    lease.note_tick(NOW + 0.35)
-    lease.note_tick(NOW + 0.7)
+    lease = LeaderLease(LEASE, NOW)
+    lease.detect_pause(NOW + 0.35)
+    lease.detect_pause(NOW + 0.7)
 
     def in_contact(sent_at, now):
         heard = {"n2": NOW + sent_at}
@@ -172,7 +177,7 @@ def test_the_time_of_stalls_is_taken_off_a_contact_that_waited_meanwhile():
 
 
 def test_looking_a_little_late_is_no_stall():
-    lease = Lease(1.0, now=0.0)
+    lease = LeaderLease(1.0, now=0.0)
 
-    assert lease.note_tick(0.3) == 0.0
-    assert lease.is_over(1.0)
+    assert lease.detect_pause(0.3) == 0.0
+    assert lease.is_expired(1.0)

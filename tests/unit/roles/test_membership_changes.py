@@ -7,8 +7,8 @@ import pytest
 
 import raft.engine.roles.leadership.membership_changes
 from raft.codec import loads
-from raft.engine.disk_loss.incarnations import Verdict
-from raft.engine.inbox_messages import NewerTermSeen, PeerMet
+from raft.engine.disk_loss.incarnations import IncarnationVerdict
+from raft.engine.inbox_messages import NewerTermSeen, PeerIncarnationSeen
 from raft.errors import (
     CatchUpError,
     CatchUpInProgressError,
@@ -348,7 +348,7 @@ def test_who_lost_its_vote_may_have_another_directory_though_it_had_none(kind):
     """Its old one must not be what the next vote is for (disk-loss detection)."""
     leader = bench()
     leader.change(ADD_NONVOTER, "n4", "n4:1")
-    leader.core.inbox.post(PeerMet(TERM, "n4", "old"))
+    leader.core.inbox.post(PeerIncarnationSeen(TERM, "n4", "old"))
     leader.store("n4")
     leader.runtime.advance(0.01)
 
@@ -357,7 +357,7 @@ def test_who_lost_its_vote_may_have_another_directory_though_it_had_none(kind):
     leader.runtime.advance(0.01)
 
     assert leader.core.membership.latest.has_vote("n4")
-    assert leader.core.incarnations.verdict("n4", "new") is Verdict.NEW
+    assert leader.core.incarnations.verdict("n4", "new") is IncarnationVerdict.NEW
 
 
 # ---- a third voter ----
@@ -387,7 +387,7 @@ def test_a_third_voter_is_told_which_directories_of_the_other_two_count():
 
     pins = loads(leader.node.store.get_log(index).extensions)
     assert pins == [["n1", leader.core.header.incarnation, 0], ["n2", "new", 0]]
-    assert leader.core.incarnations.notes == (Note("n2", "new", index),)
+    assert leader.core.incarnations.records == (Note("n2", "new", index),)
 
 
 # ---- changes that nobody could undo ----

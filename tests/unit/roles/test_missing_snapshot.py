@@ -3,7 +3,7 @@
 While a snapshot is being sent, the entries that follow it must be kept.
 """
 
-from raft.engine.inbox_messages import SnapshotWanted
+from raft.engine.inbox_messages import SnapshotNeeded
 from raft.errors import SnapshotError
 from raft.messages import AppendEntriesResponse, InstallSnapshotRequest, TimeoutNowRequest
 from raft.testing.fsm import RecordedSnapshot
@@ -20,7 +20,7 @@ class Wanting(Bench):
         self.core.snapshotter.take_now = self.attempts.append
 
     def want(self, term=TERM):
-        self.core.inbox.post(SnapshotWanted(term))
+        self.core.inbox.post(SnapshotNeeded(term))
         self.runtime.run()
 
     def end(self, error=None):
@@ -77,7 +77,7 @@ def test_a_leader_alone_leads_on():
     bench.end(SnapshotError("the directory cannot be written"))
 
     assert bench.asked_to_campaign() == []
-    assert bench.leader.transfers.refusal() is None
+    assert bench.leader.transfers.rejection() is None
 
 
 def test_what_follows_a_snapshot_on_its_way_is_kept():
@@ -98,7 +98,7 @@ def test_what_follows_a_snapshot_on_its_way_is_kept():
         sink = bench.node.snapshots.create(1, last, TERM, THREE, 1)
         RecordedSnapshot([]).persist(sink)
         sink.close()
-        bench.core.snapshot_taken(bench.node.snapshots.list()[0])
+        bench.core.on_snapshot_taken(bench.node.snapshots.list()[0])
         bench.runtime.advance(0.5)
 
     (sending,) = bench.transport.open_calls(InstallSnapshotRequest)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.roles.leadership.handover import Preference
+from raft.engine.roles.leadership.handover import PriorityHandover
 from raft.testing.script import ScriptedNode
 from raft.types import Peer, ServerSuffrage
 from tests.unit.fake_leadership import FakeLeadership
@@ -25,18 +25,18 @@ def core():
 def handed_over_after(core, preference, began):
     """How long it takes until the preferred server is to lead."""
     for tenth in range(1, 100_000):
-        if preference.look(began + tenth / 10):
+        if preference.select_target(began + tenth / 10):
             return tenth / 10
     return None
 
 
 def test_the_best_one_leads_once_it_has_been_well_for_a_while(core):
     core.leadership = FakeLeadership((peer("n3", 3), peer(), peer("n4", 4)))
-    preference = Preference(core)
+    preference = PriorityHandover(core)
 
-    assert preference.look(100.0) is None
-    assert preference.look(100.0 + WHILE - 0.1) is None
-    assert preference.look(100.0 + WHILE).id == "n2"
+    assert preference.select_target(100.0) is None
+    assert preference.select_target(100.0 + WHILE - 0.1) is None
+    assert preference.select_target(100.0 + WHILE).id == "n2"
 
 
 @pytest.mark.parametrize(
@@ -54,27 +54,27 @@ def test_the_best_one_leads_once_it_has_been_well_for_a_while(core):
 def test_nobody_else_leads_who_is_no_better_or_not_well(core, other):
     core.leadership = FakeLeadership((other,))
 
-    assert handed_over_after(core, Preference(core), 100.0) is None
+    assert handed_over_after(core, PriorityHandover(core), 100.0) is None
 
 
 def test_a_moment_of_weakness_begins_the_while_anew(core):
-    preference = Preference(core)
-    preference.look(100.0)
+    preference = PriorityHandover(core)
+    preference.select_target(100.0)
     core.leadership = FakeLeadership((peer(failures=1),))
-    preference.look(105.0)
+    preference.select_target(105.0)
     core.leadership = FakeLeadership((peer(),))
-    preference.look(106.0)
+    preference.select_target(106.0)
 
-    assert preference.look(106.0 + WHILE - 0.1) is None
-    assert preference.look(106.0 + WHILE) is not None
+    assert preference.select_target(106.0 + WHILE - 0.1) is None
+    assert preference.select_target(106.0 + WHILE) is not None
 
 
 def test_one_that_loses_leadership_again_and_again_gets_it_less_and_less(core):
     """It does not take the cluster along; and once it has led for long, that is forgotten."""
     now, pauses = 100.0, []
     for _ in range(4):
-        pauses.append(round(handed_over_after(core, Preference(core), now)))
+        pauses.append(round(handed_over_after(core, PriorityHandover(core), now)))
         now += pauses[-1] + 1.0
 
     assert pauses == [10, 20, 40, 80]
-    assert round(handed_over_after(core, Preference(core), now + 10_000.0)) == 10
+    assert round(handed_over_after(core, PriorityHandover(core), now + 10_000.0)) == 10

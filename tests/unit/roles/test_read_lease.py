@@ -2,9 +2,9 @@
 
 import pytest
 
-from raft.engine.inbox_messages import NewerTermSeen, PeerMet
+from raft.engine.inbox_messages import NewerTermSeen, PeerIncarnationSeen
 from raft.engine.roles.follower import Follower
-from raft.engine.roles.leadership.read_lease import _MARGIN
+from raft.engine.roles.leadership.read_lease import _CLOCK_DRIFT_MARGIN
 from raft.errors import NotLeaderError
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse, TimeoutNowRequest
 from raft.testing.script import header, servers
@@ -12,7 +12,7 @@ from raft.types import ChangeKind
 from tests.unit.roles.fixtures import NOOP, TERM, Bench
 
 LENGTH = 1.0  # seconds that voters promise
-USED = LENGTH * (1 - _MARGIN)  # that the leader counts on
+USED = LENGTH * (1 - _CLOCK_DRIFT_MARGIN)  # that the leader counts on
 
 
 def promised(configuration=None, promising=("n2", "n3"), **more):
@@ -27,7 +27,7 @@ def promised(configuration=None, promising=("n2", "n3"), **more):
     )
     bench.beating = set(promising)
     bench.promise = round(LENGTH * 1000)
-    bench.leader.peers.beat_now()
+    bench.leader.peers.heartbeat_now()
     bench.runtime.run()
     bench.beating.clear()
     return bench
@@ -72,7 +72,7 @@ def test_the_time_in_which_the_machine_was_suspended_counts():
 def test_a_promise_counts_from_when_it_was_asked_for():
     """Its answer may be long on the way, and nobody knows on which."""
     bench = promised(promising=())
-    bench.leader.peers.beat_now()
+    bench.leader.peers.heartbeat_now()
     bench.runtime.run()
     bench.runtime.advance(USED * 0.5)
 
@@ -115,11 +115,11 @@ def test_the_latest_configuration_counts_committed_or_not():
 def test_the_promise_of_a_directory_that_does_not_count_is_none():
     """Covers disk-loss detection: the one that counts now has promised nothing."""
     bench = promised(promising=["n2"])
-    replicator = bench.leader.peers._replicators["n2"].heart
-    replicator.promised = replicator.promised._replace(incarnation="a")
+    replicator = bench.leader.peers._replicators["n2"].heartbeats
+    replicator.lease_promise = replicator.lease_promise._replace(incarnation="a")
     assert not bench.leader.reads.lease.holds()
 
-    bench.core.inbox.post(PeerMet(TERM, "n2", "a"))
+    bench.core.inbox.post(PeerIncarnationSeen(TERM, "n2", "a"))
     bench.runtime.run()
 
     assert bench.leader.reads.lease.holds()
@@ -129,7 +129,7 @@ def test_a_read_by_the_lease_waits_for_an_entry_of_the_own_term():
     """Section 6.4: before it, the leader does not know all that is committed."""
     bench = Bench()
     bench.promise = 1000
-    bench.leader.peers.beat_now()
+    bench.leader.peers.heartbeat_now()
     bench.runtime.run()
 
     future = bench.read(lease=True)

@@ -1,10 +1,10 @@
 """Test reads that need no log entry (thesis 6.4), and leadership checks after a process pause."""
 
 from raft.engine.inbox_messages import (
-    BeatAnswered,
     CommitAdvanced,
+    HeartbeatAcknowledged,
     NewerTermSeen,
-    PeerMet,
+    PeerIncarnationSeen,
     ReadBarrier,
 )
 from raft.engine.roles.follower import Follower
@@ -58,10 +58,10 @@ def test_rounds_that_began_before_the_read_do_not_count():
 
     future = bench.read()
     sequence = bench.leader.reads.verifications.sequence
-    bench.core.inbox.post(BeatAnswered(TERM, "n2", sequence - 1))
+    bench.core.inbox.post(HeartbeatAcknowledged(TERM, "n2", sequence - 1))
     bench.runtime.run()
     assert not future.done()
-    bench.core.inbox.post(BeatAnswered(TERM, "n2", sequence))
+    bench.core.inbox.post(HeartbeatAcknowledged(TERM, "n2", sequence))
     bench.runtime.run()
 
     assert future.result(0) == NOOP
@@ -89,11 +89,11 @@ def test_an_answer_counts_once_the_note_on_its_voter_is_durable():
     bench = Bench(storing=["n2", "n3"])
     bench.beating.clear()
     door = bench.shut_disk()
-    bench.core.inbox.post(PeerMet(TERM, "n2", "a"))
+    bench.core.inbox.post(PeerIncarnationSeen(TERM, "n2", "a"))
     verify = bench.verify()
 
     sequence = bench.leader.reads.verifications.sequence
-    bench.core.inbox.post(BeatAnswered(TERM, "n2", sequence, "a"))
+    bench.core.inbox.post(HeartbeatAcknowledged(TERM, "n2", sequence, "a"))
     bench.runtime.run()
     assert not verify.done()
     door.set()
@@ -150,8 +150,10 @@ def test_a_read_waits_until_the_fsm_has_applied():
 def test_a_read_shows_what_followers_may_know_to_be_committed():
     """They are told without the main thread, and may have answered a client by it."""
     bench = Bench(storing=["n2"])
-    tell, held = bench.core.inbox.tell, []
-    bench.core.inbox.tell = lambda m: held.append(m) if isinstance(m, CommitAdvanced) else tell(m)
+    tell, held = bench.core.inbox.handle_or_post, []
+    bench.core.inbox.handle_or_post = lambda m: (
+        held.append(m) if isinstance(m, CommitAdvanced) else tell(m)
+    )
     command = bench.node.apply(b"x")
 
     future = bench.read()
@@ -171,7 +173,7 @@ def test_confirmations_of_before_a_stall_count_no_more():
     sequence = bench.leader.reads.verifications.sequence
 
     bench.runtime.now += 0.6
-    bench.core.inbox.post(BeatAnswered(TERM, "n2", sequence))
+    bench.core.inbox.post(HeartbeatAcknowledged(TERM, "n2", sequence))
     bench.runtime.run()
     assert not verify.done()
     assert not read.done()

@@ -19,7 +19,7 @@ def knows(members_index):
 def alone(answers, **config):
     """Return the only voter, whose members answer as the dict says by then."""
     node = ScriptedNode(servers("n1"), config=config)
-    node.core.given = {name: f"{name}:1" for name in ("n1", *answers)}
+    node.core.seed_addresses = {name: f"{name}:1" for name in ("n1", *answers)}
     node.transport.respond = lambda call: answers[call.server_id]
     return node
 
@@ -64,7 +64,7 @@ def test_it_waits_ten_election_timeouts_for_who_is_not_there_and_says_so(silence
 def test_who_has_had_a_leader_since_its_start_asks_nobody():
     """That one has removed itself, and may have shut down."""
     node = alone({"n2": OFF})
-    node.core.state.touch(node.runtime.now)
+    node.core.state.set_last_contact(node.runtime.now)
 
     node.start(Candidate)
 

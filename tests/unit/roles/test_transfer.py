@@ -3,7 +3,7 @@
 import pytest
 
 from raft.engine.inbox_messages import NewerTermSeen
-from raft.engine.roles.leadership.transfer import pick_target
+from raft.engine.roles.leadership.transfer import most_up_to_date_voter
 from raft.errors import (
     LeadershipLostError,
     LeadershipTransferError,
@@ -31,7 +31,7 @@ FOUR = servers("l", "a", "b", "c")
 )
 def test_the_voter_with_most_of_the_log_is_picked(next_indexes, picked):
     """XFR-02, XFR-03, XFR-04, XFR-05, XFR-06"""
-    target = pick_target(FOUR, next_indexes, "abc")
+    target = most_up_to_date_voter(FOUR, next_indexes, "abc")
 
     assert (target and target.id) == picked
 
@@ -40,13 +40,13 @@ def test_nonvoters_are_not_picked():
     """XFR-17"""
     configuration = servers("l", "a", nonvoters=["b"])
 
-    assert pick_target(configuration, {"a": 3, "b": 9}, "ab").id == "a"
-    assert pick_target(servers("l", nonvoters=["b"]), {"b": 9}, "b") is None
+    assert most_up_to_date_voter(configuration, {"a": 3, "b": 9}, "ab").id == "a"
+    assert most_up_to_date_voter(servers("l", nonvoters=["b"]), {"b": 9}, "b") is None
 
 
 def test_a_server_that_does_not_answer_is_not_picked():
     """After a quiet time it needs as few entries as one that is well."""
-    assert pick_target(FOUR, {"a": 9, "b": 9, "c": 8}, "bc").id == "b"
+    assert most_up_to_date_voter(FOUR, {"a": 9, "b": 9, "c": 8}, "bc").id == "b"
 
 
 def ready():

@@ -199,7 +199,7 @@ def test_many_clients_and_open_writes_are_decided_in_time():
 
 
 def test_what_is_too_tangled_is_said_to_be_undecided(monkeypatch):
-    monkeypatch.setattr(linearizability, "_MOST_STEPS", 3)
+    monkeypatch.setattr(linearizability, "_MAX_STEPS", 3)
 
     with pytest.raises(UndecidedError, match="key k"):
         violations(BAD["both swaps win"])

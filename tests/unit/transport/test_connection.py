@@ -27,9 +27,9 @@ from tests.unit.transport.tools import PATIENCE, REQUEST, bare, connected, ident
 def handshake(dialing, dialed, wanted="b", versions=(2, 2), dialed_versions=(2, 2)):
     """What the two sides raise when they greet each other, None for nothing."""
     with connected() as (ours, theirs):
-        other = InBackground(lambda: theirs.welcome(dialed, PATIENCE, dialed_versions))
+        other = InBackground(lambda: theirs.server_handshake(dialed, PATIENCE, dialed_versions))
         try:
-            error = ours.greet(dialing, wanted, PATIENCE, versions)
+            error = ours.client_handshake(dialing, wanted, PATIENCE, versions)
         except Exception as exc:  # noqa: BLE001 - the tests look at it
             error = exc
         return error, other.outcome(), ours.version, theirs.version
@@ -37,8 +37,8 @@ def handshake(dialing, dialed, wanted="b", versions=(2, 2), dialed_versions=(2, 
 
 def test_two_sides_learn_who_the_other_is():
     with connected() as (ours, theirs):
-        other = InBackground(lambda: theirs.welcome(identity("b", "c1"), PATIENCE))
-        ours.greet(identity("a", "c1"), "b", PATIENCE)
+        other = InBackground(lambda: theirs.server_handshake(identity("b", "c1"), PATIENCE))
+        ours.client_handshake(identity("a", "c1"), "b", PATIENCE)
         other.outcome()
 
         assert (ours.peer.server_id, ours.peer.cluster_id) == ("b", "c1")
@@ -83,7 +83,7 @@ def test_the_dialing_side_does_not_trust_the_dialed_one_to_refuse():
         theirs.stream.send(mine, PATIENCE)
 
         with pytest.raises(WrongServerError, match="server x answers"):
-            ours.greet(identity("a"), "b", PATIENCE)
+            ours.client_handshake(identity("a"), "b", PATIENCE)
 
 
 @pytest.mark.parametrize(("wanted", "actual"), [("", "b"), ("b", "")])
@@ -119,7 +119,7 @@ def test_a_peer_that_hangs_up_in_the_handshake_counts_as_unreachable():
         sock.close()
 
         with pytest.raises(TransportError) as caught:
-            ours.greet(identity("a"), "b", PATIENCE)
+            ours.client_handshake(identity("a"), "b", PATIENCE)
 
     assert isinstance(caught.value, PeerUnreachableError | ConnectionLostError)
 
@@ -148,13 +148,13 @@ def test_what_is_no_greeting_is_refused(data):
         sock.sendall(data)
 
         with pytest.raises(ProtocolError):
-            ours.welcome(identity("b"), PATIENCE)
+            ours.server_handshake(identity("b"), PATIENCE)
 
 
 def test_a_greeting_of_a_later_version_may_say_more():
     with bare() as (ours, sock):
         sock.sendall(greeting_of(dumps([1, 7, None, "a", "b", "", "", "more", 5])))
-        ours.welcome(identity("b"), PATIENCE)
+        ours.server_handshake(identity("b"), PATIENCE)
 
         assert ours.peer.highest == 7
 
@@ -270,7 +270,7 @@ def test_an_error_frame_is_raised():
         theirs.send_error(ValueError("no such luck"), PATIENCE)
 
         with pytest.raises(RemoteError, match="no such luck"):
-            ours.receive_answer(PATIENCE)
+            ours.receive_response_frame(PATIENCE)
 
 
 @pytest.mark.parametrize(
@@ -281,7 +281,7 @@ def test_errors_that_a_caller_acts_on_keep_their_type(error):
         theirs.send_error(error, PATIENCE)
 
         with pytest.raises(type(error)):
-            ours.receive_answer(PATIENCE)
+            ours.receive_response_frame(PATIENCE)
 
 
 def test_a_malformed_error_frame_is_no_frame():
@@ -289,7 +289,7 @@ def test_a_malformed_error_frame_is_no_frame():
         theirs.send(ERROR_FRAME, dumps("oops"), PATIENCE)
 
         with pytest.raises(ProtocolError):
-            ours.receive_answer(PATIENCE)
+            ours.receive_response_frame(PATIENCE)
 
 
 # ---- streams ----

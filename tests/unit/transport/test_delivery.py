@@ -7,7 +7,7 @@ import pytest
 from raft.errors import RaftShutdownError, RemoteError, RPCTimeoutError, WrongServerError
 from raft.messages import RPC, AppendEntriesRequest, RequestVoteRequest, RPCHeader
 from raft.runtime import THREADS
-from raft.transport.delivery import Delivery, check_proof, error_kind, remote_error
+from raft.transport.delivery import Delivery, check_authenticated_id, error_kind, remote_error
 from raft.types import Log
 
 HEARTBEAT = AppendEntriesRequest(RPCHeader("a", "a:1"), 10)
@@ -69,18 +69,18 @@ def test_of_a_text_that_fills_a_frame_only_the_beginning_is_kept():
 
 
 def test_only_a_proved_id_counts_where_ids_are_proved():
-    check_proof(None, "b", "peer:1")
-    check_proof(frozenset("ab"), "b", "peer:1")
+    check_authenticated_id(None, "b", "peer:1")
+    check_authenticated_id(frozenset("ab"), "b", "peer:1")
     for proven in (frozenset(), frozenset("a"), frozenset(["B"])):
         with pytest.raises(WrongServerError, match="does not name server b"):
-            check_proof(proven, "b", "peer:1")
+            check_authenticated_id(proven, "b", "peer:1")
 
 
 def test_a_certificate_of_many_names_is_not_listed_whole():
     proven = frozenset(f"n{number:02}" for number in range(50))
 
     with pytest.raises(WrongServerError) as caught:
-        check_proof(proven, "b", "peer:1")
+        check_authenticated_id(proven, "b", "peer:1")
 
     assert "n04" in str(caught.value)
     assert "n05" not in str(caught.value)

@@ -38,14 +38,14 @@ def test_the_memory_of_a_large_message_is_given_back():
         sender.start()
 
         assert len(ours.receive_request(PATIENCE).entries[0].data) == 5 << 20
-        assert ours.memory() > 5 << 20
+        assert ours.memory_usage() > 5 << 20
         unpacker = ours._unpacker
         sender.join()
         first = ours.receive_request(PATIENCE)
         peer.sendall(encode_request(HEARTBEAT))
 
         assert first == ours.receive_request(PATIENCE) == HEARTBEAT
-        assert ours.memory() < 1000
+        assert ours.memory_usage() < 1000
         assert ours._unpacker is not unpacker
 
 
@@ -94,7 +94,7 @@ def test_an_error_that_is_a_number_takes_no_memory():
 
 def test_an_answer_of_another_server_does_not_count():
     with bare() as (ours, peer):
-        ours.greet(identity("a"), "c", PATIENCE)
+        ours.client_handshake(identity("a"), "c", PATIENCE)
         peer.sendall(encode_response(RESPONSE))
 
         with pytest.raises(WrongServerError, match="server b answers at peer:1, where c was"):

@@ -40,8 +40,8 @@ from raft.runtime import ThreadRuntime
 from raft.testing.cluster import wait_for
 from raft.testing.transport_contract import Answering, InBackground, Zeros, answer_with, raised_by
 from raft.transport import NetworkTransport, TCPTransport, listener, log_throttle
-from raft.transport.connection import WORKING_FRAME, Connection
-from raft.transport.log_throttle import MOST_OF_ONE
+from raft.transport.connection import KEEPALIVE_FRAME, Connection
+from raft.transport.log_throttle import MAX_LOGS_PER_HOST
 from tests.unit.transport.tools import (
     HEARTBEAT,
     INSTALLED,
@@ -229,7 +229,7 @@ def test_streams_can_be_closed_and_calls_go_on(make, whose):
 def test_streams_closed_while_in_use_end_with_their_answer(make, monkeypatch, whose):
     a, b = make("a", max_pool=5), make("b")
     ended = queue.Queue()
-    monkeypatch.setattr(b._listener, "forget", ended.put)
+    monkeypatch.setattr(b._listener, "unregister", ended.put)
 
     answers = calls_at_once(a, b, (a if whose == "dialing" else b).close_streams)
 
@@ -264,7 +264,7 @@ def test_a_kept_connection_that_breaks_on_use_is_replaced(make):
 
 def test_a_fresh_connection_that_breaks_is_an_error(make):
     def break_off(link):
-        link.welcome(identity("b"), PATIENCE)
+        link.server_handshake(identity("b"), PATIENCE)
         link.receive(PATIENCE)
 
     with FakePeer(break_off) as peer, pytest.raises(ConnectionLostError):
@@ -384,7 +384,7 @@ def test_the_receiver_learns_the_senders_cluster_as_soon_as_it_has_one(make):
 
 def test_a_peer_of_a_later_version_is_talked_to_in_a_common_one(make):
     def later(link):
-        link.welcome(identity("b"), PATIENCE, (1, 9))
+        link.server_handshake(identity("b"), PATIENCE, (1, 9))
         link.receive(PATIENCE)
         link.send_message(RESPONSE, PATIENCE)
 
@@ -394,7 +394,7 @@ def test_a_peer_of_a_later_version_is_talked_to_in_a_common_one(make):
 
 def test_a_peer_without_a_common_version_is_named(make, caplog):
     def too_late(link):
-        raised_by(lambda: link.welcome(identity("b"), PATIENCE, (5, 9)))
+        raised_by(lambda: link.server_handshake(identity("b"), PATIENCE, (5, 9)))
 
     with FakePeer(too_late) as peer, pytest.raises(UnsupportedProtocolError, match="5 to 9"):
         make("a").append_entries("b", peer.address, REQUEST)
@@ -403,7 +403,7 @@ def test_a_peer_without_a_common_version_is_named(make, caplog):
     b.consumer()
     link = connection(dial(b))
     with pytest.raises(UnsupportedProtocolError, match="1 to 2"):
-        link.greet(identity("a"), "b", PATIENCE, (5, 9))
+        link.client_handshake(identity("a"), "b", PATIENCE, (5, 9))
     link.close()
     b.close()
     assert len(complaints(caplog)) == 1
@@ -450,7 +450,7 @@ def test_garbage_ends_that_one_connection_with_one_line(pair, caplog, data):
 def greet(sock):
     """Keep the protocol up to the first frame; the socket remains usable."""
     link = connection(socket.socket(fileno=os.dup(sock.fileno())))
-    link.greet(identity("a"), "b", PATIENCE)
+    link.client_handshake(identity("a"), "b", PATIENCE)
     link.close()
     sock.settimeout(PATIENCE)
 
@@ -461,7 +461,7 @@ def test_an_answer_is_never_large():
     theirs.send(64, bytes(64 * 1024 + 1), PATIENCE)
 
     with pytest.raises(ProtocolError, match="announced a frame"):
-        ours.receive_answer(PATIENCE)
+        ours.receive_response_frame(PATIENCE)
 
     ours.close()
     theirs.close()
@@ -471,7 +471,7 @@ def test_a_message_that_is_no_request_ends_the_connection(pair, caplog):
     _, b = pair
     with dial(b) as sock:
         link = connection(sock)
-        link.greet(identity("a"), "b", PATIENCE)
+        link.client_handshake(identity("a"), "b", PATIENCE)
         link.send_message(RESPONSE, PATIENCE)
         assert link.await_input(PATIENCE) is False
         link.close()
@@ -551,7 +551,7 @@ def test_strangers_give_way_to_newcomers_and_peers_stay(make):
 
 
 def test_a_connection_long_idle_gives_way(make, monkeypatch):
-    monkeypatch.setattr(listener, "_LONG_IDLE", 0.0)
+    monkeypatch.setattr(listener, "_EVICT_IDLE_AFTER", 0.0)
     b = make("b", max_inbound=1, serves=True)
     idle, newcomer = make("a"), make("c")
 
@@ -566,7 +566,7 @@ def test_a_connection_long_idle_gives_way(make, monkeypatch):
 
 def test_a_request_that_trickles_in_gives_way_to_a_newcomer(make, monkeypatch):
     """Else as many as are served keep every peer out, by a byte a second each."""
-    monkeypatch.setattr(listener, "_TRICKLE_GRACE", 0.0)
+    monkeypatch.setattr(listener, "_SLOW_REQUEST_GRACE", 0.0)
     b = make("b", max_inbound=2, serves=True)
     with dial(b) as one, dial(b) as other:
         for sock in (one, other):
@@ -575,7 +575,7 @@ def test_a_request_that_trickles_in_gives_way_to_a_newcomer(make, monkeypatch):
 
         def all_trickle():
             inbound = list(b._listener._inbound)
-            return len(inbound) == 2 and all(each.is_trickling() for each in inbound)
+            return len(inbound) == 2 and all(each.is_request_too_slow() for each in inbound)
 
         wait_for(all_trickle, 10.0, "requests that trickle")
         for name in ("a", "c"):
@@ -600,7 +600,7 @@ def test_requests_that_come_in_take_no_more_memory_than_they_may(make, monkeypat
 
         def are_few():
             inbound = list(b._listener._inbound)
-            return len(inbound) < 4 and sum(each.memory() for each in inbound) <= 3 << 20
+            return len(inbound) < 4 and sum(each.memory_usage() for each in inbound) <= 3 << 20
 
         wait_for(are_few, 10.0, "the slowest to be closed")
         assert make("a").append_entries("b", b.local_addr(), REQUEST) == RESPONSE
@@ -611,7 +611,8 @@ def test_who_fills_the_memory_loses_its_own_connections_first(make):
 
     class Held:
         def __init__(self, holder, size, rate):
-            self.holder, self.memory, self.rate = lambda: holder, lambda: size, lambda: rate
+            self.peer_key, self.memory_usage = lambda: holder, lambda: size
+            self.receive_rate = lambda: rate
             self.is_closed = False
 
         def close(self):
@@ -623,14 +624,14 @@ def test_who_fills_the_memory_loses_its_own_connections_first(make):
     b._listener.max_inbound_bytes = 2 << 20
     b._listener._inbound = dict.fromkeys([member, *greedy])
 
-    b._listener.look_at_memory()
+    b._listener.enforce_memory_limit()
 
     assert [each.is_closed for each in (member, *greedy)] == [False, True, True, False]
     b._listener._inbound = {}
 
 
 def test_who_holds_more_places_than_it_needs_gives_one_up(make, monkeypatch):
-    monkeypatch.setattr(listener, "_ENOUGH", 2)
+    monkeypatch.setattr(listener, "_CONNECTIONS_PER_PEER", 2)
     b = make("b", max_inbound=3)
     greedy, late = make("a", max_pool=3), make("c")
     calls_at_once(greedy, b, count=3)
@@ -648,7 +649,7 @@ def test_a_connection_is_not_idle_while_a_request_comes_in(make):
     class Watched(Connection):
         def await_input(self, timeout):
             (inbound,) = b._listener._inbound
-            inbound._heard_at -= 1000.0  # the last request was long ago
+            inbound._last_active_at -= 1000.0  # the last request was long ago
             return super().await_input(timeout)
 
         def receive(self, timeout):
@@ -663,11 +664,11 @@ def test_a_connection_is_not_idle_while_a_request_comes_in(make):
 
 
 def test_a_caller_that_gave_up_does_not_hold_a_thread(make, monkeypatch):
-    monkeypatch.setattr(listener, "WORKING_INTERVAL", 0.01)
+    monkeypatch.setattr(listener, "KEEPALIVE_INTERVAL", 0.01)
     a, b = make("a"), make("b", max_inbound=1)
     b.deliver_to(lambda _: None)
     ended = threading.Event()
-    monkeypatch.setattr(b._listener, "forget", telling(ended, b._listener.forget))
+    monkeypatch.setattr(b._listener, "unregister", telling(ended, b._listener.unregister))
 
     raised_by(lambda: a.append_entries("b", b.local_addr(), REQUEST, 0.05))
     assert ended.wait(PATIENCE)
@@ -678,27 +679,27 @@ def test_a_caller_that_gave_up_does_not_hold_a_thread(make, monkeypatch):
 
 def test_a_host_that_errs_in_ever_new_ways_does_not_fill_the_log(make, caplog):
     b = make("b", serves=True)
-    for number in range(MOST_OF_ONE + 10):
+    for number in range(MAX_LOGS_PER_HOST + 10):
         length = 10_000 + number  # of a greeting that is too long each time
         with dial(b) as sock:
             sock.sendall(b"RAFTPY\r\n" + length.to_bytes(2, "big") + bytes(4))
             assert is_closed_by_peer(sock)
 
     b.close()
-    assert len(complaints(caplog)) == MOST_OF_ONE
+    assert len(complaints(caplog)) == MAX_LOGS_PER_HOST
 
 
 def test_a_reason_that_came_when_the_log_was_full_is_told_later(make, caplog, monkeypatch):
     b = make("b")
-    for number in range(MOST_OF_ONE):
-        b._listener.complain("h:1", RaftError(f"reason {number}"))
+    for number in range(MAX_LOGS_PER_HOST):
+        b._listener.log_disconnect("h:1", RaftError(f"reason {number}"))
     for port in (2, 3):
-        b._listener.complain(f"h:{port}", RaftError("what matters"))
-    assert len(complaints(caplog)) == MOST_OF_ONE
+        b._listener.log_disconnect(f"h:{port}", RaftError("what matters"))
+    assert len(complaints(caplog)) == MAX_LOGS_PER_HOST
 
     monkeypatch.setattr(log_throttle, "_PERIOD", -1.0)  # it is over
     for port in (4, 5):
-        b._listener.complain(f"h:{port}", RaftError("what matters"))
+        b._listener.log_disconnect(f"h:{port}", RaftError("what matters"))
 
     assert ["what matters" in line for line in complaints(caplog)[-2:]] == [False, True]
 
@@ -707,7 +708,9 @@ def test_a_reason_that_came_when_the_log_was_full_is_told_later(make, caplog, mo
     ("faults", "told"),
     [
         pytest.param([(f"10.0.0.{n}", f"fault {n}") for n in range(1000)], 100, id="many hosts"),
-        pytest.param([("h", "as ever")] * MOST_OF_ONE + [("h", "something else")], 2, id="one"),
+        pytest.param(
+            [("h", "as ever")] * MAX_LOGS_PER_HOST + [("h", "something else")], 2, id="one"
+        ),
         pytest.param([("g", "as ever"), ("h", "as ever")] * 3, 2, id="as many as connections"),
     ],
 )
@@ -715,7 +718,7 @@ def test_faults_of_hosts_do_not_fill_the_log(make, caplog, faults, told):
     """What was not told does not count, so that something new is told all the same."""
     b = make("b", max_inbound=2)
     for host, fault in faults:
-        b._listener.complain(f"{host}:1", RaftError(fault))
+        b._listener.log_disconnect(f"{host}:1", RaftError(fault))
 
     assert len(complaints(caplog)) == told
     assert told == 100 or faults[-1][1] in complaints(caplog)[-1]
@@ -767,8 +770,8 @@ def test_failures_to_accept_are_paused_after(caplog, failure):
 
 def test_closing_ends_the_pause_after_a_failure(monkeypatch):
     """TRA-30: the loop ends when the transport is closed."""
-    monkeypatch.setattr(listener, "_ACCEPT_PAUSE", 600.0)
-    monkeypatch.setattr(listener, "_ACCEPT_PAUSE_MAX", 600.0)
+    monkeypatch.setattr(listener, "_ACCEPT_BACKOFF", 600.0)
+    monkeypatch.setattr(listener, "_MAX_ACCEPT_BACKOFF", 600.0)
     failed = threading.Event()
 
     def accept():
@@ -898,7 +901,7 @@ def test_a_closed_pipeline_says_so(make):
 
 def test_an_answer_nobody_asked_for_ends_a_pipeline(make):
     def overeager(link):
-        link.welcome(identity("b"), PATIENCE)
+        link.server_handshake(identity("b"), PATIENCE)
         link.send_message(RESPONSE, PATIENCE)
         link.await_input(PATIENCE)
 
@@ -926,20 +929,20 @@ def test_heartbeats_pass_a_request_that_is_not_answered(make):
 
 
 def test_a_receiver_that_works_long_shows_signs_of_life(make, monkeypatch):
-    monkeypatch.setattr(listener, "WORKING_INTERVAL", 0.01)
+    monkeypatch.setattr(listener, "KEEPALIVE_INTERVAL", 0.01)
     b = make("b")
     kept = queue.Queue()
     b.deliver_to(kept.put)
     link = connection(dial(b))
-    link.greet(identity("a"), "b", PATIENCE)
+    link.client_handshake(identity("a"), "b", PATIENCE)
     link.send_message(snapshot(0), PATIENCE)
     link.send(130, b"", PATIENCE)
     rpc = kept.get(timeout=PATIENCE)
     assert rpc.reader.read(1) == b""
 
-    assert [link.receive(PATIENCE)[0] for _ in range(5)] == [WORKING_FRAME] * 5
+    assert [link.receive(PATIENCE)[0] for _ in range(5)] == [KEEPALIVE_FRAME] * 5
     rpc.respond(INSTALLED)
-    while (frame := link.receive(PATIENCE))[0] == WORKING_FRAME:
+    while (frame := link.receive(PATIENCE))[0] == KEEPALIVE_FRAME:
         pass
     assert decode_message(*frame) == INSTALLED
     link.close()
@@ -988,10 +991,10 @@ def test_a_snapshot_at_fault_is_logged_by_the_receiver(make, caplog):
     b = make("b")
     with Answering(b, lambda rpc: rpc.reader.read()):
         link = connection(dial(b))
-        link.greet(identity("a"), "b", PATIENCE)
+        link.client_handshake(identity("a"), "b", PATIENCE)
         link.send_message(snapshot(10), PATIENCE)
         link.send(129, b"12345678901", PATIENCE)
-        error = raised_by(lambda: link.receive_answer(PATIENCE))
+        error = raised_by(lambda: link.receive_response_frame(PATIENCE))
         link.close()
     b.close()
 

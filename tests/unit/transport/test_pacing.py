@@ -7,7 +7,7 @@ import pytest
 from raft.errors import RPCTimeoutError
 from raft.testing.manual import ManualRuntime
 from raft.transport.connection import Connection
-from raft.transport.pacing import Pace
+from raft.transport.pacing import Pacer
 from raft.transport.pipeline import StreamPipeline
 from tests.unit.transport.tools import REQUEST, RESPONSE
 
@@ -49,7 +49,7 @@ class Link:
         return False
 
     def pace(self):
-        return Pace(self, self.runtime, self.round_trip, QUEUE)
+        return Pacer(self, self.runtime, self.round_trip, QUEUE)
 
     def take(self, size, timeout=10.0):
         """Send so many bytes, paced; return the seconds that it took."""
@@ -102,7 +102,7 @@ def test_a_frame_takes_as_long_as_it_makes_progress():
 def test_a_frame_that_is_stuck_says_how_far_it_got_and_names_the_setting():
     link = Link(1e6, 0.02)
     connection = Connection(link, link.runtime)
-    connection.pace = link.pace()
+    connection.pacer = link.pace()
     connection.send(1, bytes(100_000), 1.0)
     link.rate = 1e-3
     began = link.runtime.now
@@ -171,7 +171,7 @@ class FarConnection:
     def send_message(self, message, timeout):
         self.sent += 1
 
-    def acknowledged(self):
+    def acknowledged_bytes(self):
         return self._arrived[0]
 
     def is_pacing(self):

@@ -18,7 +18,7 @@ from raft.messages import InstallSnapshotRequest, RPCHeader
 from raft.runtime import THREADS
 from raft.testing.transport_contract import InBackground, Zeros, raised_by
 from raft.transport import snapshot_stream
-from raft.transport.connection import CHUNK_FRAME, END_FRAME, WORKING_FRAME
+from raft.transport.connection import CHUNK_FRAME, END_FRAME, KEEPALIVE_FRAME
 from raft.transport.snapshot_stream import SnapshotStream, send_snapshot
 from tests.unit.transport.tools import INSTALLED, PATIENCE, connected
 
@@ -150,33 +150,33 @@ def test_what_the_senders_reader_raises_passes_through():
 
 
 def test_signs_of_life_keep_the_sender_waiting(monkeypatch):
-    monkeypatch.setattr(snapshot_stream, "_SILENCE", 1.0)
+    monkeypatch.setattr(snapshot_stream, "_KEEPALIVE_TIMEOUT", 1.0)
     with connected() as (ours, theirs):
         call = sending(ours, 0, io.BytesIO(), 1.0)
         for _ in range(4):
             with pytest.raises(queue.Empty):
                 call.outcome(0.4)
-            theirs.send(WORKING_FRAME, b"", PATIENCE)
+            theirs.send(KEEPALIVE_FRAME, b"", PATIENCE)
         theirs.send_message(INSTALLED, PATIENCE)
 
         assert call.outcome()[0] == 66
 
 
 def test_silence_after_the_last_byte_ends_the_waiting(monkeypatch):
-    monkeypatch.setattr(snapshot_stream, "_SILENCE", 0.05)
+    monkeypatch.setattr(snapshot_stream, "_KEEPALIVE_TIMEOUT", 0.05)
     with connected() as (ours, _):
         assert isinstance(sending(ours, 0, io.BytesIO(), 0.05).outcome(), RPCTimeoutError)
 
 
 def test_signs_of_life_do_not_keep_it_waiting_for_ever(monkeypatch):
-    monkeypatch.setattr(snapshot_stream, "_ANSWER_LIMIT", 0.1)
+    monkeypatch.setattr(snapshot_stream, "_INSTALL_TIMEOUT", 0.1)
     with connected() as (ours, theirs):
         call = sending(ours, 0, io.BytesIO(), 0.1)
         stop = []
 
         def show_life():
             while not stop:
-                theirs.send(WORKING_FRAME, b"", PATIENCE)
+                theirs.send(KEEPALIVE_FRAME, b"", PATIENCE)
 
         life = InBackground(show_life)
         error = call.outcome()

@@ -188,7 +188,7 @@ def test_closing_the_layer_gives_up_dialing(monkeypatch):
     with pytest.raises(PeerUnreachableError, match="no answer"):
         list(dials)
     begun = threading.Event()
-    monkeypatch.setattr(layer, "_own", telling(begun, layer._own))
+    monkeypatch.setattr(layer, "_register_socket", telling(begun, layer._register_socket))
     dialing = InBackground(lambda: layer.dial(address, 60.0))
     assert begun.wait(PATIENCE)
 
@@ -213,7 +213,7 @@ def test_names_are_resolved_anew_at_each_dial(layer, monkeypatch):
     port = split_address(layer.local_addr())[1]
     hosts = iter(["127.0.0.1", "127.0.0.1"])
     asked = []
-    ask = tcp._ask
+    ask = tcp._getaddrinfo
 
     def answer(host, port, flags):
         if host != "moving.example":
@@ -223,7 +223,7 @@ def test_names_are_resolved_anew_at_each_dial(layer, monkeypatch):
         asked.append(host)
         return ask(next(hosts), port, 0)
 
-    monkeypatch.setattr(tcp, "_ask", answer)
+    monkeypatch.setattr(tcp, "_getaddrinfo", answer)
     layer.dial(f"moving.example:{port}", PATIENCE)
     layer.dial(f"moving.example:{port}", PATIENCE)
 
@@ -232,14 +232,14 @@ def test_names_are_resolved_anew_at_each_dial(layer, monkeypatch):
 
 def test_every_address_of_a_name_is_tried(layer, monkeypatch):
     port = split_address(layer.local_addr())[1]
-    ask = tcp._ask
+    ask = tcp._getaddrinfo
 
     def answer(host, port, flags):
         if flags:
             raise socket.gaierror("a name")
         return ask("127.0.0.1", split_address(dead)[1], 0) + ask("127.0.0.1", port, 0)
 
-    monkeypatch.setattr(tcp, "_ask", answer)
+    monkeypatch.setattr(tcp, "_getaddrinfo", answer)
 
     with address_without_listener() as dead:
         assert layer.dial(f"two.example:{port}", PATIENCE).peer == f"two.example:{port}"
@@ -256,7 +256,7 @@ def test_a_resolver_that_hangs_does_not_hold_up_the_caller(layer, monkeypatch):
         hang.wait(PATIENCE)
         return []
 
-    monkeypatch.setattr(tcp, "_ask", answer)
+    monkeypatch.setattr(tcp, "_getaddrinfo", answer)
     errors = [raised_by(lambda: layer.dial("slow.example:1", 0.02)) for _ in range(3)]
     waiting = InBackground(lambda: layer.dial("slow.example:1", 60.0))
     layer.close()
@@ -271,7 +271,7 @@ def test_a_name_without_address_is_unreachable(layer, monkeypatch):
     def answer(host, port, flags):
         raise socket.gaierror("no such name")
 
-    monkeypatch.setattr(tcp, "_ask", answer)
+    monkeypatch.setattr(tcp, "_getaddrinfo", answer)
 
     with pytest.raises(PeerUnreachableError, match="no such name"):
         layer.dial("nowhere.example:1", PATIENCE)

@@ -119,7 +119,7 @@ class FakePeer:
 
 def answer(link, times=1):
     """Complete the handshake and respond to `times` requests. A script for `FakePeer`."""
-    link.welcome(identity("b"), PATIENCE)
+    link.server_handshake(identity("b"), PATIENCE)
     for _ in range(times):
         link.receive(PATIENCE)
         link.send_message(RESPONSE, PATIENCE)

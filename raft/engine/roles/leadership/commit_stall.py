@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from raft.engine.core import Core
 from raft.engine.replication.commitment import Commitment
-from raft.engine.replication.replicator import Reach
+from raft.engine.replication.replicator import TransferProgress
 from raft.engine.roles.leadership.peers import Peers
 from raft.errors import LeadershipLostError
 from raft.metrics import count
@@ -19,35 +19,35 @@ from raft.types import NO_INDEX, ServerID
 
 # Election timeouts for which a stalled leader does not campaign after it steps down. The delay
 # doubles with each consecutive stall.
-_TURNS = 4
+_STALL_BACKOFF_TIMEOUTS = 4
 
 
 @dataclass(slots=True)
-class _Peer:
+class _VoterProgress:
     """A voter's best replication progress so far, measured from the start of each send attempt."""
 
     match_index: int
-    way: object
-    base: float
-    best: float = 0.0
+    attempt: object
+    baseline: float
+    best_progress: float = 0.0
 
-    def has_got_further(self, now: Reach) -> bool:
+    def update(self, now: TransferProgress) -> bool:
         """Record the voter's current progress, and return True if it exceeds the previous best."""
         if now.match_index != self.match_index:
             is_further = now.match_index > self.match_index
-            self.match_index, self.way = now.match_index, now.way
-            self.base, self.best = now.arrived, 0.0
+            self.match_index, self.attempt = now.match_index, now.transfer_id
+            self.baseline, self.best_progress = now.transferred, 0.0
             return is_further
-        if now.way is not self.way:
+        if now.transfer_id is not self.attempt:
             # Resent data counts as progress only once it gets further than the earlier attempts
             # did.
-            self.way, self.base = now.way, now.arrived
-        is_further = now.arrived - self.base > self.best
-        self.best = max(self.best, now.arrived - self.base)
+            self.attempt, self.baseline = now.transfer_id, now.transferred
+        is_further = now.transferred - self.baseline > self.best_progress
+        self.best_progress = max(self.best_progress, now.transferred - self.baseline)
         return is_further
 
 
-class CommitWatch:
+class CommitStallDetector:
     """Measures how long uncommitted entries have waited without any progress. Main thread only.
 
     Progress means that the commit index rises, or that a voter that is missing the next entry
@@ -61,59 +61,64 @@ class CommitWatch:
         self._commitment = commitment
         self._peers = peers
         self._commit_index = NO_INDEX
-        self._voters: dict[ServerID, _Peer] = {}
-        self._looked_at = core.runtime.monotonic()
-        self._seconds = 0.0
+        self._voters: dict[ServerID, _VoterProgress] = {}
+        self._checked_at = core.runtime.monotonic()
+        self._stalled_seconds = 0.0
 
     def on_tick(self, now: float) -> LeadershipLostError | None:
         """Return an error to step down with if commits have stalled for too long, or None."""
         core = self._core
         # Ticks occur several times per lease period, so a longer gap is a process pause and is
         # capped.
-        step = min(now - self._looked_at, core.config.leader_lease_timeout)
-        self._looked_at = now
+        step = min(now - self._checked_at, core.config.leader_lease_timeout)
+        self._checked_at = now
         commit_index = self._commitment.commit_index
         is_waiting = core.raft_log.last_index() > commit_index
         is_alone = not core.membership.latest.has_other_voter(core.local_id)
-        if self._have_moved(commit_index) or not is_waiting or is_alone:
-            self._seconds = 0.0
+        if self._check_progress(commit_index) or not is_waiting or is_alone:
+            self._stalled_seconds = 0.0
             return None
-        self._seconds += step
-        if self._seconds < core.config.commit_stall_timeout:
+        self._stalled_seconds += step
+        if self._stalled_seconds < core.config.commit_stall_timeout:
             return None
-        return self._give_up()
+        return self._report_stall()
 
-    def _have_moved(self, commit_index: int) -> bool:
+    def _check_progress(self, commit_index: int) -> bool:
         has_moved = commit_index > self._commit_index
         self._commit_index = commit_index
-        matches, awaited = self._commitment.match_indexes(), self._commitment.awaited()
-        for server_id, reach in self._peers.reach().items():
+        matches, awaited = self._commitment.match_indexes(), self._commitment.next_index_to_commit()
+        for server_id, reach in self._peers.progress().items():
             if matches.get(server_id, awaited) >= awaited:
                 continue  # this peer is not holding up the next commit
             peer = self._voters.get(server_id)
             if peer is None:
-                self._voters[server_id] = _Peer(*reach)
-            elif peer.has_got_further(reach):
+                self._voters[server_id] = _VoterProgress(*reach)
+            elif peer.update(reach):
                 has_moved = True
         return has_moved
 
-    def _give_up(self) -> LeadershipLostError:
+    def _report_stall(self) -> LeadershipLostError:
         core = self._core
         config = core.config
-        longest = max(config.commit_stall_timeout, _TURNS * config.election_timeout)
-        pause = core.elections.note_stall(_TURNS * config.election_timeout, longest)
+        longest = max(
+            config.commit_stall_timeout, _STALL_BACKOFF_TIMEOUTS * config.election_timeout
+        )
+        pause = core.elections.record_stall(
+            _STALL_BACKOFF_TIMEOUTS * config.election_timeout, longest
+        )
         count(core.metrics, "raft.transition.commit_stall")
-        awaited = self._commitment.awaited()
+        awaited = self._commitment.next_index_to_commit()
         lacking = [i for i, m in self._commitment.match_indexes().items() if m < awaited]
         reason = (
-            f"nothing was committed for {self._seconds:.1f} s though heartbeats are answered: entry"
+            f"nothing was committed for {self._stalled_seconds:.1f} s though heartbeats are"
+            " answered: entry"
             f" {awaited} does not get to {', '.join(lacking)}"
         )
         core.logger.error(
             "commit stalled, stepping down reason=%s stalls=%d others_have_seconds=%.1f"
             " (does the network lose large packets? see commit_stall_timeout)",
             reason,
-            core.elections.stalls,
+            core.elections.commit_stalls,
             pause,
         )
         return LeadershipLostError(f"leadership given up: {reason}")

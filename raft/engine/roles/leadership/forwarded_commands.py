@@ -16,58 +16,61 @@ from raft.types import LogType, ServerID
 
 # An upper bound on the size of a command id, in bytes. It is added to the size limit, because the
 # sender counts only the command and the caller's extensions.
-_ID_BYTES = 8 * 1024
+_MAX_COMMAND_ID_BYTES = 8 * 1024
 # The maximum number of offending commands that one rejection lists. Any others are listed when the
 # sender retries.
-_MOST_NAMED = 100
+_MAX_REPORTED_COMMANDS = 100
 
 
-class Refusal(NamedTuple):
+class ForwardRejection(NamedTuple):
     """The reason for rejecting forwarded commands, and the positions of the offending ones."""
 
     reason: str
-    places: tuple[int, ...] = ()
+    positions: tuple[int, ...] = ()
 
 
-def forwarded_refusal(core: Core, request: ForwardRequest, upgrades: Upgrades) -> Refusal | None:
+def admit_forwarded_commands(
+    core: Core, request: ForwardRequest, upgrades: Upgrades
+) -> ForwardRejection | None:
     """Return the reason to reject a forward request, or None to accept it.
 
     Accepting the request charges the size of its commands to the leader's byte budget.
     """
     sender, limit = request.header.id, core.config.max_command_bytes
     if core.membership.latest.server(sender) is None:
-        return Refusal(f"{sender} is not a member")
+        return ForwardRejection(f"{sender} is not a member")
     # Command ids are visible in the log, so a member could guess another server's next id. That
     # server's caller would then get the forged command's result, and its own command would be lost.
     name = name_in_log(sender)
     foreign = [call_id.split(b"/", 2)[1:2] != [name] for call_id, _ in request.commands]
     if any(foreign):
-        return _because_of(foreign, f"the command does not name {sender} as its sender")
+        return _reject_commands(foreign, f"the command does not name {sender} as its sender")
     sizes = [len(call_id) + len(data) for call_id, data in request.commands]
-    too_large = [size > limit + _ID_BYTES for size in sizes]
+    too_large = [size > limit + _MAX_COMMAND_ID_BYTES for size in sizes]
     if any(too_large):
-        return _because_of(
+        return _reject_commands(
             too_large, f"the command is larger than max_command_bytes ({limit}) of {core.local_id}"
         )
     if not sizes:
-        return Refusal("the forward request contains no commands")
+        return ForwardRejection("the forward request contains no commands")
     faults = [
-        core.program.fault_of(data) or upgrades.refusal(request.header, call_id, data)
+        core.features.rejection_reason(data)
+        or upgrades.admit_command(request.header, call_id, data)
         for call_id, data in request.commands
     ]
     if reason := next(filter(None, faults), ""):
-        return _because_of([fault == reason for fault in faults], reason)
+        return _reject_commands([fault == reason for fault in faults], reason)
     if not core.budget.acquire(sum(sizes), Deadline(core.runtime, 0.0)):
-        return Refusal(f"pending commands on {core.local_id} exceed max_pending_bytes")
+        return ForwardRejection(f"pending commands on {core.local_id} exceed max_pending_bytes")
     return None
 
 
-def _because_of(are_at_fault: list[bool], reason: str) -> Refusal:
-    places = [place for place, is_so in enumerate(are_at_fault) if is_so]
-    return Refusal(reason, tuple(places[:_MOST_NAMED]))
+def _reject_commands(are_at_fault: list[bool], reason: str) -> ForwardRejection:
+    positions = [place for place, is_so in enumerate(are_at_fault) if is_so]
+    return ForwardRejection(reason, tuple(positions[:_MAX_REPORTED_COMMANDS]))
 
 
-def forwarded_applies(core: Core, request: ForwardRequest) -> list[Apply]:
+def to_apply_requests(core: Core, request: ForwardRequest) -> list[Apply]:
     """Convert accepted forwarded commands into `Apply` requests for the leader's log."""
     return [
         Apply(LogType.COMMAND, data, call_id, IndexFuture(), core.budget, request.header.id)
@@ -75,7 +78,7 @@ def forwarded_applies(core: Core, request: ForwardRequest) -> list[Apply]:
     ]
 
 
-def let_go_of_forwarded(
+def complete_forwarded_commands(
     core: Core, committed: Sequence[tuple[int, Apply]]
 ) -> tuple[Sequence[tuple[int, Apply]], list[ServerID]]:
     """Complete the committed requests that other members forwarded.

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from raft.engine.core import Core
 from raft.engine.inbox_messages import Apply
-from raft.engine.roles.leadership.timers import Due
+from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.futures import IndexFuture
 from raft.runtime import ThreadRuntime, frozen_time_ns
@@ -26,27 +26,29 @@ class FrozenClock:
     """
 
     def __init__(
-        self, core: Core, due: Due, upgrades: Upgrades, dispatch: Callable[[Apply], int]
+        self, core: Core, timers: LeaderTimers, upgrades: Upgrades, dispatch: Callable[[Apply], int]
     ) -> None:
         self._core = core
-        self._due = due
+        self._timers = timers
         self._upgrades = upgrades
         self._dispatch = dispatch
         # Simulated servers use virtual time, so they ignore freezegun.
-        self._read = frozen_time_ns if isinstance(core.runtime, ThreadRuntime) else lambda: None
+        self._read_frozen_time = (
+            frozen_time_ns if isinstance(core.runtime, ThreadRuntime) else lambda: None
+        )
         self._synced_at = core.runtime.elapsed()
         # The highest frozen time seen since the last write. Time up to this point has already been
         # added to the clock of `raft.shared`.
         self._high_water: int | None = None
-        due.frozen_at = self._read()
+        timers.frozen_at = self._read_frozen_time()
 
     def sync(self, *, is_write: bool = False) -> int:
         """Adopt the test's time before a write or a read.
 
         Return the index of the entry that advances the shared primitives, or 0 if none was needed.
         """
-        frozen, index = self._read(), NO_INDEX
-        if frozen is not None or self._due.frozen_at is not None:
+        frozen, index = self._read_frozen_time(), NO_INDEX
+        if frozen is not None or self._timers.frozen_at is not None:
             index = self._advance(frozen)
         if is_write or self._high_water is None:
             self._high_water = frozen
@@ -56,35 +58,35 @@ class FrozenClock:
 
     def on_tick(self) -> None:
         """Sync with the frozen clock if a freeze has begun or ended, or a timer is due."""
-        frozen, before = self._read(), self._due.frozen_at
+        frozen, before = self._read_frozen_time(), self._timers.frozen_at
         if frozen is not None and before is not None and frozen >= before:
-            wanted = self._due.wanted()
-            if wanted is None or wanted.at - before > self._passed_until(frozen):
+            wanted = self._timers.next_wake()
+            if wanted is None or wanted.at - before > self._elapsed_since_sync(frozen):
                 return
         self.sync()
 
     def _advance(self, frozen: int | None) -> int:
-        index, parts = NO_INDEX, self._core.program.parts
+        index, parts = NO_INDEX, self._core.features.shared_fsm
         if parts is not None and parts.is_used():
-            now = self._due.real_now() if frozen is None else frozen
-            command = parts.advance_clock(self._passed_until(frozen), now)
-            if command and not self._upgrades.refusal(self._core.header, b"", command):
+            now = self._timers.real_now() if frozen is None else frozen
+            command = parts.advance_clock(self._elapsed_since_sync(frozen), now)
+            if command and not self._upgrades.admit_command(self._core.header, b"", command):
                 index = self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
-        self._due.frozen_at, self._synced_at = frozen, self._core.runtime.elapsed()
+        self._timers.frozen_at, self._synced_at = frozen, self._core.runtime.elapsed()
         return index
 
-    def _passed_until(self, frozen: int | None) -> int:
+    def _elapsed_since_sync(self, frozen: int | None) -> int:
         """Return the nanoseconds since the last sync: the larger of frozen and real elapsed time.
 
         Frozen time is measured from the nearest earlier time that the clock has shown. So neither
         the end of a freeze nor a return to an already counted time adds anything.
         """
         # Outside a freeze, the entry timestamps already account for real time.
-        was_frozen = self._due.frozen_at is not None
+        was_frozen = self._timers.frozen_at is not None
         real = round((self._core.runtime.elapsed() - self._synced_at) * 1e9) if was_frozen else 0
         if frozen is None:
             return real
-        previous = self._due.now()
+        previous = self._timers.now()
         starts = (previous if previous <= frozen else None, self._high_water)
         start = max((at for at in starts if at is not None), default=frozen)
         return max(frozen - start, real)

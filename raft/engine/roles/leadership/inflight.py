@@ -10,10 +10,10 @@ from raft.errors import RaftError
 from raft.metrics import Metrics
 from raft.types import LogType
 
-_ASKED_FOR = (LogType.COMMAND, LogType.BARRIER)
+_CLIENT_ENTRY_TYPES = (LogType.COMMAND, LogType.BARRIER)
 
 
-class Dispatches:
+class DispatchMetrics:
     """Records dispatch and commit latency metrics for in-flight entries."""
 
     def __init__(self, metrics: Metrics) -> None:
@@ -21,13 +21,13 @@ class Dispatches:
         self._batches: deque[tuple[int, float]] = deque()  # (last index, dispatch start time)
         self.now = metrics.now
 
-    def dispatched(self, began: float, last: int, entries: int) -> None:
+    def record_dispatch(self, began: float, last: int, entries: int) -> None:
         """Record the dispatch metrics for a batch whose last index is `last`."""
         self._batches.append((last, began))
-        self._metrics.since("raft.leader.dispatchLog", began)
+        self._metrics.measure_since("raft.leader.dispatchLog", began)
         self._metrics.set_gauge("raft.leader.dispatchNumLogs", entries)
 
-    def committed(self, indexes: Sequence[int]) -> None:
+    def record_commit(self, indexes: Sequence[int]) -> None:
         """Record the commit latency of newly committed entries. `indexes` must be ascending."""
         now = self.now()
         self._metrics.set_gauge("raft.commitNumLogs", len(indexes))
@@ -37,9 +37,9 @@ class Dispatches:
             self._metrics.add_sample("raft.commitTime", (now - self._batches[0][1]) * 1000.0)
 
 
-def callers(entries: Iterable[tuple[int, Apply]]) -> int:
+def count_local_requests(entries: Iterable[tuple[int, Apply]]) -> int:
     """Return how many of the entries are commands or barriers from this node's own callers."""
-    return sum([apply.type in _ASKED_FOR and not apply.origin for _, apply in entries])
+    return sum([apply.type in _CLIENT_ENTRY_TYPES and not apply.origin for _, apply in entries])
 
 
 class InFlight:
@@ -50,24 +50,24 @@ class InFlight:
 
     def __init__(self, metrics: Metrics | None) -> None:
         self.entries: deque[tuple[int, Apply]] = deque()
-        self._dispatches = None if metrics is None else Dispatches(metrics)
+        self._metrics = None if metrics is None else DispatchMetrics(metrics)
 
-    def begin(self) -> float:
-        """Return the start time to pass to `dispatched`, or 0.0 if metrics are disabled."""
-        return 0.0 if self._dispatches is None else self._dispatches.now()
+    def start_timer(self) -> float:
+        """Return the start time to pass to `record_dispatch`, or 0.0 if metrics are disabled."""
+        return 0.0 if self._metrics is None else self._metrics.now()
 
-    def dispatched(self, began: float, last: int, count: int) -> None:
+    def record_dispatch(self, began: float, last: int, count: int) -> None:
         """Record metrics for a dispatched batch of `count` entries that ends at index `last`."""
-        if self._dispatches is not None:
-            self._dispatches.dispatched(began, last, count)
+        if self._metrics is not None:
+            self._metrics.record_dispatch(began, last, count)
 
-    def committed(self, upto: int) -> list[tuple[int, Apply]]:
+    def pop_committed(self, upto: int) -> list[tuple[int, Apply]]:
         """Remove and return the in-flight entries up to and including index `upto`."""
         done: list[tuple[int, Apply]] = []
         while self.entries and self.entries[0][0] <= upto:
             done.append(self.entries.popleft())
-        if self._dispatches is not None:
-            self._dispatches.committed([index for index, _ in done])
+        if self._metrics is not None:
+            self._metrics.record_commit([index for index, _ in done])
         return done
 
     def fail_all(self, error: RaftError) -> None:

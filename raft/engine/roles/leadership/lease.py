@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from raft.engine.core import Core
-from raft.engine.inbox_messages import PeerMet, ReadBarrier, VerifyLeader
+from raft.engine.inbox_messages import PeerIncarnationSeen, ReadBarrier, VerifyLeader
 from raft.engine.replication.commitment import Commitment, majority_index
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.read_lease import ReadLease
@@ -21,9 +21,9 @@ from raft.metrics import Metrics
 from raft.runtime import was_stalled
 from raft.types import Configuration, ServerID
 
-SHORTEST_CHECK = 0.01  # minimum seconds between two checks of the leader lease
-_LOOKS = 5  # checks for a process pause during each lease period
-_STALLS = 16  # process pauses to remember; more than can occur in two lease periods
+MIN_CHECK_INTERVAL = 0.01  # minimum seconds between two checks of the leader lease
+_CHECKS_PER_LEASE = 5  # checks for a process pause during each lease period
+_MAX_RECORDED_PAUSES = 16  # process pauses to remember; more than can occur in two lease periods
 
 
 def quorum_contact(
@@ -50,10 +50,10 @@ def quorum_contact(
         if gap <= lease:
             contacted += 1
             largest_gap = max(largest_gap, gap)
-    return contacted >= configuration.quorum(), max(SHORTEST_CHECK, lease - largest_gap)
+    return contacted >= configuration.quorum(), max(MIN_CHECK_INTERVAL, lease - largest_gap)
 
 
-class Lease:
+class LeaderLease:
     """Tracks the deadline by which the leader must hear from a quorum. Main thread only.
 
     The lease is polled several times per period to detect pauses of this process, such as a held
@@ -69,42 +69,46 @@ class Lease:
 
     def __init__(self, seconds: float, now: float) -> None:
         self._seconds = seconds
-        self._stalls: deque[tuple[float, float]] = deque(maxlen=_STALLS)  # (end, length)
+        self._stalls: deque[tuple[float, float]] = deque(
+            maxlen=_MAX_RECORDED_PAUSES
+        )  # (end, length)
         self.renew(now, seconds)
 
     def renew(self, now: float, seconds: float) -> None:
         """Renew the lease for `seconds` from `now`, after contact with a quorum."""
-        self._is_excused = False
-        self._left = self._seconds  # seconds by which further pauses may extend the lease
-        self._at = now + seconds
-        self._plan_look(now)
+        self._was_extended_for_pause = False
+        self._extension_budget = (
+            self._seconds
+        )  # seconds by which further pauses may extend the lease
+        self._expires_at = now + seconds
+        self._schedule_check(now)
 
-    def _plan_look(self, now: float) -> None:
-        self._looked_at = now
-        self.look_at = min(self._at, now + self._seconds / _LOOKS)
+    def _schedule_check(self, now: float) -> None:
+        self._checked_at = now
+        self.next_check_at = min(self._expires_at, now + self._seconds / _CHECKS_PER_LEASE)
 
-    def note_tick(self, now: float) -> float:
+    def detect_pause(self, now: float) -> float:
         """Schedule the next check, and extend the lease if this process was paused.
 
         Return how many seconds late this check is after a pause, or 0.0 if there was no pause.
         """
-        late = now - self.look_at
+        late = now - self.next_check_at
         if not was_stalled(late, self._seconds):
-            self._plan_look(now)
+            self._schedule_check(now)
             return 0.0
-        length = now - self._looked_at
+        length = now - self._checked_at
         self._stalls.append((now, length))
-        if not self._is_excused:
-            self._is_excused = True
-            self._at = max(self._at, now + self._seconds)
+        if not self._was_extended_for_pause:
+            self._was_extended_for_pause = True
+            self._expires_at = max(self._expires_at, now + self._seconds)
         else:
-            longer = min(length, self._left)
-            self._left -= longer
-            self._at += longer
-        self._plan_look(now)
+            longer = min(length, self._extension_budget)
+            self._extension_budget -= longer
+            self._expires_at += longer
+        self._schedule_check(now)
         return late
 
-    def look_for_quorum(
+    def check_quorum(
         self,
         configuration: Configuration,
         local_id: ServerID,
@@ -120,9 +124,9 @@ class Lease:
         """Return the seconds this process was paused since `moment`, capped at one lease period."""
         return min(sum(length for end, length in self._stalls if end > moment), self._seconds)
 
-    def is_over(self, now: float) -> bool:
+    def is_expired(self, now: float) -> bool:
         """Return True if the lease has expired, so that quorum contact must be checked again."""
-        return now >= self._at
+        return now >= self._expires_at
 
 
 def report_contacts(
@@ -134,16 +138,16 @@ def report_contacts(
     """Emit the `raft.leader.lastContact` metric for each other voter."""
     for server in configuration.voters():
         if server.id != local_id and server.id in last_contact:
-            metrics.since("raft.leader.lastContact", last_contact[server.id])
+            metrics.measure_since("raft.leader.lastContact", last_contact[server.id])
 
 
 @dataclass(frozen=True, slots=True)
-class _Waiting:
+class _PendingVerification:
     sequence: int
     message: VerifyLeader | ReadBarrier
 
 
-class _Answer(NamedTuple):
+class _HeartbeatAck(NamedTuple):
     """The latest heartbeat round that a voter acknowledged, and the voter's incarnation."""
 
     sequence: int = 0
@@ -163,30 +167,32 @@ class Verifications:
 
     def __init__(self) -> None:
         self.sequence = 0  # sequence number of the newest request; read by heartbeat threads
-        self._answers: dict[ServerID, _Answer] = {}
-        self._waiting: deque[_Waiting] = deque()
+        self._acks: dict[ServerID, _HeartbeatAck] = {}
+        self._waiting: deque[_PendingVerification] = deque()
 
     def add(self, message: VerifyLeader | ReadBarrier) -> None:
         """Queue a verification request. The caller must then send a heartbeat to every peer."""
         self.sequence += 1
-        self._waiting.append(_Waiting(self.sequence, message))
+        self._waiting.append(_PendingVerification(self.sequence, message))
 
-    def start_over(self) -> None:
+    def require_new_round(self) -> None:
         """Require a new heartbeat round for all waiting requests, after a pause of this process."""
         if self._waiting:
             self.sequence += 1
-            self._waiting = deque(_Waiting(self.sequence, w.message) for w in self._waiting)
+            self._waiting = deque(
+                _PendingVerification(self.sequence, w.message) for w in self._waiting
+            )
 
     def confirm(self, server_id: ServerID, sequence: int, incarnation: str = "") -> None:
         """Record that a server acknowledged a heartbeat sent after request number `sequence`."""
-        if sequence >= self._answers.get(server_id, _Answer()).sequence:
-            self._answers[server_id] = _Answer(sequence, incarnation)
+        if sequence >= self._acks.get(server_id, _HeartbeatAck()).sequence:
+            self._acks[server_id] = _HeartbeatAck(sequence, incarnation)
 
-    def _confirmed(self, server_id: ServerID, counts: Callable[[ServerID, str], bool]) -> int:
-        sequence, incarnation = self._answers.get(server_id, _Answer())
+    def _acked_sequence(self, server_id: ServerID, counts: Callable[[ServerID, str], bool]) -> int:
+        sequence, incarnation = self._acks.get(server_id, _HeartbeatAck())
         return sequence if counts(server_id, incarnation) else 0
 
-    def take_confirmed(
+    def pop_confirmed(
         self,
         configuration: Configuration,
         local_id: ServerID,
@@ -198,7 +204,7 @@ class Verifications:
             return answered
         confirmed = majority_index(
             [
-                self.sequence if server.id == local_id else self._confirmed(server.id, counts)
+                self.sequence if server.id == local_id else self._acked_sequence(server.id, counts)
                 for server in configuration.voters()
             ]
         )
@@ -212,7 +218,7 @@ class Verifications:
             self._waiting.popleft().message.fail(error)
 
 
-class Reads:
+class ReadQueue:
     """Serves the leader's read barriers and `verify_leader` calls (thesis 6.4). Main thread only.
 
     A read is passed to the FSM once a quorum has confirmed leadership and an entry of this term is
@@ -251,37 +257,37 @@ class Reads:
         for each in reads:
             if not (leased and isinstance(each, ReadBarrier) and each.lease):
                 self.verifications.add(each)
-        self._core.inbox.note_left(len(reads))
-        self.answer_confirmed(leased)
+        self._core.inbox.record_dispatched(len(reads))
+        self.serve_confirmed(leased)
         if len(leased) < len(reads):
-            self._peers.beat_now()
+            self._peers.heartbeat_now()
 
     def confirm(self, server_id: ServerID, sequence: int, incarnation: str) -> None:
         """Record a heartbeat acknowledgment, and serve the reads that it confirms."""
         self.verifications.confirm(server_id, sequence, incarnation)
-        self.answer_confirmed()
+        self.serve_confirmed()
 
-    def met(self, message: PeerMet) -> None:
+    def on_peer_identified(self, message: PeerIncarnationSeen) -> None:
         """Check a voter's incarnation, and serve any reads that its responses now confirm."""
-        self._peers.voters.met(message)
-        self.answer_confirmed()
+        self._peers.voters.on_peer_identified(message)
+        self.serve_confirmed()
 
-    def start_over(self) -> None:
+    def require_new_round(self) -> None:
         """Confirm all waiting reads again, with a heartbeat round that starts after this call."""
-        self.verifications.start_over()
-        self._peers.beat_now()
+        self.verifications.require_new_round()
+        self._peers.heartbeat_now()
 
-    def answer_confirmed(self, leased: Sequence[ReadBarrier] = ()) -> None:
+    def serve_confirmed(self, leased: Sequence[ReadBarrier] = ()) -> None:
         """Complete the requests that a quorum has confirmed, and pass local reads to the FSM."""
         core = self._core
-        confirmed = self.verifications.take_confirmed(
-            core.membership.latest, core.local_id, self._peers.voters.counts
+        confirmed = self.verifications.pop_confirmed(
+            core.membership.latest, core.local_id, self._peers.voters.counts_for_quorum
         )
         confirmed += leased
         if not confirmed and not self._confirmed:
             return
-        core.inbox.note_answered(len(confirmed))
-        with core.fsm.waking():
+        core.inbox.record_completed(len(confirmed))
+        with core.fsm.chained_wakeups():
             for message in confirmed:
                 if isinstance(message, ReadBarrier):
                     self._confirmed.append(message)
@@ -294,7 +300,7 @@ class Reads:
             if self._confirmed and is_known:
                 for read in self._confirmed:
                     if read.origin in ("", core.local_id):
-                        core.fsm.answer_when_applied(committed, read.future)
+                        core.fsm.notify_when_applied(committed, read.future)
                     # A remote reader waits for its own FSM, not the leader's, which may be stuck.
                     else:
                         read.future.respond(committed)

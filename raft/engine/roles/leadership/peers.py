@@ -6,43 +6,43 @@ from collections.abc import Callable
 from weakref import ref
 
 from raft.engine.core import Core
-from raft.engine.disk_loss.incarnations import Verdict
-from raft.engine.disk_loss.voters import Voters
-from raft.engine.fsm.divergence import disputed
+from raft.engine.disk_loss.incarnations import IncarnationVerdict
+from raft.engine.disk_loss.voters import VoterTracker
+from raft.engine.fsm.divergence import find_disputed_index
 from raft.engine.replication.commitment import Commitment
-from raft.engine.replication.heartbeat import Links, Promised
-from raft.engine.replication.replicator import PeerReplicator, PeerStatus, Reach
+from raft.engine.replication.heartbeat import PeerPromise, ReplicationContext
+from raft.engine.replication.replicator import PeerReplicator, PeerStatus, TransferProgress
 from raft.errors import NoThreadError
 from raft.messages import Note, RPCHeader
 from raft.observer import PeerObservation
 from raft.types import NO_INDEX, Configuration, Peer, Server, ServerID
 
 # Heartbeat timeouts for which a non-voter is ignored after it has deposed this node twice.
-_PAUSE = 10.0
+_DISRUPTIVE_PEER_TIMEOUTS = 10.0
 # Heartbeat timeouts for which replication to a removed peer continues, so that it learns of its
 # removal.
-_FAREWELL_TIMEOUTS = 2.0
+_REMOVAL_GRACE_TIMEOUTS = 2.0
 
 
-def make_links(
+def make_replication_context(
     core: Core,
     commitment: Commitment,
     *,
     verify_sequence: Callable[[], int],
     overdue: Callable[[], float],
-) -> Links:
+) -> ReplicationContext:
     """Build the context that all replicators of a new leader share."""
     initial_commit = core.state.commit_index
 
     def notes(peer: ServerID) -> tuple[Note, ...]:
         return tuple(
-            note._replace(has=commitment.committed_at(peer, note.incarnation))
+            note._replace(has=commitment.acknowledged_commit_index(peer, note.incarnation))
             if note.server_id == peer
             else note
-            for note in core.incarnations.told(core.header, core.runs.latest())
+            for note in core.incarnations.records_to_broadcast(core.header, core.epochs.latest())
         )
 
-    return Links(
+    return ReplicationContext(
         runtime=core.runtime,
         config=core.config,
         threads=core.threads,
@@ -56,11 +56,11 @@ def make_links(
         commit_index=lambda: max(initial_commit, commitment.commit_index),
         verify_sequence=verify_sequence,
         post=core.inbox.post,
-        tell=core.inbox.tell,
+        post_urgent=core.inbox.handle_or_post,
         emit=core.emit,
-        notes=notes,
+        incarnation_records=notes,
         metrics=core.metrics,
-        overdue=overdue,
+        lease_check_overdue=overdue,
     )
 
 
@@ -70,90 +70,96 @@ class Peers:
     Main thread only, unless a method says otherwise.
     """
 
-    def __init__(self, core: Core, links: Links, commitment: Commitment) -> None:
+    def __init__(self, core: Core, links: ReplicationContext, commitment: Commitment) -> None:
         self._core = core
         self._links = links
-        self.voters = Voters(core, links.term, commitment, self.probe_again)
+        self.voters = VoterTracker(core, links.term, commitment, self.probe_again)
         self._replicators: dict[ServerID, PeerReplicator] = {}
         self._published: tuple[PeerReplicator, ...] = ()  # a copy that any thread may read
         # Replicators that are still notifying removed peers. Weak references suffice, because each
         # replicator's threads keep it alive until it finishes.
         self._departing: list[ref[PeerReplicator]] = []
-        self._lacks_some = False  # True if a peer has no replicator; `on_tick` then retries
+        self._has_missing_replicators = (
+            False  # True if a peer has no replicator; `on_tick` then retries
+        )
         # Peers whose replication was suspended because their newer terms are being ignored.
-        self._left_out: set[ServerID] = set()
+        self._suspended: set[ServerID] = set()
 
-    def follow(self, configuration: Configuration) -> None:
+    def set_configuration(self, configuration: Configuration) -> None:
         """Start, update or stop replicators, so that each peer in `configuration` has one."""
         wanted = {s.id: s for s in configuration.servers if s.id != self._core.local_id}
-        self._lacks_some = False
+        self._has_missing_replicators = False
         for server in wanted.values():
             replicator = self._replicators.get(server.id)
             if replicator is None:
                 self._start(server)
             elif replicator.status().server.address != server.address:
-                replicator.move(server)
+                replicator.update_address(server)
                 self._core.logger.info("updating peer address peer=%s", server.id)
         for server_id in [peer for peer in self._replicators if peer not in wanted]:
-            self._dismiss(self._replicators.pop(server_id))
-        self.voters.follow(configuration)
+            self._retire_replicator(self._replicators.pop(server_id))
+        self.voters.on_configuration_change(configuration)
         for server_id, replicator in self._replicators.items():
-            if configuration.has_vote(server_id) and not self.voters.has_met(server_id):
-                replicator.heart.meet_again()
+            if configuration.has_vote(server_id) and not self.voters.knows_incarnation(server_id):
+                replicator.heartbeats.reset_incarnation()
         self._publish()
         if self._core.metrics is not None:
             self._core.metrics.set_gauge("raft.peers", len(configuration.servers))
 
     def _start(self, server: Server) -> None:
-        if server.id in self._left_out and self._doubts(server.id):
-            self._lacks_some = True
+        if server.id in self._suspended and self._is_disruptive(server.id):
+            self._has_missing_replicators = True
             return
         replicator = PeerReplicator(self._links, server, self._core.raft_log.last_index() + 1)
         try:
             replicator.start()
         except NoThreadError as error:
-            self._lacks_some = True
+            self._has_missing_replicators = True
             replicator.stop()  # one of its threads may already have started
-            if self._core.threads.complaints.admits():
+            if self._core.threads.spawn_warning_throttle.allow():
                 self._core.logger.warning("cannot replicate yet peer=%s error=%s", server.id, error)
             return
         self._replicators[server.id] = replicator
         self._core.emit(PeerObservation(removed=False, peer=server))
         self._core.logger.info("added peer, starting replication peer=%s", server.id)
 
-    def _counts(self, server_id: ServerID) -> bool:
+    def _is_trusted_voter(self, server_id: ServerID) -> bool:
         """Return True if the server is a voter whose data directory has not been replaced."""
         core = self._core
         has_vote = core.membership.latest.has_vote(server_id)
-        return has_vote and server_id not in core.incarnations.replaced()
+        return has_vote and server_id not in core.incarnations.replaced_voters()
 
-    def _doubts(self, server_id: ServerID) -> bool:
-        return self._core.elections.deposers.is_doubted(server_id) and not self._counts(server_id)
+    def _is_disruptive(self, server_id: ServerID) -> bool:
+        return self._core.elections.disruptive_servers.is_ignored(
+            server_id
+        ) and not self._is_trusted_voter(server_id)
 
-    def believes(self, server_id: ServerID) -> bool:
+    def accepts_term_from(self, server_id: ServerID) -> bool:
         """Return True if a newer term from this server should depose the leader.
 
-        Otherwise, suspend replication to the server until `Deposers` trusts it again.
+        Otherwise, suspend replication to the server until `DisruptiveServers` trusts it again.
         """
-        if not self._doubts(server_id):
+        if not self._is_disruptive(server_id):
             return True
         replicator = self._replicators.pop(server_id, None)
         if replicator is not None:
             replicator.stop()
-            self._left_out.add(server_id)
-            self._lacks_some = True
+            self._suspended.add(server_id)
+            self._has_missing_replicators = True
             self._publish()
         return False
 
-    def deposed_by(self, server_id: ServerID, incarnation: str, newer: int) -> None:
+    def record_deposed_by(self, server_id: ServerID, incarnation: str, newer: int) -> None:
         """Log that a peer's newer term deposed this leader, and track non-voters that do so."""
         core = self._core
         core.logger.info("peer has newer term, stepped down peer=%s newer=%d", server_id, newer)
-        if core.incarnations.verdict(server_id, incarnation) is Verdict.ANOTHER:
-            core.incarnations.report(server_id, incarnation)
-        if self._counts(server_id):
+        if core.incarnations.verdict(server_id, incarnation) is IncarnationVerdict.ANOTHER:
+            core.incarnations.report_excluded_voter(server_id, incarnation)
+        if self._is_trusted_voter(server_id):
             return
-        if pause := core.elections.deposers.note(server_id, _PAUSE * core.config.heartbeat_timeout):
+        if pause := core.elections.disruptive_servers.record_disruption(
+            server_id, _DISRUPTIVE_PEER_TIMEOUTS * core.config.heartbeat_timeout
+        ):
             core.logger.warning(
                 "non-voter repeatedly deposed the leader, ignoring its newer terms for"
                 " seconds=%.1f peer=%s",
@@ -161,31 +167,33 @@ class Peers:
                 server_id,
             )
 
-    def _dismiss(self, replicator: PeerReplicator) -> None:
+    def _retire_replicator(self, replicator: PeerReplicator) -> None:
         server = replicator.status().server
-        seconds = self._core.config.heartbeat_timeout * _FAREWELL_TIMEOUTS
-        replicator.finish(self._core.raft_log.last_index(), seconds)
-        still_there = [each for each in self._departing if each() is not None]
-        self._departing = [*still_there, ref(replicator)]
+        seconds = self._core.config.heartbeat_timeout * _REMOVAL_GRACE_TIMEOUTS
+        replicator.stop_after_removal(self._core.raft_log.last_index(), seconds)
+        alive = [each for each in self._departing if each() is not None]
+        self._departing = [*alive, ref(replicator)]
         self._core.emit(PeerObservation(removed=True, peer=server))
         self._core.logger.info("removed peer, stopping replication peer=%s", server.id)
 
     def on_tick(self) -> None:
         """Retry replicators that failed to start, and check the state that peers have reported."""
-        if self._lacks_some:
-            self.follow(self._core.membership.latest)
-        self._compare_answers()
-        self.voters.on_tick({i: peer.heart.named for i, peer in self._replicators.items()})
+        if self._has_missing_replicators:
+            self.set_configuration(self._core.membership.latest)
+        self._check_fsm_divergence()
+        self.voters.on_tick(
+            {i: peer.heartbeats.incarnation_and_epoch for i, peer in self._replicators.items()}
+        )
 
-    def _compare_answers(self) -> None:
+    def _check_fsm_divergence(self) -> None:
         """Log an error if the local FSM and a peer's disagree on whether a command raised."""
-        core, own = self._core, self._core.fsm.refusals()
+        core, own = self._core, self._core.fsm.rejection_report()
         if own is None:
             return
         for peer in self.headers():
-            index = disputed(own.pack(), peer.digest)
-            if index > core.disputes.get(peer.id, NO_INDEX):
-                core.disputes[peer.id] = index
+            index = find_disputed_index(own.pack(), peer.digest)
+            if index > core.result_mismatches.get(peer.id, NO_INDEX):
+                core.result_mismatches[peer.id] = index
                 core.logger.error(
                     "a command raised an exception on only one server: the state machines"
                     " are of different versions index=%d peer=%s",
@@ -197,61 +205,71 @@ class Peers:
         """Wake one peer's replicator, or all of them, to send new entries or the commit index."""
         for each, replicator in self._replicators.items():
             if server_id in (None, each):
-                replicator.kick()
+                replicator.trigger_send()
 
     def probe_again(self) -> None:
         """Make each replicator probe its peer's log, which also sends new incarnation records."""
         for replicator in self._replicators.values():
             replicator.probe_again()
 
-    def beat_now(self) -> None:
+    def heartbeat_now(self) -> None:
         """Send every peer a heartbeat that starts after this call."""
         for replicator in self._replicators.values():
-            replicator.heart.beat_now()
+            replicator.heartbeats.request_heartbeat()
 
     def last_contacts(self) -> dict[ServerID, float]:
         """Return the last contact time of each peer, omitting voters that have lost their data."""
         return {
-            i: peer.heart.last_contact
+            i: peer.heartbeats.last_contact
             for i, peer in self._replicators.items()
-            if i not in self.voters.strangers
+            if i not in self.voters.excluded
         }
 
-    def fit(self) -> set[ServerID]:
+    def transfer_candidates(self) -> set[ServerID]:
         """Return the peers that could take over leadership: trusted and recently in contact.
 
         Peers with a full disk or a lagging FSM are returned only if no peer is healthy.
         """
-        return self.well() or self._heard()
+        return self.healthy_peers() or self._recently_contacted()
 
-    def _heard(self) -> set[ServerID]:
-        now, patience = self._core.runtime.monotonic(), self._core.config.heartbeat_timeout
-        return {i for i, heard in self.last_contacts().items() if now - heard < patience}
+    def _recently_contacted(self) -> set[ServerID]:
+        now, timeout = self._core.runtime.monotonic(), self._core.config.heartbeat_timeout
+        return {i for i, heard in self.last_contacts().items() if now - heard < timeout}
 
-    def well(self) -> set[ServerID]:
+    def healthy_peers(self) -> set[ServerID]:
         """Return the recently contacted peers that report neither a full disk nor a lagging FSM."""
-        return {i for i in self._heard() if not self._replicators[i].heart.peer.lacks_room}
+        return {
+            i
+            for i in self._recently_contacted()
+            if not self._replicators[i].heartbeats.peer_header.lacks_room
+        }
 
-    def said_now(self) -> dict[ServerID, RPCHeader]:
+    def reachable_headers(self) -> dict[ServerID, RPCHeader]:
         """Return each reachable peer's latest response header, which is empty before the first."""
         since = self._core.runtime.monotonic() - self._core.config.heartbeat_timeout
-        hearts = {i: peer.heart for i, peer in self._replicators.items()}
-        return {i: h.peer for i, h in hearts.items() if h.last_contact > since and not h.failures}
+        hearts = {i: peer.heartbeats for i, peer in self._replicators.items()}
+        return {
+            i: h.peer_header for i, h in hearts.items() if h.last_contact > since and not h.failures
+        }
 
-    def promised(self, server_id: ServerID) -> Promised:
+    def lease_promise(self, server_id: ServerID) -> PeerPromise:
         """Return a peer's latest lease promise, or an empty promise if it has no replicator."""
         replicator = self._replicators.get(server_id)
-        return Promised() if replicator is None else replicator.heart.promised
+        return PeerPromise() if replicator is None else replicator.heartbeats.lease_promise
 
     def last_error(self, server_id: ServerID) -> str:
         """Return the latest RPC error for a peer, or "" if there is none."""
         peer = self._replicators.get(server_id)
-        return peer.heart.last_error if peer is not None else ""
+        return peer.heartbeats.last_error if peer is not None else ""
 
-    def reach(self) -> dict[ServerID, Reach]:
+    def progress(self) -> dict[ServerID, TransferProgress]:
         """Return each peer's replication progress, omitting voters that have lost their data."""
-        strangers = self.voters.strangers
-        return {i: peer.reach() for i, peer in self._replicators.items() if i not in strangers}
+        strangers = self.voters.excluded
+        return {
+            i: peer.transfer_progress()
+            for i, peer in self._replicators.items()
+            if i not in strangers
+        }
 
     def next_indexes(self) -> dict[ServerID, int]:
         """Return the index of the next entry to send to each peer."""
@@ -267,11 +285,13 @@ class Peers:
 
     def headers(self) -> list[RPCHeader]:
         """Return the header of each peer's latest response. Any thread."""
-        return [peer.heart.peer for peer in self._published]
+        return [peer.heartbeats.peer_header for peer in self._published]
 
     def indexes(self) -> list[int]:
         """Return the last index that each reachable peer has, or will soon have. Any thread."""
-        return [index for peer in self._published if (index := _has(peer)) is not None]
+        return [
+            index for peer in self._published if (index := _expected_match_index(peer)) is not None
+        ]
 
     def _describe(self, status: PeerStatus) -> Peer:
         """Convert a replicator's status into a public `Peer` record. Thread-safe and lock-free."""
@@ -282,11 +302,11 @@ class Peers:
             server.id,
             server.address,
             server.suffrage,
-            counts=now.configuration.has_vote(peer) and peer not in self.voters.strangers,
+            counts=now.configuration.has_vote(peer) and peer not in self.voters.excluded,
             match_index=status.match_index,
             next_index=status.next_index,
             lag=max(0, now.last_log.index - status.match_index),
-            last_contact=core.silence(status.last_contact),
+            last_contact=core.seconds_since_contact(status.last_contact),
             failures=status.failures,
             last_error=status.last_error,
             activity=status.activity,
@@ -303,12 +323,12 @@ class Peers:
                 replicator.stop()
 
 
-def _has(peer: PeerReplicator) -> int | None:
+def _expected_match_index(peer: PeerReplicator) -> int | None:
     """Return a peer's match index, or the last index of the snapshot being sent to it.
 
     Return None if the peer is unreachable or has not yet responded to this leader.
     """
-    sending, status = peer.sender.transfer, peer.status()
+    sending, status = peer.snapshot_sender.transfer, peer.status()
     if sending is not None:
-        return sending.end
+        return sending.last_index
     return None if status.failures else status.match_index or None

@@ -14,7 +14,7 @@ from raft.types import ServerID
 # The fraction of a lease promise that the leader leaves unused, because its clock may run slower
 # than a voter's. Time daemons change a clock's rate by up to 1/12 (chrony), and Linux allows 1/10.
 # The margin covers the worst case: 1.1 / 0.9 < 1 / (1 - 0.2).
-_MARGIN = 0.2
+_CLOCK_DRIFT_MARGIN = 0.2
 
 
 class ReadLease:
@@ -23,28 +23,32 @@ class ReadLease:
     def __init__(self, core: Core, peers: Peers) -> None:
         self._core = core
         self._peers = peers
-        self._is_given_up = False
+        self._is_disabled = False
 
     def give_up(self) -> None:
         """Disable lease reads for the rest of this term. Call this before sending TimeoutNow.
 
         Voters elect a transfer target despite their promises, however late TimeoutNow reaches it.
         """
-        self._is_given_up = True
+        self._is_disabled = True
 
     def holds(self) -> bool:
         """Return True if a quorum of voters is currently bound not to elect another leader."""
         core, latest = self._core, self._core.membership.latest
         now = core.runtime.elapsed()
-        bound = [s for s in latest.voters() if s.id == core.local_id or self._is_bound(s.id, now)]
-        return not self._is_given_up and len(bound) >= latest.quorum()
+        bound = [
+            s
+            for s in latest.voters()
+            if s.id == core.local_id or self._has_valid_promise(s.id, now)
+        ]
+        return not self._is_disabled and len(bound) >= latest.quorum()
 
-    def _is_bound(self, server_id: ServerID, now: float) -> bool:
+    def _has_valid_promise(self, server_id: ServerID, now: float) -> bool:
         """Return True if a voter's lease promise is unexpired and the voter has not lost its data.
 
         The promise is measured from before the heartbeat was sent, because the leader cannot know
         when the voter responded.
         """
-        promised = self._peers.promised(server_id)
-        lasts = now < promised.asked_at + promised.seconds * (1 - _MARGIN)
-        return lasts and self._peers.voters.counts(server_id, promised.incarnation)
+        promised = self._peers.lease_promise(server_id)
+        lasts = now < promised.sent_at + promised.seconds * (1 - _CLOCK_DRIFT_MARGIN)
+        return lasts and self._peers.voters.counts_for_quorum(server_id, promised.incarnation)

@@ -12,13 +12,13 @@ from raft.interfaces import FarewellFSM, TimedFSM, Wake
 from raft.sessions import name_in_log
 from raft.types import LogType, check_type
 
-_LEAST_PAUSE = 0.01  # minimum seconds between two polls of the FSM's timers
+_MIN_POLL_INTERVAL = 0.01  # minimum seconds between two polls of the FSM's timers
 # Seconds without a response after which a peer is reported to the FSM as unreachable, because its
 # clients may have exited.
-_SILENCE = 2.0
+_PEER_UNREACHABLE_TIMEOUT = 2.0
 
 
-class Due:
+class LeaderTimers:
     """Provides entry timestamps for one term, and appends FSM timer commands when they are due.
 
     Timestamps start at the wall clock and then advance monotonically, even if the clock is set.
@@ -28,13 +28,15 @@ class Due:
         self._core = core
         self._term = term
         self._dispatch = dispatch
-        self._begin = core.runtime.wall_time_ns() - self._elapsed()
+        self._wall_clock_offset = core.runtime.wall_time_ns() - self._elapsed_ns()
         self.frozen_at: int | None = None  # the time frozen by a test; set by `FrozenClock`
-        self._last: IndexFuture[object] | None = None  # future of the latest timer command
-        self._machines = [each for each in core.machines if isinstance(each, TimedFSM)]
-        self._giving = [each for each in core.machines if isinstance(each, FarewellFSM)]
+        self._pending_command: IndexFuture[object] | None = (
+            None  # future of the latest timer command
+        )
+        self._timed_fsms = [each for each in core.fsm_layers if isinstance(each, TimedFSM)]
+        self._farewell_fsms = [each for each in core.fsm_layers if isinstance(each, FarewellFSM)]
 
-    def _elapsed(self) -> int:
+    def _elapsed_ns(self) -> int:
         return round(self._core.runtime.elapsed() * 1e9)
 
     def now(self) -> int:
@@ -43,59 +45,65 @@ class Due:
 
     def real_now(self) -> int:
         """Return the time that an entry would get outside `freeze_time`."""
-        return self._begin + self._elapsed()
+        return self._wall_clock_offset + self._elapsed_ns()
 
-    def wanted(self) -> Wake | None:
+    def next_wake(self) -> Wake | None:
         """Return the earliest wake-up that any state machine requests, or None."""
-        found = []
-        for machine in list(self._machines):
+        wakes = []
+        for machine in list(self._timed_fsms):
             try:
                 if (wanted := machine.wake()) is not None:
                     check_type("what wake() returns", wanted, Wake)
-                    found.append(wanted)
+                    wakes.append(wanted)
             except Exception:
-                self._machines.remove(machine)
+                self._timed_fsms.remove(machine)
                 self._core.logger.exception(
                     "%s.wake failed, its timers are disabled until the next term",
                     type(machine).__name__,
                 )
-        return min(found, key=lambda wanted: wanted.at, default=None)
+        return min(wakes, key=lambda wanted: wanted.at, default=None)
 
-    def _left(self, wanted: Wake) -> float:
+    def _seconds_until(self, wanted: Wake) -> float:
         return (wanted.at - self.now()) / 1e9 if wanted.term == self._term else 0.0
 
-    def moments(self) -> list[float]:
+    def deadlines(self) -> list[float]:
         """Return the monotonic time of the next timer check as a list, empty if no timer is set."""
-        if not self._machines or (wanted := self.wanted()) is None:
+        if not self._timed_fsms or (wanted := self.next_wake()) is None:
             return []
-        return [self._core.runtime.monotonic() + max(self._left(wanted), _LEAST_PAUSE)]
+        return [
+            self._core.runtime.monotonic() + max(self._seconds_until(wanted), _MIN_POLL_INTERVAL)
+        ]
 
     def on_tick(self, *, is_refused: bool) -> None:
         """Append a command for a due timer or an unreachable peer.
 
         Do nothing while the leader rejects new entries or the previous such command is pending.
         """
-        wanted = self.wanted()
-        if is_refused or not (self._last is None or self._last.done()):
+        wanted = self.next_wake()
+        if is_refused or not (self._pending_command is None or self._pending_command.done()):
             return
-        if wanted is not None and self._left(wanted) <= 0.0:
-            self._add(wanted.command)
-        elif self._giving and (command := self._absence()):
-            self._add(command)
+        if wanted is not None and self._seconds_until(wanted) <= 0.0:
+            self._append_command(wanted.command)
+        elif self._farewell_fsms and (command := self._unreachable_peer_command()):
+            self._append_command(command)
 
-    def _add(self, command: bytes) -> None:
-        self._last = IndexFuture()
-        self._dispatch(Apply(LogType.COMMAND, command, b"", self._last))
+    def _append_command(self, command: bytes) -> None:
+        self._pending_command = IndexFuture()
+        self._dispatch(Apply(LogType.COMMAND, command, b"", self._pending_command))
 
-    def _absence(self) -> bytes:
+    def _unreachable_peer_command(self) -> bytes:
         """Return the command that a state machine requests for an unreachable peer, or b""."""
-        silent = [peer.id for peer in self._core.peers() if (peer.last_contact or 0.0) > _SILENCE]
-        for machine, server_id in product(list(self._giving), silent):
+        silent = [
+            peer.id
+            for peer in self._core.peers()
+            if (peer.last_contact or 0.0) > _PEER_UNREACHABLE_TIMEOUT
+        ]
+        for machine, server_id in product(list(self._farewell_fsms), silent):
             try:
                 command = machine.absence(name_in_log(server_id))
                 check_type("what absence() returns", command, bytes)
             except Exception:
-                self._giving.remove(machine)
+                self._farewell_fsms.remove(machine)
                 self._core.logger.exception("%s.absence failed", type(machine).__name__)
                 break
             if command:

@@ -12,7 +12,7 @@ from enum import Enum
 from functools import partial
 
 from raft.engine.core import Core
-from raft.engine.inbox_messages import ForLeader, TransferLeadership
+from raft.engine.inbox_messages import LeaderCallback, TransferLeadership
 from raft.engine.replication.commitment import Commitment
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.read_lease import ReadLease
@@ -28,11 +28,13 @@ from raft.messages import TimeoutNowRequest
 from raft.types import Configuration, Peer, Server, ServerID
 
 
-def pick_target(
-    configuration: Configuration, next_indexes: Mapping[ServerID, int], fit: Collection[ServerID]
+def most_up_to_date_voter(
+    configuration: Configuration,
+    next_indexes: Mapping[ServerID, int],
+    eligible: Collection[ServerID],
 ) -> Server | None:
     """Return the most up-to-date eligible voter, or None. Ties go to the first one listed."""
-    others = [s for s in configuration.voters() if s.id in fit and s.id in next_indexes]
+    others = [s for s in configuration.voters() if s.id in eligible and s.id in next_indexes]
     return max(others, key=lambda server: next_indexes[server.id], default=None)
 
 
@@ -41,7 +43,7 @@ def choose_target(
     configuration: Configuration,
     local_id: ServerID,
     next_indexes: Mapping[ServerID, int],
-    fit: Collection[ServerID],
+    eligible: Collection[ServerID],
 ) -> Server:
     """Return the requested transfer target, or the best voter if the request names none.
 
@@ -50,7 +52,7 @@ def choose_target(
     if message.server_id == local_id:
         raise LeadershipTransferError("cannot transfer leadership to itself")
     if not message.server_id:
-        target = pick_target(configuration, next_indexes, fit)
+        target = most_up_to_date_voter(configuration, next_indexes, eligible)
         if target is None:
             raise LeadershipTransferError("cannot find peer: no other voter answers")
         return target
@@ -66,8 +68,8 @@ def choose_target(
 
 class _Phase(Enum):
     CATCHING_UP = "the target has not caught up with the log"
-    ASKING = "the target has not responded to TimeoutNow"
-    WAITING = "the target has not won its election"
+    SENDING_TIMEOUT_NOW = "the target has not responded to TimeoutNow"
+    AWAITING_ELECTION = "the target has not won its election"
 
 
 @dataclass(slots=True)
@@ -84,7 +86,7 @@ class _Transfer:
     phase: _Phase = _Phase.CATCHING_UP
 
 
-class Transfers:
+class LeadershipTransfers:
     """Runs a leader's leadership transfers, one at a time.
 
     Main thread only, except for the TimeoutNow RPC, which has its own thread. The caller's future
@@ -101,7 +103,7 @@ class Transfers:
         self._peers = peers
         self._current: _Transfer | None = None
 
-    def moments(self) -> list[float]:
+    def deadlines(self) -> list[float]:
         """Return a list with the current transfer's deadline, or an empty list if idle."""
         return [] if self._current is None else [self._current.deadline]
 
@@ -110,7 +112,7 @@ class Transfers:
         current = self._current
         return "" if current is None else current.target.id
 
-    def refusal(self) -> LeadershipTransferInProgressError | None:
+    def rejection(self) -> LeadershipTransferInProgressError | None:
         """Return the error for new entries during a leadership transfer, or else None."""
         if self._current is None:
             return None
@@ -124,22 +126,22 @@ class Transfers:
             core.membership.latest,
             core.local_id,
             self._peers.next_indexes(),
-            self._peers.fit(),
+            self._peers.transfer_candidates(),
         )
-        if target.id in self._peers.voters.strangers:
+        if target.id in self._peers.voters.excluded:
             raise LeadershipTransferError(
                 f"{target.id} has lost data and cannot be elected: remove it and add it again"
             )
         last_index = core.raft_log.last_index()
-        self._current = _Transfer(message, target, last_index, self._in_time())
+        self._current = _Transfer(message, target, last_index, self._phase_deadline())
         self._commitment.watch(target.id, last_index)
         self._peers.kick()
-        core.state.note(f"{core.local_id} hands leadership to {target.id}")
+        core.state.record_event(f"{core.local_id} hands leadership to {target.id}")
         core.logger.info("starting leadership transfer target=%s", target.id)
 
-    def is_any_well(self) -> bool:
+    def has_healthy_peer(self) -> bool:
         """Return True if any peer is reachable and has neither a full disk nor a lagging FSM."""
-        return bool(self._peers.well())
+        return bool(self._peers.healthy_peers())
 
     def hand_over(self, reason: str) -> None:
         """Start a transfer on the leader's own initiative, and log `reason`.
@@ -157,10 +159,10 @@ class Transfers:
         else:
             log.warning("%s, handing leadership over", reason)
 
-    def _in_time(self) -> float:
+    def _phase_deadline(self) -> float:
         return self._core.runtime.monotonic() + self._core.config.election_timeout
 
-    def reached(self, server_id: ServerID, index: int) -> None:
+    def on_peer_reached_index(self, server_id: ServerID, index: int) -> None:
         """Send TimeoutNow if `server_id` is the transfer target and has now caught up."""
         current = self._current
         if (
@@ -169,16 +171,18 @@ class Transfers:
             and current.target.id == server_id
             and index >= current.last_index
         ):
-            current.phase = _Phase.ASKING
+            current.phase = _Phase.SENDING_TIMEOUT_NOW
             # Give up the read lease first, because the target may win the election before it
             # responds.
             self._lease.give_up()
             try:
-                self._core.threads.spawn(f"transfer-{server_id}", lambda: self._call(current))
+                self._core.threads.spawn(
+                    f"transfer-{server_id}", lambda: self._send_timeout_now(current)
+                )
             except NoThreadError as error:
-                self._post_answer(current, error)
+                self._post_result(current, error)
 
-    def _call(self, transfer: _Transfer) -> None:
+    def _send_timeout_now(self, transfer: _Transfer) -> None:
         core, target = self._core, transfer.target
         error: Exception | None = None
         try:
@@ -190,13 +194,13 @@ class Transfers:
             )
         except (RaftError, OSError) as exc:
             error = exc
-        self._post_answer(transfer, error)
+        self._post_result(transfer, error)
 
-    def _post_answer(self, transfer: _Transfer, error: Exception | None) -> None:
-        answered = partial(self._answered, transfer, error)
-        self._core.inbox.post(ForLeader(self._term, answered))
+    def _post_result(self, transfer: _Transfer, error: Exception | None) -> None:
+        answered = partial(self._on_timeout_now_result, transfer, error)
+        self._core.inbox.post(LeaderCallback(self._term, answered))
 
-    def _answered(self, transfer: _Transfer, error: Exception | None) -> None:
+    def _on_timeout_now_result(self, transfer: _Transfer, error: Exception | None) -> None:
         """Handle the TimeoutNow result: wait for the target's election, or fail the transfer."""
         current = self._current
         if current is None or transfer is not current:
@@ -205,8 +209,8 @@ class Transfers:
             target = current.target
             self._fail(f"failed to make TimeoutNow RPC to {target.id} at {target.address}: {error}")
         else:
-            current.phase = _Phase.WAITING
-            current.deadline = self._in_time()
+            current.phase = _Phase.AWAITING_ELECTION
+            current.deadline = self._phase_deadline()
 
     def on_tick(self, now: float) -> None:
         """Fail the transfer if the target has not taken over by the deadline."""
@@ -214,7 +218,7 @@ class Transfers:
         if current is not None and now >= current.deadline:
             self._fail(f"leadership transfer timeout: {current.phase.value}")
 
-    def prefer(self, peer: Peer) -> None:
+    def transfer_to_preferred(self, peer: Peer) -> None:
         """Start a transfer to a server that has a higher priority."""
         log = self._core.logger
         log.info("%s has a higher priority, handing leadership over", peer.id)
@@ -224,23 +228,23 @@ class Transfers:
             log.info("%s cannot lead now error=%s", peer.id, error)
 
     def _fail(self, reason: str) -> None:
-        current = self._end()
+        current = self._clear_current()
         if current is not None:
             current.message.fail(LeadershipTransferError(reason))
         self._core.logger.warning("leadership transfer failed reason=%s", reason)
 
-    def _end(self) -> _Transfer | None:
+    def _clear_current(self) -> _Transfer | None:
         """Clear and return the current transfer, so that the leader accepts commands again."""
         current, self._current = self._current, None
         return current
 
-    def leave(self, loss: RaftError) -> None:
+    def on_leadership_lost(self, loss: RaftError) -> None:
         """Complete the current transfer's future when this node stops leading.
 
         The transfer succeeds if TimeoutNow was sent and `loss` is an ordinary
         `LeadershipLostError`. Otherwise it fails with `loss`.
         """
-        current = self._end()
+        current = self._clear_current()
         if current is None:
             return
         if current.phase is not _Phase.CATCHING_UP and isinstance(loss, LeadershipLostError):

@@ -15,82 +15,92 @@ from collections.abc import Callable
 
 from raft.compat.shared_format import shared_version_of
 from raft.engine.core import Core
-from raft.engine.fsm.versions import Versions, known_by, raising
+from raft.engine.fsm.versions import Versions, advertised_versions, make_version_entry
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.peers import Peers
-from raft.engine.roles.leadership.timers import Due
+from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.futures import IndexFuture
 from raft.messages import RPCHeader
-from raft.sessions import OPERATION_MARK
+from raft.sessions import OPERATION_PREFIX
 from raft.types import LogType, ServerID
 
 # The start index of a new cluster's first leader, which follows the bootstrap configuration entry.
-_FIRST = 2
-_ADVICE = "upgrade it to the version that the other servers run, or remove it"
+_FIRST_LEADER_START_INDEX = 2
+_UPGRADE_ADVICE = "upgrade it to the version that the other servers run, or remove it"
 
 
 class Upgrades:
     """Decides which feature versions the leader's entries may require. Main thread only."""
 
     def __init__(
-        self, core: Core, start_index: int, peers: Peers, due: Due, dispatch: Callable[[Apply], int]
+        self,
+        core: Core,
+        start_index: int,
+        peers: Peers,
+        timers: LeaderTimers,
+        dispatch: Callable[[Apply], int],
     ) -> None:
         self._core = core
         self._start_index = start_index
         self._peers = peers
-        self._due = due
+        self._timers = timers
         self._dispatch = dispatch
-        self._taken = Versions()  # versions this leader has appended since the last restore
+        self._appended_versions = (
+            Versions()
+        )  # versions this leader has appended since the last restore
 
     def begin(self) -> None:
         """Start a new cluster at the newest FSM version, since no entry uses an older one."""
-        own = self._core.program.knows.own
-        if own and self._start_index == _FIRST:
-            self._raise(Versions(own=own))
+        own = self._core.features.supported.own
+        if own and self._start_index == _FIRST_LEADER_START_INDEX:
+            self._append_version_entry(Versions(own=own))
 
     def on_tick(self) -> None:
         """Raise the version of the user's state machine to the highest that all voters support."""
-        program = self._core.program
-        if program.knows.own > (used := max(self._taken.own, program.used().own)):
-            known = min(known_by(said).own if said else 0 for said in self._voters().values())
+        program = self._core.features
+        if program.supported.own > (used := max(self._appended_versions.own, program.in_use().own)):
+            known = min(
+                advertised_versions(said).own if said else 0
+                for said in self._voter_headers().values()
+            )
             if known > used:
-                self._raise(Versions(own=min(known, program.knows.own)))
+                self._append_version_entry(Versions(own=min(known, program.supported.own)))
 
     # ---- commands ----
 
-    def refusal(self, sender: RPCHeader, extensions: bytes, command: bytes) -> str:
+    def admit_command(self, sender: RPCHeader, extensions: bytes, command: bytes) -> str:
         """Return the reason to reject a command that a voter could not apply, or "" to accept it.
 
         Accepting may append a version entry, so the caller must append the command next. If neither
         this server nor the sender uses `raft.shared`, every command is treated as user data.
         """
-        taken, program = self._taken, self._core.program
-        has_parts = program.parts is not None or any(sender.versions[:1])
-        sessions = extensions.startswith(OPERATION_MARK)
+        appended, program = self._appended_versions, self._core.features
+        has_parts = program.shared_fsm is not None or any(sender.versions[:1])
+        sessions = extensions.startswith(OPERATION_PREFIX)
         shared = has_parts and shared_version_of(command)
-        if sessions <= taken.sessions and shared <= taken.shared:
+        if sessions <= appended.sessions and shared <= appended.shared:
             return ""
-        used = program.used()
+        used = program.in_use()
         if self._core.state.applied_index < self._start_index:
             # Entries from earlier terms are still unapplied, and a restore among them could lower
             # the version.
             used = used._replace(shared=min(used.shared, 1))
         needed = Versions(sessions, shared)
-        if who := self._who_lacks(needed.beyond(used).beyond(taken)):
-            if self._core.wanted_shared < shared <= program.knows.shared:
-                self._core.wanted_shared = shared
-            return who
+        if reason := self._find_unsupported_voter(needed.newer_than(used).newer_than(appended)):
+            if self._core.required_shared_version < shared <= program.supported.shared:
+                self._core.required_shared_version = shared
+            return reason
         # Every leader records that `raft.shared` is in use, because logs written by 0.0.3 do not.
-        if shared > taken.shared:
-            self._raise(Versions(shared=shared if shared > used.shared else 1))
-        self._taken = self._taken.join(needed)
+        if shared > appended.shared:
+            self._append_version_entry(Versions(shared=shared if shared > used.shared else 1))
+        self._appended_versions = self._appended_versions.join(needed)
         return ""
 
-    def _raise(self, to: Versions) -> None:
-        self._dispatch(Apply(*raising(to, self._core.program.used()), IndexFuture()))
-        self._taken = self._taken.join(to)
+    def _append_version_entry(self, to: Versions) -> None:
+        self._dispatch(Apply(*make_version_entry(to, self._core.features.in_use()), IndexFuture()))
+        self._appended_versions = self._appended_versions.join(to)
 
-    def _who_lacks(self, needed: Versions) -> str:
+    def _find_unsupported_voter(self, needed: Versions) -> str:
         """Return a message naming a voter that may not support `needed`, or "" if there is none.
 
         An unreachable voter may return with any version, so it blocks upgrades that cannot be
@@ -98,22 +108,24 @@ class Upgrades:
         """
         if not any(needed):
             return ""
-        for server_id, said in self._voters().items():
-            if said is None:
+        for server_id, header in self._voter_headers().items():
+            if header is None:
                 if needed.shared > 1:
-                    lacking = Versions(sessions=1).lacks(needed)
-                    return f"{server_id} is silent, and may lack {lacking}: {_ADVICE}"
-            elif not said.id:
+                    lacking = Versions(sessions=1).describe_missing(needed)
+                    return f"{server_id} is silent, and may lack {lacking}: {_UPGRADE_ADVICE}"
+            elif not header.id:
                 return f"{server_id} has not answered yet"
             # A server that uses another wire protocol cannot report its features.
-            elif lacking := known_by(said, if_silent=not said.incarnation).lacks(needed):
-                return f"{server_id} has not said that it knows {lacking}: {_ADVICE}"
+            elif lacking := advertised_versions(
+                header, default_shared=not header.incarnation
+            ).describe_missing(needed):
+                return f"{server_id} has not said that it knows {lacking}: {_UPGRADE_ADVICE}"
         return ""
 
-    def _voters(self) -> dict[ServerID, RPCHeader | None]:
+    def _voter_headers(self) -> dict[ServerID, RPCHeader | None]:
         """Return the latest header of each voter, or None for a voter that is unreachable."""
         core = self._core
-        said = {core.local_id: core.header, **self._peers.said_now()}
+        said = {core.local_id: core.header, **self._peers.reachable_headers()}
         return {voter.id: said.get(voter.id) for voter in core.membership.latest.voters()}
 
     # ---- restores ----
@@ -124,25 +136,27 @@ class Upgrades:
         The first runs on the FSM thread after the backup is loaded, and names a voter that could
         not load it, if any. The second appends the entries that must directly follow the backup.
         """
-        core, parts = self._core, self._core.program.parts
-        voters = [said for said in self._voters().values() if said]
+        core, parts = self._core, self._core.features.shared_fsm
+        voters = [said for said in self._voter_headers().values() if said]
         # Read the backlog before the token. It only shrinks, so the token stays an upper bound.
         unapplied = core.raft_log.last_index() - core.state.applied_index
         token = 0 if parts is None else parts.highest_token(max(0, unapplied))
 
-        def who_lacks() -> str:
-            lacking = {said.id: core.program.missing_at(said) for said in voters}
-            return next((f"{i} lacks {what}: {_ADVICE}" for i, what in lacking.items() if what), "")
+        def find_unsupported_voter() -> str:
+            lacking = {said.id: core.features.missing_on_peer(said) for said in voters}
+            return next(
+                (f"{i} lacks {what}: {_UPGRADE_ADVICE}" for i, what in lacking.items() if what), ""
+            )
 
-        def follow() -> None:
-            self._taken = Versions()
+        def append_followup_entries() -> None:
+            self._appended_versions = Versions()
             self.on_tick()
-            command = b"" if parts is None else parts.behind_restore(token, self._due.now())
-            if command and (who := self.refusal(core.header, b"", command)):
+            command = b"" if parts is None else parts.behind_restore(token, self._timers.now())
+            if command and (who := self.admit_command(core.header, b"", command)):
                 core.logger.warning(
                     "lock fencing tokens may decrease after this restore cause=%s", who
                 )
             elif command:
                 self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
 
-        return who_lacks, follow
+        return find_unsupported_voter, append_followup_entries

@@ -18,14 +18,20 @@ from functools import partial
 from typing import TypeVar
 
 from raft.engine.core import Core
-from raft.engine.fsm.restores import Trial
+from raft.engine.fsm.restores import TrialRestore
 from raft.engine.fsm.streams import CountingReader
-from raft.engine.inbox_messages import Apply, ForLeader, RestoreStored, TailWriteFailed, UserRestore
+from raft.engine.inbox_messages import (
+    Apply,
+    LeaderCallback,
+    RestoreStored,
+    TailWriteFailed,
+    UserRestore,
+)
 from raft.engine.log.writer import Write
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.engine.snapshotting.writer import copy_snapshot
-from raft.engine.state import end_restore, note_restore
-from raft.engine.validation import LARGEST_INDEX
+from raft.engine.state import mark_restore_finished, mark_restore_started
+from raft.engine.validation import MAX_INDEX
 from raft.errors import RaftError, RestoreInProgressError, SnapshotError, StorageFailedError
 from raft.metrics import timed
 from raft.runtime import Event
@@ -34,10 +40,10 @@ from raft.types import SNAPSHOT_VERSION, LogType, SnapshotMeta
 E = TypeVar("E", bound=Exception)
 
 # The cap on a supplied snapshot's index, so that the log has room to grow after it.
-_LARGEST_TAKEN = LARGEST_INDEX // 2
+_MAX_SOURCE_INDEX = MAX_INDEX // 2
 # The number of log indexes reserved for entries appended while the snapshot is being copied. This
 # lasts 14 minutes at 20,000 entries per second.
-_ROOM = 1 << 24
+_RESERVED_INDEXES = 1 << 24
 
 
 @dataclass(slots=True)
@@ -47,11 +53,11 @@ class _Restore:
     message: UserRestore
     meta: SnapshotMeta  # the planned metadata, replaced by the actual metadata once stored
     stopped: Event
-    began: float
+    started_at: float
     is_stored: bool = False  # True once the snapshot is fully stored; commands are then rejected
     # Appends the entries that must directly follow the restored snapshot.
-    follow: Callable[[], None] = lambda: None
-    trial: Trial | None = None  # set while the leader's FSM is test-loading the snapshot
+    append_followup_entries: Callable[[], None] = lambda: None
+    trial: TrialRestore | None = None  # set while the leader's FSM is test-loading the snapshot
 
 
 class UserRestores:
@@ -67,17 +73,17 @@ class UserRestores:
         core: Core,
         term: int,
         dispatch: Callable[[Apply], int],
-        give_way: Callable[[], RaftError | None],
+        abort_pending: Callable[[], RaftError | None],
         upgrades: Upgrades,
     ) -> None:
         self._core = core
         self._term = term
         self._dispatch = dispatch
-        self._give_way = give_way
+        self._abort_pending = abort_pending
         self._upgrades = upgrades
         self._current: _Restore | None = None
 
-    def refusal(self) -> RestoreInProgressError | None:
+    def rejection(self) -> RestoreInProgressError | None:
         """Return the error for new entries while a restore is replacing the log, or else None."""
         if self._current is None or not self._current.is_stored:
             return None
@@ -91,7 +97,7 @@ class UserRestores:
         if not 0 <= message.meta.version <= SNAPSHOT_VERSION:
             raise SnapshotError(f"unsupported snapshot version {message.meta.version}")
         index = message.meta.index
-        if not 0 <= index < LARGEST_INDEX:
+        if not 0 <= index < MAX_INDEX:
             # Other servers would reject such an index, so the restore could never commit.
             raise SnapshotError(f"no snapshot can end at index {index}")
         if core.pending_restore.meta is not None:
@@ -105,14 +111,17 @@ class UserRestores:
 
     def begin(self, message: UserRestore) -> None:
         """Assign the snapshot an index and term, and copy it to the store on a new thread."""
-        core, theirs = self._core, message.meta
+        core, source = self._core, message.meta
         meta = SnapshotMeta(
             "",
-            max(core.raft_log.last_index() + _ROOM, min(theirs.index, _LARGEST_TAKEN) + 1),
+            max(
+                core.raft_log.last_index() + _RESERVED_INDEXES,
+                min(source.index, _MAX_SOURCE_INDEX) + 1,
+            ),
             self._term,
             core.membership.latest,
             core.membership.latest_index,
-            theirs.size,
+            source.size,
             unsettled=True,
         )
         core.logger.info("starting user restore index=%d size=%d", meta.index, meta.size)
@@ -128,10 +137,10 @@ class UserRestores:
         try:
             meta = copy_snapshot(core.snapshots, restore.meta, reader)
         except Exception as exc:  # noqa: BLE001 - stores and the user's reader: the caller's answer
-            error = self._take_back(restore.meta, exc)
+            error = self._remove_failed_snapshot(restore.meta, exc)
         core.inbox.post(RestoreStored(self._term, restore, meta, error))
 
-    def _take_back(self, meta: SnapshotMeta, error: E) -> E | StorageFailedError:
+    def _remove_failed_snapshot(self, meta: SnapshotMeta, error: E) -> E | StorageFailedError:
         """Remove the snapshot of a failed restore, so that a restart does not load it.
 
         Return the error for the caller. That is `error`, or a `StorageFailedError` if the removal
@@ -139,9 +148,12 @@ class UserRestores:
         """
         snapshots = self._core.snapshots
         try:
-            for left in snapshots.list():
-                if left.unsettled and (left.index, left.term) == (meta.index, meta.term):
-                    snapshots.remove(left.id)
+            for snapshot in snapshots.list():
+                if snapshot.unsettled and (snapshot.index, snapshot.term) == (
+                    meta.index,
+                    meta.term,
+                ):
+                    snapshots.remove(snapshot.id)
         except Exception as exc:  # noqa: BLE001 - a store is foreign code
             return StorageFailedError(
                 f"the restore failed: {error!r}; its snapshot could not be removed"
@@ -149,7 +161,7 @@ class UserRestores:
             )
         return error
 
-    def stored(self, message: RestoreStored) -> bool:
+    def on_snapshot_stored(self, message: RestoreStored) -> bool:
         """Handle the end of the copy: test-load the snapshot into the FSM, or fail the restore.
 
         Return False if the message does not belong to the current restore.
@@ -159,44 +171,46 @@ class UserRestores:
             return False
         if meta is None:
             error = message.error
-            self._refuse(
+            self._fail_restore(
                 current,
                 error
                 if isinstance(error, RaftError)
                 else SnapshotError(f"the supplied snapshot could not be stored: {error!r}"),
             )
             return True
-        if refusal := self._outrun(meta) or self._give_way():
-            core.pending_restore.forget(meta)
-            self._refuse(current, refusal)
+        if refusal := self._check_still_valid(meta) or self._abort_pending():
+            core.pending_restore.discard(meta)
+            self._fail_restore(current, refusal)
             return True
         current.meta, current.is_stored = meta, True
-        who_lacks, current.follow = self._upgrades.plan_restore()
-        trial = current.trial = Trial(meta, partial(self._tried, current), who_lacks)
+        find_unsupported_voter, current.append_followup_entries = self._upgrades.plan_restore()
+        trial = current.trial = TrialRestore(
+            meta, partial(self._on_test_load_done, current), find_unsupported_voter
+        )
 
         def begin(write: Write) -> None:
             if write.error is None:
-                core.fsm.restores.try_out(trial)
+                core.fsm.restores.start_trial(trial)
             else:
                 core.inbox.post(TailWriteFailed(write.error))
 
         last = meta.last
-        core.disk.submit("restore begins", lambda: note_restore(core.stable, last), begin)
+        core.disk.submit("restore begins", lambda: mark_restore_started(core.stable, last), begin)
         return True
 
-    def _outrun(self, meta: SnapshotMeta) -> RestoreInProgressError | None:
+    def _check_still_valid(self, meta: SnapshotMeta) -> RestoreInProgressError | None:
         """Return an error if membership changes or new entries have invalidated the snapshot."""
         if self._core.membership.latest_index != meta.configuration_index:
             cause = "the members have changed"
         elif self._core.raft_log.last_index() >= meta.index:
-            cause = f"{_ROOM:,} entries were written"
+            cause = f"{_RESERVED_INDEXES:,} entries were written"
         else:
             return None
         return RestoreInProgressError(
             f"{cause} while the snapshot was copied, so nothing was replaced. Try again"
         )
 
-    def _refuse(self, restore: _Restore, error: RaftError) -> None:
+    def _fail_restore(self, restore: _Restore, error: RaftError) -> None:
         """Fail a restore that had no effect, or force a step-down if the outcome is unknown."""
         if isinstance(error, StorageFailedError):
             # The snapshot may still be on disk. If more entries of this term were appended, a
@@ -207,13 +221,15 @@ class UserRestores:
         restore.message.fail(error)
         self._core.logger.warning("user restore failed error=%s", error)
 
-    def _tried(self, restore: _Restore, error: RaftError | None) -> None:
+    def _on_test_load_done(self, restore: _Restore, error: RaftError | None) -> None:
         """Report the snapshot's test load to the main thread. Runs on the FSM thread."""
         if error is not None:
-            error = self._take_back(restore.meta, error)
-        self._core.inbox.post(ForLeader(self._term, partial(self._go_on, restore, error)))
+            error = self._remove_failed_snapshot(restore.meta, error)
+        self._core.inbox.post(
+            LeaderCallback(self._term, partial(self._finish_test_load, restore, error))
+        )
 
-    def _go_on(self, restore: _Restore, error: RaftError | None) -> None:
+    def _finish_test_load(self, restore: _Restore, error: RaftError | None) -> None:
         """Replace the log if the leader's FSM has loaded the snapshot, or else fail the restore.
 
         Nothing is adopted or replicated before this point. A bad backup therefore only causes an
@@ -227,52 +243,54 @@ class UserRestores:
         if error is not None:
             # With a failed FSM, the rollback did not reach an intact state, so the restore marker
             # must stay.
-            if core.fsm.restores.poison is None:
-                core.disk.submit("restore ended", lambda: end_restore(core.stable, last))
-            self._refuse(current, error)
+            if core.fsm.restores.failure is None:
+                core.disk.submit("restore ended", lambda: mark_restore_finished(core.stable, last))
+            self._fail_restore(current, error)
             return
         # Advance the FSM first, because entries that it has not applied are about to be deleted.
-        core.fsm.accept(trial)
-        core.raft_log.set_boundary(last)
+        core.fsm.accept_trial(trial)
+        core.raft_log.set_snapshot_boundary(last)
         core.pending_restore.meta = meta
         core.state.set_last_snapshot(last)
 
         def replace_log() -> None:
             core.raft_log.drop_all(last)
-            end_restore(core.stable, last)  # the FSM's state now matches the log
+            mark_restore_finished(core.stable, last)  # the FSM's state now matches the log
 
         core.disk.submit(
             "replace log",
             timed(core.metrics, "raft.removeOldLogs", replace_log),
-            lambda write: self._log_replaced(current, write),
+            lambda write: self._on_log_replaced(current, write),
         )
 
-    def _log_replaced(self, restore: _Restore, write: Write) -> None:
+    def _on_log_replaced(self, restore: _Restore, write: Write) -> None:
         """Post the result of replacing the log to the main thread. Runs on the disk thread."""
         if write.error is not None:
             self._core.inbox.post(TailWriteFailed(write.error))
         else:
-            self._core.inbox.post(ForLeader(self._term, partial(self._replaced, restore)))
+            self._core.inbox.post(
+                LeaderCallback(self._term, partial(self._append_commit_entry, restore))
+            )
 
-    def _replaced(self, restore: _Restore) -> None:
+    def _append_commit_entry(self, restore: _Restore) -> None:
         """Append the no-op that commits the restore and completes the caller's future."""
         current = self._current
         if current is None or restore is not current:
             return
         self._current = None
         if self._core.metrics is not None:
-            self._core.metrics.since("raft.restoreUserSnapshot", current.began)
+            self._core.metrics.measure_since("raft.restoreUserSnapshot", current.started_at)
         self._dispatch(Apply(LogType.NOOP, b"", b"", current.message.future))
-        current.follow()
+        current.append_followup_entries()
         self._core.publish_log()
 
-    def leave(self, loss: RaftError) -> None:
+    def on_leadership_lost(self, error: RaftError) -> None:
         """Abort the current restore when leadership ends. It may or may not take effect."""
         current, self._current = self._current, None
         if current is None:
             return
         current.stopped.set()
         if current.trial is not None:
-            self._core.fsm.restores.give_up(current.trial)
-            self._core.pending_restore.forget(current.meta)
-        current.message.fail(loss)
+            self._core.fsm.restores.cancel_trial(current.trial)
+            self._core.pending_restore.discard(current.meta)
+        current.message.fail(error)

@@ -23,15 +23,15 @@ BUGS = (
     bug(
         "leader that commits nothing leads on",
         "heartbeats pass where entries do not (an MTU that nobody tells): nobody else has a try",
-        "CommitWatch.on_tick",
-        "        if self._seconds < core.config.commit_stall_timeout:",
+        "CommitStallDetector.on_tick",
+        "        if self._stalled_seconds < core.config.commit_stall_timeout:",
         "        if True:",
     ),
     bug(
         "heartbeats count as progress",
         "the same: that something is answered is taken for getting on",
-        "CommitWatch.on_tick",
-        "        if self._have_moved(commit_index) or not is_waiting or is_alone:",
+        "CommitStallDetector.on_tick",
+        "        if self._check_progress(commit_index) or not is_waiting or is_alone:",
         "        if not is_waiting or is_alone or self._peers.last_contacts():",
     ),
     bug(
@@ -61,14 +61,14 @@ BUGS = (
     bug(
         "own match counts the tail",
         "commit ahead of the disk: a write that has returned counts for what came after it",
-        "Leader._tail_written",
+        "Leader._on_tail_written",
         "            self.commitment.match(self.core.local_id, self.core.raft_log.durable_index())",
         "            self.commitment.match(self.core.local_id, self.core.raft_log.last_index())",
     ),
     bug(
         "own match moves though the write failed",
         "commit ahead of the disk: a failed write counts (H2)",
-        "Leader._tail_written",
+        "Leader._on_tail_written",
         "            self.core.inbox.post(TailWriteFailed(write.error))\n        else:\n"
         "            self.commitment.match(self.core.local_id, self.core.raft_log.durable_index())",
         "            self.commitment.match(self.core.local_id, self.core.raft_log.last_index())\n"
@@ -83,7 +83,7 @@ BUGS = (
             Change(
                 "PeerReplicator._send",
                 "        try:\n            window.pipeline.append_entries(request)\n",
-                "        self._links.commitment.match(self._server.id, last, self)\n"
+                "        self._context.commitment.match(self._server.id, last, self)\n"
                 "        try:\n            window.pipeline.append_entries(request)\n",
             ),
         ),
@@ -109,15 +109,15 @@ BUGS = (
     bug(
         "uncommitted entries are applied",
         "the FSM follows the log, not the commit index",
-        "FsmRunner._available",
+        "FsmRunner._apply_limit",
         "        return min(self._commit_index, self._log.last_index())",
         "        return self._log.last_index()",
     ),
     bug(
         "window of one has no room",
         "hashicorp/raft #612, pyroscope PR #5518: sender and receiver wait for each other (H5)",
-        "Window.has_room",
-        "len(self.unanswered) < self._size",
-        "len(self.unanswered) + 1 < self._size",
+        "InflightWindow.has_room",
+        "len(self.inflight) < self._size",
+        "len(self.inflight) + 1 < self._size",
     ),
 )

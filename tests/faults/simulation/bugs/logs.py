@@ -9,14 +9,14 @@ BUGS = (
     bug(
         "acknowledged before it is stored",
         "nats-server #7564, etcd #14143: fsync after the acknowledgement (S6)",
-        "append_entries._store",
+        "append_entries._store_entries",
         'core.write("entries", lambda: core.raft_log.replace_suffix(first, logs, commit))',
         'core.disk.submit("entries", lambda: core.raft_log.replace_suffix(first, logs, commit))',
     ),
     bug(
         "previous entry is not compared",
         "log matching is taken for granted (§5.3)",
-        "append_entries._has_previous",
+        "append_entries._matches_previous_entry",
         "    if own_term == term:\n        return True\n",
         "    if own_term >= 0:\n        return True\n",
     ),
@@ -24,16 +24,16 @@ BUGS = (
         "overlap is truncated",
         "hashicorp/raft PR #113: entries that are there and match are cut off and stored anew (H8)",
         "append_entries._new_entries",
-        "        if own_term != log.term:\n            _refuse_another_past(",
+        "        if own_term != log.term:\n            _reject_committed_conflict(",
         "        if own_term != log.term or position == 0:\n            own_term == log.term or"
-        " _refuse_another_past(",
+        " _reject_committed_conflict(",
     ),
     bug(
         "conflicting suffix stays on disk",
         "the end of the log is not cut off with the first conflict (H8, H10)",
         "RaftLog.replace_suffix",
-        "        elif self._replacing is not None:\n"
-        "            self._replacing.replace_suffix(first, logs)\n"
+        "        elif self._suffix_replacing_store is not None:\n"
+        "            self._suffix_replacing_store.replace_suffix(first, logs)\n"
         "        else:\n"
         "            self._store.delete_range(first, self._store.last_index())\n"
         "            self._store.store_logs(logs)\n",
@@ -49,8 +49,8 @@ BUGS = (
     bug(
         "nothing is read anew after an error",
         "hashicorp/raft: a TODO says that the last index is then wrong (H10)",
-        "store_recovery._try_reread",
-        "        _reread(core, has_failed)\n    except",
+        "store_recovery._try_reload",
+        "        _reload(core, has_failed)\n    except",
         "        pass\n    except",
     ),
     bug(
@@ -80,7 +80,7 @@ BUGS = (
             ),
             Change(
                 "Leader.on_deadline",
-                "        if not self.core.disk.is_fit():\n            # Departure 8",
+                "        if not self.core.disk.is_healthy():\n            # Departure 8",
                 "        if False:\n            # Departure 8",
             ),
         ),
@@ -88,14 +88,14 @@ BUGS = (
     bug(
         "commit index kept for what no quorum has",
         "the store's commit index runs ahead of what is counted (hashicorp/raft PR #613)",
-        "RaftLog._stage",
-        "self._tracking.stage_commit_index(min(commit_index, logs[-1].index))",
-        "self._tracking.stage_commit_index(logs[-1].index)",
+        "RaftLog._stage_commit_index",
+        "self._commit_tracking_store.stage_commit_index(min(commit_index, logs[-1].index))",
+        "self._commit_tracking_store.stage_commit_index(logs[-1].index)",
     ),
     bug(
         "heartbeat of an old leader is answered",
         "the fast path does not look at the term (T1)",
-        "NodeState.contact",
+        "NodeState.try_record_heartbeat",
         "            if self.role is not RaftState.FOLLOWER or self.term != term:\n"
         "                return False\n"
         "            if self._leader != (address, leader_id):\n"
@@ -112,15 +112,15 @@ BUGS = (
     bug(
         "damage is forgotten",
         "Protocol-Aware Recovery, FAST '18: a checksum error truncates, and the node votes (S7)",
-        "Damage.note",
-        "        if end > self.end:\n",
+        "CorruptionTracker.record_former_end",
+        "        if end > self.former_end:\n",
         "        if False:\n",
     ),
     bug(
         "damage is forgotten by a restart",
         "a damaged node votes once it was started again (S7)",
         "startup.load_state",
-        "    core.damage.load()\n",
+        "    core.corruption.load()\n",
         "",
     ),
 )

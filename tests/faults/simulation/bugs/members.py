@@ -9,7 +9,7 @@ BUGS = (
     bug(
         "two changes at a time",
         "a change begins before the one before is committed (§4.1)",
-        "Leader._may_change",
+        "Leader._may_change_membership",
         "        is_ready = core.membership.is_stable() and core.state.commit_index >="
         " self.start_index\n",
         "        is_ready = core.state.commit_index >= self.start_index\n",
@@ -17,7 +17,7 @@ BUGS = (
     bug(
         "change before an entry of the term",
         "raft-dev 2015; braft #182, copycat #23: a change before the term's no-op (H27)",
-        "Leader._may_change",
+        "Leader._may_change_membership",
         "        is_ready = core.membership.is_stable() and core.state.commit_index >="
         " self.start_index\n",
         "        is_ready = core.membership.is_stable()\n",
@@ -25,7 +25,7 @@ BUGS = (
     bug(
         "old majority commits a change",
         "a configuration is not in force when it is appended (§4.1)",
-        "Changes._make",
+        "MembershipChanges._append_configuration",
         "        self._commitment.set_configuration(configuration)\n",
         "",
     ),
@@ -33,8 +33,9 @@ BUGS = (
         "cluster id is not stored",
         "a server forgets in a restart whose data it has (H29)",
         "Core.adopt_cluster_id",
-        'self.write("cluster id", lambda: self.stable.set(CLUSTER_ID_KEY, theirs.encode()))\n',
-        "pass\n",
+        'self.write( "cluster id",'
+        " lambda: self.stable.set(CLUSTER_ID_KEY, sender_cluster_id.encode()) )",
+        "pass",
     ),
     bug(
         "answer of another server counts",
@@ -53,8 +54,8 @@ BUGS = (
     bug(
         "non-voter raises the term",
         "its request for a vote deposes the leader, though it gets none",
-        "request_vote._refusal_of_candidate",
-        "    if not is_believed(core, candidate.id):\n",
+        "request_vote._candidate_rejection",
+        "    if not is_trusted_sender(core, candidate.id):\n",
         "    if core.membership.latest.server(candidate.id) is None:\n",
     ),
     bug(
@@ -67,14 +68,14 @@ BUGS = (
     bug(
         "unknown leader is never followed",
         "a server that missed changes of the membership is shut out for good (4.1)",
-        "sender_check.is_believed",
-        "    return is_known(core, server_id) or core.state.leaderless_seconds() > patience\n",
-        "    return is_known(core, server_id)\n",
+        "sender_check.is_trusted_sender",
+        "    return is_known_voter(core, server_id) or core.state.leaderless_seconds() > timeout\n",
+        "    return is_known_voter(core, server_id)\n",
     ),
     bug(
         "truncated configuration stays",
         "members are not rolled back with the log (H27)",
-        "append_entries._store",
+        "append_entries._store_entries",
         "    members.truncate(first)\n",
         "",
     ),
@@ -83,13 +84,13 @@ BUGS = (
         "hashicorp/raft #696: no more writes when that node leads again (H3)",
         (
             Change(
-                "Transfers.leave",
+                "LeadershipTransfers.on_leadership_lost",
                 "        if current is None:\n            return\n        if current.phase",
                 "        if current is None:\n            return\n"
                 "        self._core.fsm.is_transferring = True\n        if current.phase",
             ),
             Change(
-                "Transfers.refusal",
+                "LeadershipTransfers.rejection",
                 "        if self._current is None:\n            return None\n"
                 "        return LeadershipTransferInProgressError",
                 "        if not (self._current or hasattr(self._core.fsm, 'is_transferring')):\n"

@@ -9,18 +9,16 @@ BUGS = (
     bug(
         "whole entries behind a spoiled one are deleted",
         "2236290: nobody else may have them (entry checksums)",
-        "store_recovery._end_before",
-        "    core.raft_log.end_before(spoiled)\n",
-        "    core.log_store.delete_range(spoiled, last.index)\n",
+        "store_recovery._end_log_before",
+        "    core.raft_log.cut_off_at_corruption(corrupt_index)\n",
+        "    core.log_store.delete_range(corrupt_index, last.index)\n",
     ),
     bug(
         "damaged server has no vote",
         "2236290: one flipped bit stops a cluster of two for good, two stop one of three",
-        "request_vote._refusal_of_log",
-        "    own, last = core.damage.last(),",
-        "    if not core.damage.is_whole():\n"
-        '        return "log is damaged"\n'
-        "    own, last = core.damage.last(),",
+        "request_vote._log_rejection",
+        "    own, last =",
+        '    if not core.corruption.is_intact():\n        return "log is damaged"\n    own, last =',
     ),
     bug(
         "backup that killed the process is tried at each start",
@@ -40,7 +38,7 @@ BUGS = (
     bug(
         "server halts over a restore that others lack",
         "2236290: its leader lost the quorum during a restore by hand, and has to be rebuilt",
-        "append_entries._has_previous",
+        "append_entries._matches_previous_entry",
         "        return False  # departure 19",
         "        if index == NO_INDEX and request.entries and request.term > unsettled.term:\n"
         "            from raft.errors import RaftInternalError\n\n"
@@ -51,7 +49,7 @@ BUGS = (
         "lost snapshot keeps a server from starting",
         "2236290: the log has a gap behind the older one, though other servers have the entries",
         "startup.load_state",
-        "                _mend(core, meta, missing)\n",
+        "                _repair_log_at_startup(core, meta, missing)\n",
         "                raise missing\n",
     ),
     bug(
@@ -64,8 +62,8 @@ BUGS = (
     bug(
         "sessions are not read with a state that was kept",
         "2236290: `ExactlyOnce` refuses on one server what the others apply",
-        "StateMachine.begin_at",
-        "        if any(self.program.knows):\n",
+        "StateMachine.resume_at",
+        "        if any(self.program.supported):\n",
         "        if False:\n",
     ),
     Bug(
@@ -73,27 +71,32 @@ BUGS = (
         "2236290: it is added again with an empty one, and never counts; also after a demotion",
         (
             Change(
-                "Voters.follow",
-                "for i, met in self._met.items() if configuration.server(i) is not None}",
-                "for i, met in self._met.items()}",
+                "VoterTracker.on_configuration_change",
+                "if configuration.server(i) is not None",
+                "",
             ),
-            Change("Voters.forget", "        self._met.pop(server_id, None)\n", "        pass\n"),
+            Change(
+                "VoterTracker.forget",
+                "        self._reported_incarnations.pop(server_id, None)\n",
+                "        pass\n",
+            ),
         ),
     ),
     bug(
         "server with a full disk is preferred",
         "2236290: it hands leadership over, and gets it back, again and again",
         "Core.advertise_health",
-        "        priority=0 if is_unwell else self.config.priority,\n",
+        "        priority=0 if is_unhealthy else self.config.priority,\n",
         "        priority=self.config.priority,\n",
     ),
     bug(
         "leader that was a non-voter is not believed",
         "2236290: for an hour, while one that nobody has heard of is believed after ten timeouts",
-        "sender_check.is_believed",
-        "    patience = PATIENCE * core.config.heartbeat_timeout\n",
+        "sender_check.is_trusted_sender",
+        "    timeout = LEADERLESS_TRUST_TIMEOUTS * core.config.heartbeat_timeout\n",
         "    is_new = core.membership.latest.server(server_id) is None\n"
-        "    patience = (PATIENCE if is_new else 3600) * core.config.heartbeat_timeout\n",
+        "    timeout = (LEADERLESS_TRUST_TIMEOUTS if is_new else 3600) *"
+        " core.config.heartbeat_timeout\n",
     ),
     bug(
         "server of a much later term cannot join",
@@ -101,14 +104,14 @@ BUGS = (
         "Leader.on_newer_term",
         "        if message.term == self.term and is_member and",
         "        has_vote = self.core.membership.latest.has_vote(sender)\n"
-        "        is_member &= has_vote or message.seen <= self.term + 1000\n"
+        "        is_member &= has_vote or message.newer_term <= self.term + 1000\n"
         "        if message.term == self.term and is_member and",
     ),
     bug(
         "restore that was cut short counts as done",
         "2236290: a state machine that keeps its state by itself misses a whole snapshot",
         "startup._restore_newest",
-        "not core.config.no_snapshot_restore_on_start or under_way != NO_ENTRY",
+        "not core.config.no_snapshot_restore_on_start or unfinished != NO_ENTRY",
         "not core.config.no_snapshot_restore_on_start",
     ),
 )

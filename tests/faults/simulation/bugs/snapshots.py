@@ -9,14 +9,14 @@ BUGS = (
     bug(
         "install keeps a conflicting log",
         "hashicorp/raft #697: Figure 3.13's last rules are missing (H4)",
-        "SnapshotReceiver._holds",
+        "SnapshotReceiver._log_contains",
         "            return self._core.raft_log.term_at(last.index) == last.term",
         "            return self._core.raft_log.term_at(last.index) > 0",
     ),
     bug(
         "start keeps a conflicting log",
         "the same after a crash between snapshot and log (H4, H24)",
-        "RaftLog.must_drop",
+        "RaftLog.is_superseded_by_snapshot",
         "        return log.term != boundary.term\n",
         "        return False\n",
     ),
@@ -25,14 +25,14 @@ BUGS = (
         "hashicorp/raft: a snapshot that comes too late takes the place of newer entries (H4)",
         (
             Change(
-                "SnapshotReceiver._is_known",
+                "SnapshotReceiver._is_redundant",
                 "            return index <= min(core.known_committed_index(),"
                 " core.raft_log.last().index)\n",
                 "            return False\n",
             ),
             Change(
-                "SnapshotReceiver._go_on",
-                "        core.fsm.restore(meta, may_go_back=may_go_back)\n",
+                "SnapshotReceiver._advance_to",
+                "        core.fsm.restore(meta, allow_rollback=may_go_back)\n",
                 "        core.fsm.restore(meta)\n",
             ),
         ),
@@ -49,29 +49,29 @@ BUGS = (
         "rqlite #2747: its index is adopted, its content is not",
         "FsmRunner.start_from",
         "self._machine.restore(meta, self._runtime)",
-        "self._machine.move_to(meta)",
+        "self._machine.set_position(meta)",
     ),
     bug(
         "half restored state machine goes on",
         "rqlite #2759, hashicorp/raft: a failed restore is only logged (H23)",
-        "Restores._restore",
-        "            self._failed(meta, error)\n"
-        "            self._tell_refused(error)\n"
+        "RestoreManager._restore",
+        "            self._record_failure(meta, error)\n"
+        "            self._report_failed_trial(error)\n"
         "            raise\n",
-        "            self._machine.move_to(meta)\n",
+        "            self._machine.set_position(meta)\n",
     ),
     bug(
         "backup is not tried first",
         "a snapshot that no state machine can read takes the place of the log (user restore)",
-        "stored.begin",
-        "                core.fsm.restores.try_out(trial)\n",
-        "                self._tried(current, None)\n",
+        "on_snapshot_stored.begin",
+        "                core.fsm.restores.start_trial(trial)\n",
+        "                self._on_test_load_done(current, None)\n",
     ),
     bug(
         "refused backup stays on the disk",
         "a restart starts from what its caller was told to have no effect (user restore)",
-        "UserRestores._tried",
-        "            error = self._take_back(restore.meta, error)\n",
+        "UserRestores._on_test_load_done",
+        "            error = self._remove_failed_snapshot(restore.meta, error)\n",
         "            pass\n",
     ),
     Bug(
@@ -79,13 +79,13 @@ BUGS = (
         "a follower that needs what its leader has lost stays out for ever",
         (
             Change(
-                "LostSnapshot.wanted",
-                "        core.snapshotter.take_now(self._taken)\n",
+                "LostSnapshotRecovery.on_snapshot_needed",
+                "        core.snapshotter.take_now(self._on_snapshot_done)\n",
                 "        pass\n",
             ),
             Change(
                 "Snapshotter._should_snapshot",
-                " or self._is_lost():\n",
+                " or self._is_snapshot_missing():\n",
                 ":\n",
             ),
         ),
@@ -94,13 +94,13 @@ BUGS = (
         "restart forgets the members in the log",
         "configurations behind the snapshot are not read at start",
         "startup._load_log",
-        "    scan_configurations(core, core.raft_log.boundary().index + 1)\n",
+        "    scan_configurations(core, core.raft_log.snapshot_boundary().index + 1)\n",
         "",
     ),
     bug(
         "installed snapshot brings no members",
         "the configuration of a snapshot is not taken over (hashicorp/raft #617, H20)",
-        "SnapshotReceiver._go_on",
+        "SnapshotReceiver._advance_to",
         "            core.membership.reset(meta.configuration_index, meta.configuration)\n"
         "            core.incarnations",
         "            core.incarnations",
@@ -111,11 +111,14 @@ BUGS = (
         (
             Change(
                 "UserRestores.begin",
-                "max(core.raft_log.last_index() + _ROOM, min(theirs.index, _LARGEST_TAKEN) + 1),",
+                "max( core.raft_log.last_index() + _RESERVED_INDEXES,"
+                " min(source.index, _MAX_SOURCE_INDEX) + 1, ),",
                 "core.raft_log.last_index(),",
             ),
             Change(
-                "UserRestores._outrun", "self._core.raft_log.last_index() >= meta.index", "False"
+                "UserRestores._check_still_valid",
+                "self._core.raft_log.last_index() >= meta.index",
+                "False",
             ),
         ),
     ),
@@ -145,14 +148,14 @@ BUGS = (
         "what may never have happened is read (user restore)",
         (
             Change(
-                "Reads.answer_confirmed",
+                "ReadQueue.serve_confirmed",
                 " and core.pending_restore.meta is None\n",
                 "\n",
             ),
             Change(
-                "FsmRunner._went_to",
-                "        if not meta.unsettled:\n            self._answer_readers()",
-                "        if True:\n            self._answer_readers()",
+                "FsmRunner._publish_restore",
+                "        if not meta.unsettled:\n            self._complete_readers()",
+                "        if True:\n            self._complete_readers()",
             ),
         ),
     ),

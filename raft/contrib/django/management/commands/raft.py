@@ -14,7 +14,7 @@ from django.utils.module_loading import module_has_submodule
 from raft.cli.main import main
 
 
-def _find_functions() -> None:
+def _register_durable_functions() -> None:
     """Register all durable functions before a worker starts.
 
     Imports each installed app's `tasks` module, and instantiates Django's task back ends.
@@ -37,7 +37,7 @@ class Command(BaseCommand):
     def run_from_argv(self, argv: list[str]) -> None:
         """Pass all arguments, including `--help`, to the `raft` CLI without parsing them."""
         if argv[2:3] == ["work"]:
-            _find_functions()
+            _register_durable_functions()
         sys.exit(main(argv[2:]))
 
     def handle(self, *_: Any, **__: Any) -> None:
