@@ -165,7 +165,7 @@ from raft.types import (
     WriteTimes,
 )
 
-__version__ = "0.1.0"
+__version__ = "0.2.0.dev0"
 
 __all__ = [
     "FSM",
