@@ -1,4 +1,4 @@
-"""Test that no acknowledged write is lost in ten rounds of `kill -9` on a three-node cluster."""
+"""Test that no acknowledged write is lost in rounds of `kill -9` on a three-node cluster."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from examples.kv.tour import Process, Tour, Writer, call, wait_for
+from tests.amounts import amount
 
-ROUNDS = 10
+ROUNDS = amount(4, full=10)  # with this seed, the first four rounds kill every node
 SEED = 20261123
 
 
@@ -42,8 +43,8 @@ def common_state(nodes: list[Process]) -> Any:
     return states[0] if all(state == states[0] for state in states) else None
 
 
-@pytest.mark.timeout(180)  # ten restarts of a process and up to ten elections at default timeouts
-def test_no_acknowledged_write_is_lost_in_ten_rounds_of_kill_9(tour: Tour) -> None:
+@pytest.mark.timeout(180)  # each round has a restart and perhaps an election at default timeouts
+def test_no_acknowledged_write_is_lost_in_rounds_of_kill_9(tour: Tour) -> None:
     chance = random.Random(SEED)
     tour.start_three()
     writer: Writer = tour.writer

@@ -13,12 +13,13 @@ from pathlib import Path
 import pytest
 
 from examples.hosts import Host, three_hosts
+from tests.amounts import amount
 from tests.e2e.processes.web import PATIENCE, play
 
 
 @pytest.mark.timeout(180)
 def test_no_request_fails_or_counts_twice_while_nodes_are_killed_and_rolled(tmp_path: Path) -> None:
-    load, count = play(tmp_path, seconds=16.0)
+    load, count = play(tmp_path, seconds=amount(8.0, full=16.0))
 
     assert load.failures == {}
     assert count == len(load.waits), "each write that a client has sent counts once"

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.amounts import amount
 from tests.faults.crash.disk import Chance, Disk, Everything, Nothing
 from tests.faults.crash.recording import (
     Create,
@@ -58,6 +59,9 @@ def benches(needs_strace):
 )
 @pytest.mark.timeout(60)  # a recording, and some hundred images
 def test_no_image_has_lost_anything(benches, name, images):
+    # A quarter would be too few: it takes 137 images of the log to notice a missing sync.
+    images = amount(max(60, images // 2), full=images)
+
     result = benches(name).check(images, SEED)
 
     assert result.faults == []

@@ -16,6 +16,7 @@ from raft.testing.simulation import campaign, scenario
 from raft.testing.simulation.cluster import NodeFailedError
 from raft.testing.simulation.runtime import DeadlockFoundError, Scheduler, SimulationError
 from raft.testing.simulation.scenario import Scenario, SeedFailedError, run_seed
+from tests.amounts import amount
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -43,13 +44,14 @@ def averages(text):
 
 
 @pytest.mark.timeout(180)  # a quarter of a minute on two quiet cores; `make simulate` runs more
-def test_eight_seeds_in_two_processes_hold_every_invariant():
-    code, text = output(simulate("--count", 8, "--jobs", 2, "--strict"))
+def test_seeds_in_two_processes_hold_every_invariant():
+    count, seconds = amount((4, 20), full=(8, scenario.DEFAULT_FAULT_SECONDS))
+    code, text = output(simulate("--count", count, "--seconds", seconds, "--jobs", 2, "--strict"))
 
     assert code == 0, text
     print(text.strip().splitlines()[-1])
     found = averages(text)
-    assert found["passed"] == 8
+    assert found["passed"] == count
     assert found["installs"] >= 1
     assert found["reads"] >= 50
     assert re.findall(r"seed=(\d+) nodes=(\d)", text)[:4] == [
@@ -62,9 +64,10 @@ def test_eight_seeds_in_two_processes_hold_every_invariant():
 
 @pytest.mark.timeout(120)
 def test_seeds_give_the_same_traces_under_two_hash_seeds():
-    code, text = output(simulate("--count", 4, "--seconds", 10, "--verify-determinism"))
+    count = amount(2, full=4)
+    code, text = output(simulate("--count", count, "--seconds", 10, "--verify-determinism"))
 
-    assert (code, text) == (0, "4 seeds run twice, 0 of them differ\n")
+    assert (code, text) == (0, f"{count} seeds run twice, 0 of them differ\n")
 
 
 @pytest.mark.timeout(120)  # three whole runs, beside other tests
@@ -73,7 +76,7 @@ def test_a_seed_gives_the_same_trace_whenever_garbage_is_collected(request):
     lines = set()
     for threshold in (0, 50, 700):  # never; all the time; now and then
         gc.set_threshold(threshold)
-        lines.add(run_seed(3, seconds=15.0).line())
+        lines.add(run_seed(3, seconds=amount(4.0, full=15.0)).line())
 
     assert len(lines) == 1
 

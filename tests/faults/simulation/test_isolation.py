@@ -12,13 +12,14 @@ from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.scenario import replay_command, run_seed
 from raft.testing.simulation.sizes import LOG_RESERVE_BYTES, MIN_FREE_BYTES, Volume
 from raft.types import EMPTY_CONFIGURATION, SNAPSHOT_VERSION, Log
+from tests.amounts import amount
 from tests.faults.simulation.test_clusters import output, simulate
 from tests.faults.simulation.test_liveness import in_quick_cluster
 
 
 @pytest.mark.timeout(180)
 def test_seeds_pass_and_give_the_same_traces_under_two_hash_seeds():
-    arguments = "--count", 2, "--seconds", 15, "--service", "--verify-determinism"
+    arguments = "--count", 2, "--seconds", amount(5, full=15), "--service", "--verify-determinism"
 
     assert output(simulate(*arguments)) == (0, "2 seeds run twice, 0 of them differ\n")
 

@@ -17,9 +17,10 @@ from raft.testing.cluster import SCALE, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from raftsqlite import SQLiteStore
+from tests.amounts import amount
 from tests.integration.cluster.helpers import ANSWER
 
-START_STOP_ROUNDS = 100
+START_STOP_ROUNDS = amount(10, full=100)
 SLOW_SECONDS = 3.0
 SLOW_STEPS = 50_000  # of a loop inside SQLite, between two looks at the clock: about 20 ms
 
@@ -70,8 +71,8 @@ def descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-@pytest.mark.timeout(240)  # a hundred clusters, each with an election and a dozen fsyncs
-def test_a_hundred_starts_and_stops_leave_nothing_behind(tmp_path: Path) -> None:
+@pytest.mark.timeout(240)  # up to a hundred clusters, each with an election and a dozen fsyncs
+def test_repeated_starts_and_stops_leave_nothing_behind(tmp_path: Path) -> None:
     def round_trip(number: int) -> None:
         folder = tmp_path / str(number)
         folder.mkdir()

@@ -22,6 +22,7 @@ from raft.testing.fsm import BatchingRecordingFSM, ConfigurationRecordingFSM, Re
 from raft.testing.script import ScriptedNode, configuration_entry, servers
 from raft.testing.simulation import simulate
 from raft.types import Log, LogType
+from tests.amounts import amount
 
 SECOND = 10**9
 
@@ -369,4 +370,4 @@ def check(table: SharedFSM) -> None:
 
 @pytest.mark.timeout(90)
 def test_replicas_agree_through_crashes_and_snapshots() -> None:
-    simulate(SharedFSM, draw, check=check, seeds=range(2))
+    simulate(SharedFSM, draw, check=check, seeds=range(amount(1, full=2)))

@@ -34,6 +34,7 @@ from raft.transport import MutualTLS, TCPTransport, TLSTransport
 from raft.transport.certificates import certificate_ids, server_uri
 from raft.transport.listening import split_address
 from raft.transport.network import NetworkTransport
+from tests.amounts import amount
 from tests.unit.transport.certificates import Authority
 from tests.unit.transport.tools import (
     HEARTBEAT,
@@ -812,7 +813,7 @@ def test_opening_and_closing_leaves_nothing_behind(authority):
 
     cycle()
     before = open_descriptors(), threading.active_count()
-    for _ in range(20):
+    for _ in range(amount(5, full=20)):
         cycle()
 
     assert (open_descriptors(), threading.active_count()) == before
