@@ -1,7 +1,7 @@
-"""Short references such as H4, law 3 or ELE-03 are defined, names exist, scenarios are covered.
+"""References such as H4 or ELE-03 are defined, documented names exist, and scenarios are covered.
 
-`docs/references.md` says what they stand for. `tests/scenarios.md` is the catalogue of scenarios: a
-test names the rows it shows in its docstring or in a comment.
+`docs/references.md` defines the references. `tests/scenarios.md` is the catalogue of scenarios: a
+test names the rows that it covers in its docstring or in a comment.
 """
 
 from __future__ import annotations
@@ -9,13 +9,14 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parent.parent
 MOST_EXCUSED = 59
 
 SCENARIO = r"\b(?!CRC)[A-Z]{3}-\d\d\b"
 FAULT = r"\b[HS]\d{1,2}\b"
-LAW = r"\b[Ll]aws? (\d+)(?: and (?:law )?(\d+))?"
-DEPARTURE = r"\b[Dd]epartures? (\d+)(?: and (?:departure )?(\d+))?"
+NUMBERED_RULE = rf"\b(?i:departures?|laws?)[\s#]+\d+|{FAULT}"
 
 
 def scenarios_in(text: str) -> set[str]:
@@ -31,14 +32,10 @@ def first_cells(text: str) -> str:
     return "\n".join(re.findall(r"^\| ([^|]+) \|", text, re.MULTILINE))
 
 
-def numbered(page: str, heading: str) -> set[str]:
-    """Return the numbers of the list, or of the paragraphs, under a heading."""
+def named_paragraphs(page: str, heading: str) -> list[str]:
+    """Return the bold names that begin the paragraphs under a heading, in lower case."""
     section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    return set(re.findall(r"^(?:\*\*)?(\d+)\. ", section, re.MULTILINE))
-
-
-def numbers(pattern: str, text: str) -> set[str]:
-    return {n for found in re.findall(pattern, text) for n in found if n}
+    return [name.lower() for name in re.findall(r"^\*\*(.+?)\.?\*\*", section, re.MULTILINE)]
 
 
 REFERENCES = (ROOT / "docs" / "references.md").read_text()
@@ -47,8 +44,7 @@ CATALOGUE = (ROOT / "tests" / "scenarios.md").read_text()
 
 SCENARIOS = scenarios_in(first_cells(CATALOGUE))
 FAULTS = set(re.findall(FAULT, first_cells(REFERENCES)))
-LAWS = numbered(ARCHITECTURE, "Laws of the parallel write")
-DEPARTURES = numbered(ARCHITECTURE, "Departures from the original")
+DIFFERENCES = named_paragraphs(ARCHITECTURE, "Differences from hashicorp/raft")
 EXCUSED = scenarios_in(first_cells(CATALOGUE.partition("\n## Not tested here\n")[2]))
 
 FOLDERS = ("raft", "raftsqlite", "tests", "benchmarks", "examples", "docs")
@@ -63,12 +59,7 @@ FILES = {
 
 def undefined(text: str) -> set[str]:
     """Return what a text refers to and no page defines."""
-    return (
-        (scenarios_in(text) - SCENARIOS)
-        | (set(re.findall(FAULT, text)) - FAULTS)
-        | {f"law {n}" for n in numbers(LAW, text) - LAWS}
-        | {f"departure {n}" for n in numbers(DEPARTURE, text) - DEPARTURES}
-    )
+    return (scenarios_in(text) - SCENARIOS) | (set(re.findall(FAULT, text)) - FAULTS)
 
 
 def test_what_the_repository_refers_to_is_defined() -> None:
@@ -78,9 +69,9 @@ def test_what_the_repository_refers_to_is_defined() -> None:
 
 
 def test_an_undefined_reference_is_found() -> None:
-    text = "ELE-03, ELE-99, BEN-02, H4, H99, laws 4 and 9, departure 4, Departure 99"
+    text = "ELE-03, ELE-99, BEN-02, H4, H99"
 
-    assert undefined(text) == {"ELE-99", "BEN-02", "H99", "law 9", "departure 99"}
+    assert undefined(text) == {"ELE-99", "BEN-02", "H99"}
 
 
 def dead_names(page: str) -> list[str]:
@@ -121,10 +112,31 @@ def test_each_fault_is_referred_to() -> None:
     assert set(re.findall(FAULT, " ".join(FILES.values()))) == FAULTS
 
 
-def test_each_departure_is_named_by_a_test() -> None:
-    tests = " ".join(text for path, text in FILES.items() if "tests" in path.parts)
+def test_each_difference_is_named_by_a_test() -> None:
+    tests = " ".join(
+        text
+        for path, text in FILES.items()
+        if path.is_relative_to(ROOT / "tests") and path.suffix == ".py"
+    )
 
-    assert sorted(DEPARTURES - numbers(DEPARTURE, tests), key=int) == []
+    assert len(DIFFERENCES) == 21
+    assert [name for name in DIFFERENCES if name not in tests] == []
+
+
+def test_the_product_cites_no_rule_by_number() -> None:
+    found = {
+        str(path.relative_to(ROOT)): re.findall(NUMBERED_RULE, text)
+        for path, text in FILES.items()
+        if path.relative_to(ROOT).parts[0] in ("raft", "raftsqlite")
+    }
+
+    assert "raft/node.py" in found
+    assert {path: numbers for path, numbers in found.items() if numbers} == {}
+
+
+@pytest.mark.parametrize("text", ["departure 21", "Laws 4 and 5", "law\n    # 3", "(H15)", "S5"])
+def test_a_numbered_rule_is_found(text: str) -> None:
+    assert re.search(NUMBERED_RULE, text)
 
 
 def test_each_scenario_is_covered_or_excused() -> None:
