@@ -21,15 +21,19 @@ from raft.interfaces import WithDoubts
 from raft.messages import RPCHeader
 from raft.types import Peer, RaftState, ServerID, ServerSuffrage, sanitize_for_log
 
-_MAX_LAG_ENTRIES = (
-    1000  # entries by which a peer or the state machine may lag before it is reported
-)
-_SLOW_WRITE_SECONDS = 0.1  # seconds per write; any healthy disk needs about a tenth of this
-_STUCK_APPLY_SECONDS = 5.0  # seconds in one batch after which the state machine counts as stuck
-_MAX_BACKLOG_SECONDS = 1.0  # seconds of estimated apply backlog above which the backlog is reported
+# A peer or the state machine is reported as lagging if it is more entries behind than this.
+_MAX_LAG_ENTRIES = 1000
+# The disk is reported as slow if the average write takes more seconds than this. A healthy disk
+# needs about a tenth of that time.
+_SLOW_WRITE_SECONDS = 0.1
+# The state machine is reported as stuck if one batch takes more seconds than this.
+_STUCK_APPLY_SECONDS = 5.0
+# A backlog is reported if the state machine would need more seconds than this to apply it.
+_MAX_BACKLOG_SECONDS = 1.0
 _MIN_PAUSE_SECONDS = 0.5  # shortest process pause that is reported, in seconds
 _PAUSE_REPORT_SECONDS = 600.0  # seconds for which a process pause is still reported after it ends
-_CAMPAIGN_WINDOW = 10  # election timeouts within which a running candidate requests votes again
+# A candidate that is still running requests votes again within this many election timeouts.
+_CAMPAIGN_WINDOW = 10
 _DAY = 86400.0
 _EXPIRY_WARNING_DAYS = 14.0  # warn this many days before a certificate or revocation list expires
 
@@ -70,9 +74,13 @@ def describe_local_problems(core: Core) -> str:
 
 
 def update_advertised_health(core: Core) -> None:
-    """Update the health that this server advertises in its messages, including fitness to lead."""
-    # Report lag at half the threshold at which a leader hands over. If one command is slow on every
-    # server, the followers then already report lag, and leadership stays where it is.
+    """Update the health status that this server sends in its message headers.
+
+    The status includes whether the server is fit to lead.
+    """
+    # A leader whose state machine lags too far transfers leadership. Report lag at half that
+    # threshold. If one command is slow on every server, the followers then already report lag, and
+    # leadership is not transferred in vain.
     is_late = core.is_apply_lagging(0.5) or core.fsm.restores.failure is not None
     refusals = core.fsm.rejection_report()
     is_unwell = core.disk.is_full or is_late
@@ -135,7 +143,11 @@ def explain_address(core: Core) -> Iterator[str]:
 
 
 def _address_problems(core: Core) -> Iterator[str]:
-    """Yield findings for an outdated address of this server, and for a non-member candidate."""
+    """Yield findings about addresses and membership.
+
+    One is that the configuration has an outdated address for this server. The other is that a
+    server that is not a member keeps requesting votes.
+    """
     now = core.state.published()
     own, given = now.configuration.server(core.local_id), core.seed_addresses.get(core.local_id)
     if own is not None and given and own.address not in (given, core.header.address):
@@ -179,7 +191,7 @@ def _duplicate_ids(core: Core, peers: list[Peer]) -> Iterator[str]:
 
 
 def _servers_never_added(core: Core, now: PublishedState) -> Iterator[str]:
-    """Yield a finding for each server that was passed to `open_node` but never added."""
+    """Yield a finding for each server that `open_node` lists but the cluster never added."""
     first = 1  # log index of the bootstrap configuration
     for server_id, address in core.seed_addresses.items():
         if now.configuration_index == first and now.configuration.server(server_id) is None:
@@ -201,7 +213,7 @@ def _advise_on_peer(core: Core, now: PublishedState, server_id: ServerID, error:
 
 
 def _functions_without_workers(core: Core) -> Iterator[str]:
-    """Yield a finding for each durable function that has ready runs but no worker."""
+    """Yield a finding for each durable function that has calls waiting and no worker."""
     for name, found in (
         core.features.shared_fsm.functions().items() if core.features.shared_fsm else ()
     ):
@@ -291,7 +303,8 @@ def _peer_problems(core: Core, now: PublishedState) -> Iterator[str]:
     latest, _ = core.header.digest
     odd, silent_ones = find_diverged(core, latest)
     if odd:
-        # No two servers have the same digest.
+        # True if every server that reported a digest counts as diverged, because no digest is more
+        # common than all others.
         is_split = len(odd) + len(silent_ones) == len(peers) + 1
         what = "s of {} differ" if is_split else " of {} differs from that of the others"
         yield (

@@ -14,9 +14,8 @@ from raft.interfaces import MeasuredStore, oldest_log
 from raft.metrics import Metrics
 from raft.types import RaftState, ServerID
 
-_REPORT_INTERVAL = (
-    10.0  # seconds between reports; hashicorp/raft reports the log's age at this interval
-)
+# Seconds between two reports. hashicorp/raft reports the log's age at the same interval.
+_REPORT_INTERVAL = 10.0
 
 _STORE_GAUGES = {
     "live_bytes": "raft.store.liveBytes",
@@ -36,10 +35,10 @@ class Gauges:
         self._store = core.log_store if isinstance(core.log_store, MeasuredStore) else None
         self._lags: dict[ServerID, int] = {}  # each peer's replication lag in the previous report
         self._was_leader = False  # whether this server was the leader in the previous report
-        # Durable function stats in the previous report.
+        # The statistics of each durable function at the time of the previous report.
         self._functions: dict[str, dict[str, Any]] = {}
-        # False until the first report, which skips event counts because they may come from log
-        # replay.
+        # Whether gauges have been reported before. The first report omits the event counters of
+        # durable functions, because those events may come from replaying the log.
         self._has_reported = False
 
     def run(self) -> None:
@@ -112,7 +111,8 @@ class Gauges:
         """Return the age of the oldest entry in milliseconds, or 0 if it is missing or undated."""
         try:
             oldest = oldest_log(self._core.log_store)
-            # The bootstrap entry has no timestamp, so that it is identical on all servers.
+            # The bootstrap entry has no timestamp, because it must be identical on all servers. Use
+            # the next entry instead.
             found = oldest if oldest.appended_at else self._core.log_store.get_log(oldest.index + 1)
         except Exception:  # noqa: BLE001 - the store may fail, or may have just been closed
             return 0.0

@@ -1,6 +1,6 @@
-"""Adds advice for operators to the OS and OpenSSL errors of a connection to another server.
+"""Adds advice for operators to the OS and OpenSSL errors from connecting to another server.
 
-The library's own errors already include advice as a second sentence, and get no more here.
+The library's own errors already include advice as a second sentence, so none is added to them.
 """
 
 from __future__ import annotations

@@ -129,14 +129,20 @@ def _lost_election(core: Core, now: PublishedState) -> str:
 
 
 def _count_peers(core: Core, now: PublishedState) -> int:
-    """Return the number of other voters, or 0 if this server is not a voter (as hashicorp/raft)."""
+    """Return the number of other voters.
+
+    As in hashicorp/raft, return 0 if this server is not a voter.
+    """
     if not now.configuration.has_vote(core.local_id):
         return 0
     return len(now.configuration.voters()) - 1
 
 
 def _last_contact(core: Core, now: PublishedState) -> str:
-    """Return the time since the last contact with the leader: "0" on the leader, or "never"."""
+    """Return the time since the last contact with the leader, as text.
+
+    Return "0" on the leader itself, and "never" if there has been no contact.
+    """
     if now.role is RaftState.LEADER:
         return "0"
     if now.last_contact is None:

@@ -1,6 +1,7 @@
 """Measures write latency, stage by stage.
 
-A single probe entry is tracked by polling, so ordinary commands pay no instrumentation cost.
+One test entry is appended and its progress is polled. Ordinary commands therefore need no
+instrumentation.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from raft.runtime import Deadline
 from raft.types import NO_INDEX, ServerID, WriteTimes
 
 _MIN_POLL_INTERVAL = 0.0005  # shortest interval between polls, in seconds
-_POLL_DIVISOR = 50  # the poll interval grows to the elapsed time divided by this number
+# Polling slows down as the write takes longer: the interval is the elapsed time divided by this.
+_POLL_DIVISOR = 50
 
 
 def time_write(
@@ -30,8 +32,8 @@ def time_write(
     logged = committed = 0.0
     stored: dict[ServerID, float] = {}
     while True:
-        # Read the stages in reverse order. If a later stage is complete, the earlier ones are then
-        # seen as complete too.
+        # Check "applied" first, then "committed", then "stored". In this order, a stage that is
+        # seen as complete implies that the earlier stages are seen as complete too.
         is_applied, commit_index = future.done(), core.state.commit_index
         elapsed = core.runtime.monotonic() - began
         if index := future.index():

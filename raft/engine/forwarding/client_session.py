@@ -13,7 +13,7 @@ from raft.engine.fsm.forwarded_calls import ForwardedCall, ForwardedCalls
 from raft.futures import ApplyFuture
 from raft.sessions import Operation, encode_open_session, join_extensions
 
-# Random bytes in the request that opens a session.
+# The number of random bytes in the command that opens a session.
 _NONCE_BYTES = 4
 
 
@@ -38,7 +38,10 @@ class ClientSession:
         self._pending_calls: deque[tuple[int, ForwardedCall]] = deque()
 
     def claim_open_command(self) -> ForwardedCall | None:
-        """Claim and return the command that opens a session, or None if it need not be sent now."""
+        """Return the command that opens a session, claimed for sending by the caller.
+
+        Return None if a session is already open, or if that command is already in flight.
+        """
         if self._open_command is not None and self._open_command.future.done():
             if self._open_command.future.exception(0) is None:
                 self._name, self._last_sequence_number = self._open_command.future.result(0), 0
@@ -68,9 +71,10 @@ class ClientSession:
         return call is self._open_command
 
     def rejection_reason(self, call: ForwardedCall) -> str:
-        """Return the reason why a command has not been accepted yet. Thread-safe.
+        """Return why no leader has accepted a command yet. Thread-safe.
 
-        For a command that is waiting for the session to open, this is the opening command's reason.
+        If the command is waiting for a session, return why the command that opens the session has
+        not been accepted.
         """
         opening = self._open_command
         return call.refusal if call.is_numbered or opening is None else opening.refusal

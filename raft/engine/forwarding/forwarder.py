@@ -38,13 +38,15 @@ from raft.sessions import join_extensions, name_in_log
 from raft.util.lockfree import drain
 
 MAX_COMMANDS_PER_REQUEST = 512  # maximum commands per forwarding request
-# Random bytes in the prefix that all call IDs of this node share. A counter follows the prefix.
+# The number of random bytes in the prefix that all call IDs of this node share. A counter follows
+# the prefix.
 _ID_BYTES = 8
 _RETRY_DELAY = 0.02  # seconds before resending a command that the leader did not accept
-_REJECTED_RETRY_DELAY = 0.1  # seconds before resending a command that itself caused a rejection
+# Seconds before resending a command that the leader named as the cause of a rejection.
+_REJECTED_RETRY_DELAY = 0.1
 _NO_SESSIONS_MESSAGE = "the node's state machine is not wrapped in raft.sessions.ExactlyOnce"
-# Election timeouts to wait for a possibly delivered command to appear in the log, before its
-# outcome is reported as unknown.
+# If sending a command fails, the leader may still have received it. Wait this many election
+# timeouts for the command to appear in the log, then report its outcome as unknown.
 _IN_DOUBT_ELECTION_TIMEOUTS = 5
 
 
@@ -53,8 +55,7 @@ class SessionHeader(NamedTuple):
 
     text: bytes
     is_in_doubt: bool = False
-    """True if the command may have taken effect already, through an earlier process of this node.
-    """
+    """True if the command may already have taken effect before this node was restarted."""
     notify_session_loss: bool = False
     """True if the client wants to be notified when the state machine has dropped its session."""
 
@@ -65,23 +66,30 @@ class Forwarder:
     def __init__(
         self, context: NodeContext, leader_client: LeaderClient, lifetime: float | None = None
     ) -> None:
-        """`lifetime` is the session lifetime, or None if commands are not applied exactly once."""
+        """Create a forwarder.
+
+        `lifetime` is the lifetime of a client session, or None if the state machine does not apply
+        commands exactly once.
+        """
         self._runtime, self._config = runtime, config = context.runtime, context.config
         self._leader_client = leader_client
-        name = name_in_log(config.local_id)  # the leader checks this name against the sender
+        # The leader checks that the name in each call ID is that of the sender.
+        name = name_in_log(config.local_id)
         self._prefix = b"call/" + name + b"/" + runtime.random_bytes(_ID_BYTES)
         self._call_counter = count(1)
         self._queue: deque[ForwardedCall] = deque()
-        # Commands that themselves caused a rejection. They are retried later, because the cause may
-        # be temporary, such as a setting or a server that needs an upgrade.
+        # Commands that the leader named as the cause of a rejection. They are retried later,
+        # because the problem may be temporary: a setting may change, or a server may be upgraded.
         self._deferred: deque[ForwardedCall] = deque()
         self._deferred_until = 0.0
         # Commands that the leader may or may not have received, each with the time at which to give
         # up.
         self._in_doubt: deque[tuple[float, ForwardedCall]] = deque()
         self._wakeup = runtime.gate()
-        self._has_requeued = False  # True if a command that a leader had accepted was queued again
-        self._stop_signal = runtime.gate()  # an interruptible sleep: only `stop` opens this gate
+        # Whether a command was queued again after a leader had already accepted it.
+        self._has_requeued = False
+        # The forwarder thread sleeps on this signal between retries. Only `stop` sets it.
+        self._stop_signal = runtime.gate()
         self._stopped = False
         self.calls = ForwardedCalls(self._send_again)
         self._session = (
@@ -202,8 +210,8 @@ class Forwarder:
         while not self._stopped:
             left = self._expire_in_doubt()
             if self._has_requeued:
-                # Pause to avoid a busy loop: the same server may still be considered the leader,
-                # and would accept the command again and again.
+                # Pause before resending, to avoid a busy loop. The same server may still be
+                # considered the leader, and would accept the command again and again.
                 self._has_requeued = False
                 self._stop_signal.wait(_RETRY_DELAY)
             batch = self._next_batch()
@@ -255,7 +263,7 @@ class Forwarder:
         return False
 
     def _requeue(self, call: ForwardedCall, refusal: str, queue: deque[ForwardedCall]) -> None:
-        """Return a command that was sent to the front of `queue`, to be sent again."""
+        """Put a command that was sent back at the front of `queue`, so that it is sent again."""
         if call.release(refusal) and not (self._session and self._session.is_open_command(call)):
             queue.appendleft(call)
 
@@ -280,8 +288,8 @@ class Forwarder:
 
         Return False if the commands were requeued for a retry.
         """
-        # Commands that caused the rejection. They are deferred so that they do not hold up the
-        # others.
+        # The commands that the leader named as the cause of the rejection. They are retried later,
+        # so that they do not hold up the rest of the batch.
         at_fault: set[ForwardedCall] = set()
         if isinstance(response, ForwardResponse):
             if response.first_index:
@@ -292,7 +300,8 @@ class Forwarder:
             at_fault = {batch[place] for place in response.refused if place < len(batch)}
         else:
             refusal = describe_error(response)
-            # After any other error, the leader may have received the request.
+            # Only `PeerUnreachableError` proves that nothing was sent. After any other error, the
+            # leader may have received the request.
             if not isinstance(response, PeerUnreachableError):
                 if self._session is None:
                     self._mark_in_doubt(batch, refusal)
@@ -310,7 +319,10 @@ class Forwarder:
     # ---- commands with an unknown outcome ----
 
     def _mark_in_doubt(self, batch: list[ForwardedCall], refusal: str) -> None:
-        """Give commands that the leader may have received a limited time to appear in the log."""
+        """Set a deadline for commands that the leader may or may not have received.
+
+        A command that has not appeared in the log by then fails with `OutcomeUnknownError`.
+        """
         until = (
             self._runtime.monotonic() + _IN_DOUBT_ELECTION_TIMEOUTS * self._config.election_timeout
         )
@@ -319,9 +331,9 @@ class Forwarder:
             self._in_doubt.append((until, call))
 
     def _expire_in_doubt(self) -> float | None:
-        """Fail the in-doubt commands that did not appear in the log in time.
+        """Fail the commands whose delivery is uncertain, if they did not reach the log in time.
 
-        Return the seconds until the next one expires, or None if there are no more.
+        Return the seconds until the next such command expires, or None if there are no more.
         """
         while self._in_doubt:
             until, call = self._in_doubt[0]

@@ -42,7 +42,8 @@ class LeaderClient:
         program: VersionTracker,
     ) -> None:
         self._runtime, self._config = context.runtime, context.config
-        # Check once: `isinstance` on a protocol costs about a fifth as much as a whole command.
+        # Check the transport's type only once. `isinstance` on a protocol takes about a fifth of
+        # the time that a whole command takes.
         self._transport = transport if isinstance(transport, WithForwarding) else None
         self.header = header
         self._state = state

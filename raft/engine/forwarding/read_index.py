@@ -17,7 +17,8 @@ from raft.futures import IndexFuture
 from raft.runtime import Deadline
 from raft.util.lockfree import drain
 
-_DEFAULT_READ_ELECTION_TIMEOUTS = 5  # timeout for reads that have no deadline, in election timeouts
+# The timeout of a read that has no deadline, as a multiple of the election timeout.
+_DEFAULT_READ_ELECTION_TIMEOUTS = 5
 _RETRY_DELAY = 0.02  # seconds between attempts to get a read index from the leader
 
 
@@ -58,8 +59,8 @@ class FollowerReads:
     def run(self) -> None:
         """Run the read thread's main loop until `stop` is called."""
         while not self._stopped:
-            # Collect the readers before sending the request: it does not confirm readers that
-            # arrive later.
+            # Collect the readers before sending the request. The read index in the response is not
+            # valid for readers that arrive after the request was sent.
             readers = drain(self._readers)
             if not readers:
                 self._wakeup.wait()

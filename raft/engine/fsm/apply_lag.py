@@ -13,9 +13,9 @@ from raft.types import NO_INDEX
 class ApplyLag:
     """Measures the apply lag by tracking one committed entry at a time. Main thread only.
 
-    Once the tracked entry is applied, the latest committed entry replaces it. A slow state machine
-    would appear healthy at that moment, so the previous entry's wait is reported until the next
-    wait is known to be shorter.
+    Once the tracked entry is applied, tracking moves on to the latest committed entry. That entry
+    has not waited yet, so a slow state machine would appear healthy. The previous entry's wait is
+    therefore reported for as long as it is the longer of the two.
     """
 
     def __init__(self, runtime: Runtime) -> None:

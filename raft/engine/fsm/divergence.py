@@ -1,8 +1,8 @@
-"""What each server reports about its state machine, so that the leader can detect divergence.
+"""Reports on a server's state machine, from which the leader detects diverged replicas.
 
-A state machine with a `digest` method reports a digest (`DigestReporter`). Any other one reports
-the last command that it rejected with an exception (`RejectionReport`). Both travel in
-`RPCHeader.digest`.
+A state machine with a `digest` method reports a hash of its state (`DigestReporter`). Any other
+state machine reports the last command that it rejected with an exception (`RejectionReport`). Both
+kinds of report are sent in `RPCHeader.digest`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raft.runtime import reraise_if_thread_exit
 from raft.types import NO_INDEX, Log, LogType
 
 DIGEST_REQUEST = b"digest"
-# The length of a digest.
+# The length of a state digest, in bytes.
 _DIGEST_BYTES = 16
 _FIRST_FIELD_BYTES = 7  # length of the first field of a packed `RejectionReport`
 _UNREACHABLE_INDEX = (1 << 56) - 1  # higher than the index of any real entry
@@ -37,8 +37,8 @@ class DigestReporter:
         self._fsm = fsm if is_comparable(fsm) else None
         self._logger = logger
         self.on_digest: Callable[[int, bytes], None] = lambda _index, _digest: None
-        # The last log index at startup. Digest requests up to this index are skipped, because no
-        # comparison is waiting for them and there may be thousands.
+        # The last log index at startup. Entries up to this index that request a digest are ignored:
+        # no comparison is waiting for those digests, and there may be thousands of them.
         self.startup_index = _UNREACHABLE_INDEX
 
     def split_batches(self, logs: Sequence[Log]) -> Iterator[Sequence[Log]]:
@@ -82,9 +82,10 @@ class RejectionReport(NamedTuple):
     """The range of entries that a state machine has applied, and the last one that it rejected.
 
     During a rolling deployment, one version of a state machine may reject a command that another
-    accepts, and their states then diverge. Each server sends this record in its messages, so that
-    the leader can notice. A state machine with a `digest` method sends its digest in the same
-    header field instead.
+    version accepts. The two states then diverge. Each server sends this report to the leader in
+    `RPCHeader.digest`, so that the leader can notice.
+
+    A state machine with a `digest` method does not use this report.
     """
 
     began: int = NO_INDEX
@@ -95,7 +96,7 @@ class RejectionReport(NamedTuple):
     """The index of the last entry whose result was an exception."""
 
     def pack(self) -> tuple[int, bytes]:
-        """Encode the record for `RPCHeader.digest`. Its length distinguishes it from a digest."""
+        """Encode the report for `RPCHeader.digest`. The bytes never have the length of a digest."""
         return self.applied, self.began.to_bytes(_FIRST_FIELD_BYTES) + self.last.to_bytes(8)
 
 

@@ -95,7 +95,10 @@ def command_halt_error(log: Log, error: BaseException) -> FSMFailedError:
 
 
 def batch_halt_error(first: Log, last: Log, reason: str) -> FSMFailedError:
-    """Return the error that halts the node when `apply_batch` raises or miscounts its results."""
+    """Return the error that halts the node when `apply_batch` fails.
+
+    It fails if it raises an exception or returns the wrong number of results.
+    """
     return FSMFailedError(
         f"FSM.apply_batch {reason} for the entries {first.index} to {last.index}, so this node"
         " stopped before it applied anything later. apply_batch must return one result for each"
@@ -133,8 +136,9 @@ def record_halt(
 ) -> FSMFailedError:
     """Record the index of the entry that halts the node, and return the error to raise.
 
-    If the previous halt was at the same entry, the returned error adds that the entry is the likely
-    cause. `write` must run its argument on a thread that may write to the stable store.
+    If the node halted at the same entry last time, the returned error also says that the entry is
+    the likely cause. `write` receives a function, and must call it on a thread that may write to
+    the stable store.
     """
     if halted_at(stable) != error.index:
         write(lambda: stable.set(HALT_KEY, b"%d" % error.index))

@@ -1,12 +1,14 @@
 """Tracks the commands that this server has forwarded to the leader, and delivers their results.
 
-The leader does not send the result back. Every replica applies the command, so the local state
-machine produces the result, and the caller can then read its own write on this server. The entry is
-recognized by an id in `Log.extensions`. The leader immediately responds with the entry's index. If
-a different entry commits at that index, the command certainly had no effect and is resent.
+The leader responds with the index of the new entry, and does not send the command's result. Every
+replica applies the command, so the local state machine produces the result. The caller can then
+read its own write on this server.
 
-This module takes no locks (see `raft.util.lockfree`). Each call has a single token, and only the
-thread that takes the token may send or withdraw the command. A withdrawn command is therefore never
+The command's entry is recognized by an id in `Log.extensions`. If a different entry commits at its
+index, the command certainly had no effect and is resent.
+
+This module takes no locks (see `raft.util.lockfree`). Instead, each call has a single token. Only
+the thread that takes the token may send or withdraw the command, so a withdrawn command is never
 sent.
 """
 
@@ -62,14 +64,17 @@ class ForwardedCall:
         self.command = command
         self.future = future
         self.operation_id = operation_id
-        self.extensions = extensions  # the caller's extensions, which are also the suffix of `id`
-        self.is_numbered = False  # True once the command has a sequence number in a client session.
-        self.is_in_doubt = False  # True if an earlier attempt may have taken effect
-        # True if the client opens a new session itself when it learns that its session has expired.
+        # The caller's value for `Log.extensions`. `id` ends with these bytes.
+        self.extensions = extensions
+        # Whether the command has been given a sequence number in a client session.
+        self.is_numbered = False
+        # Whether an earlier attempt to send the command may have taken effect.
+        self.is_in_doubt = False
+        # Whether to tell the client that its session has expired, so that it opens a new one.
         self.notify_session_expiry = False
         self.refusal = "no leader is known"  # why the command has not been sent or accepted yet
-        # The call's single token is in `_free` while the command is queued, and in
-        # `_address_in_use_error` while it is in flight.
+        # A thread must take the call's single token to send or withdraw the command. The token is
+        # in `_free` while the command is queued, and in `_taken` while it is in flight.
         self._free: list[bool] = [True]
         self._taken: list[bool] = []
 
@@ -106,16 +111,17 @@ class ForwardedCalls:
     """
 
     def __init__(self, retry: Callable[[ForwardedCall, str, bool], bool]) -> None:
-        # `retry(call, reason, in_doubt)` resends a command. It may decline, and return False, if
-        # the command may already have taken effect.
+        # `retry(call, reason, is_in_doubt)` resends a command. If the command may already have
+        # taken effect, `retry` may decline to resend it, and returns False.
         self._retry = retry
         self._by_id: dict[bytes, ForwardedCall] = {}
         # Calls by the (term, index) that a leader assigned to them. Two leaders may assign the same
         # index to different commands, and only the committed log shows which one took effect.
         self._by_entry: dict[tuple[int, int], ForwardedCall] = {}
-        # The last entry that the FSM thread has reported. It is updated after the results up to
-        # that entry are delivered, and before `_by_entry` is read. `record_entry` does the reverse,
-        # so at least one of the two threads sees the other's update.
+        # The last entry that the FSM thread has reported as applied. The FSM thread delivers the
+        # results up to that entry, then writes this field, then reads `_by_entry`. `record_entry`
+        # writes `_by_entry` and then reads this field. So at least one of the two threads sees the
+        # other's write.
         self._last_applied = NO_ENTRY
 
     def add(self, call: ForwardedCall) -> None:
@@ -125,8 +131,9 @@ class ForwardedCalls:
     def change_id(self, call: ForwardedCall, call_id: bytes) -> None:
         """Change the id of a call.
 
-        The caller may give up concurrently. `drop` completes the future before it removes the id,
-        so checking the future afterwards keeps the new id from leaking.
+        Another thread may `drop` the call at the same time. `drop` completes the future before it
+        unregisters the id. This method checks the future last, so the new id is never left
+        registered for a dropped call.
         """
         old, self._by_id[call_id] = call.id, call
         call.id = call_id
@@ -159,7 +166,7 @@ class ForwardedCalls:
     # ---- called on the FSM thread ----
 
     def applied(self, logs: Sequence[Log], answers: Sequence[Any]) -> None:
-        """Complete the calls whose commands were applied, and resend overwritten commands."""
+        """Deliver the results of applied commands, and resend commands whose entries were lost."""
         if self._by_id:
             for log, answer in zip(logs, answers, strict=True):
                 call = self._by_id.get(log.extensions) if log.extensions else None
@@ -189,11 +196,11 @@ class ForwardedCalls:
                 self._retry(call, _LEADER_LOST, False)
 
     def _complete(self, call: ForwardedCall, index: int, answer: Any) -> None:
-        """Complete a call with its result, translating a session's rejection into an error.
+        """Complete a call with its result, or with an error if its client session refused it.
 
-        If the call's session has expired and the command certainly had no effect, the command is
-        resent in the node's own session. Clients of 0.0.3 and later get `SessionForgottenError`
-        instead, and open a new session.
+        If the session has expired and the command certainly had no effect, the command is resent in
+        the node's own session. Clients of release 0.0.3 and later get `SessionForgottenError`
+        instead, and open a new session themselves.
         """
         if isinstance(answer, Refused):
             is_lost = answer.is_session_unknown and not call.is_in_doubt
@@ -240,7 +247,11 @@ class ForwardedCalls:
         )
 
     def fail_all(self, unsent: NotAppliedError, sent: OutcomeUnknownError) -> None:
-        """Fail all calls: with `unsent` if the command certainly had no effect, else `sent`."""
+        """Fail all calls.
+
+        A call fails with `unsent` if its command certainly had no effect, and with `sent`
+        otherwise.
+        """
         while self._by_id:
             try:
                 _, call = self._by_id.popitem()

@@ -1,10 +1,11 @@
 """Restores the FSM from snapshots, and recovers from failed restores.
 
-Restoring is mandatory for the node's own snapshots, a leader's snapshot, and a committed user
-restore. If such a restore fails, the FSM is marked as failed and the restore is retried, starting
-with the newest usable snapshot. A snapshot that a user supplies is first restored as a trial,
-before anything about it is recorded. If the trial fails, the FSM is rolled back to its previous
-state.
+Some restores are mandatory: those of the node's own snapshots, of a leader's snapshot, and of a
+user's snapshot that the cluster has committed. If a mandatory restore fails, the FSM is marked as
+failed. The restore is then retried, starting with the newest usable snapshot.
+
+A snapshot that a user supplies is first restored as a trial, before anything about it is recorded.
+If the trial fails, the FSM is rolled back to its previous state.
 """
 
 from __future__ import annotations
@@ -27,29 +28,29 @@ _MAX_RETRY_DELAY = 30.0
 
 @dataclass(slots=True)
 class TrialRestore:
-    """A trial restore of a snapshot that a user supplied.
+    """An attempt to load a user's snapshot into the FSM, before the cluster adopts it.
 
     `on_done` is called with None on success, and with the error on failure.
     """
 
     meta: SnapshotMeta
     on_done: Callable[[RestoreFailedError | None], None]
-    # Called after the restore. Returns a message if some voter does not support the restored state,
-    # and an empty string otherwise.
+    # Called after the snapshot is loaded. Returns an error message if some voter runs software that
+    # is too old for the restored state, and an empty string otherwise.
     check_voter_support: Callable[[], str] = str
     has_begun: bool = False
-    # Set when the leadership that requested the trial ends. The FSM is then rolled back.
+    # Set when the leader that requested this trial steps down. The FSM is then rolled back.
     is_cancelled: bool = False
 
 
 class RestoreManager:
     """The pending restores of one FSM. Any thread may request one; the FSM thread performs it.
 
-    `lock` is the runner's lock, and guards `requested`, `trial` and `failure`. `news` wakes the FSM
-    thread.
+    `lock` is the lock of the `FsmRunner`. It guards `requested`, `trial` and `failure`. `wakeup`
+    wakes the FSM thread.
 
-    Invariant: while `requested`, `trial` or `failure` is set, the FSM applies no entries, captures
-        no snapshots and serves no reads.
+    Invariant: while `requested`, `trial` or `failure` is set, the FSM applies no entries, takes no
+    snapshots and serves no reads.
     """
 
     def __init__(
@@ -69,7 +70,8 @@ class RestoreManager:
         self._snapshots = snapshots
         self._failures = 0
         self._retry_at = 0.0
-        # A failed trial and its error, which is reported only after the FSM has been rolled back.
+        # A trial restore that failed, and its error. The error is reported only after the FSM has
+        # been rolled back.
         self._failed_trial: tuple[TrialRestore, RestoreFailedError] | None = None
         self.requested: SnapshotMeta | None = None  # the snapshot that must be restored next
         self.trial: TrialRestore | None = None
@@ -117,10 +119,11 @@ class RestoreManager:
     # ---- called on the FSM thread ----
 
     def run_pending(self) -> SnapshotMeta | None:
-        """Run the pending trial, rollback or mandatory restore.
+        """Run the restore or rollback that is due.
 
-        Return the snapshot if a mandatory restore succeeded, and None for the other kinds of work.
-        If a mandatory restore fails, mark the FSM as failed and re-raise the error.
+        Return the snapshot's metadata if a requested restore (see `request`) succeeded. Return None
+        after running or cancelling a trial of a user's snapshot. If a requested restore fails, mark
+        the FSM as failed and re-raise the error.
         """
         with self._lock:
             trial, requested = self.trial, self.requested
@@ -138,9 +141,11 @@ class RestoreManager:
     def request_after_compaction(self) -> bool:
         """Request a restore because the next entries to apply have been compacted.
 
-        This happens if a leader's snapshot has just arrived, or if the FSM fell back to an older
-        snapshot after the newest one failed, and the log was dropped afterwards. Return False if
-        there is no usable snapshot.
+        Return False if there is no usable snapshot to restore.
+
+        The entries can be missing for two reasons. A leader's snapshot may have just arrived. Or
+        the newest snapshot failed to restore, the FSM fell back to an older one, and the log was
+        dropped afterwards.
         """
         another = self._next_usable_snapshot()
         with self._lock:
@@ -184,7 +189,8 @@ class RestoreManager:
     def _next_usable_snapshot(self) -> SnapshotMeta | None:
         """Return the next snapshot to try, or None if there is none.
 
-        Successive failures cycle through the snapshots that the log can continue from.
+        Each failure selects the next snapshot in turn. Only snapshots that leave no gap before the
+        start of the log are considered.
         """
         try:
             listed = [
@@ -221,7 +227,7 @@ class RestoreManager:
         trial.on_done(None)
 
     def _roll_back(self, trial: TrialRestore) -> None:
-        """Schedule a rollback of a trial: restore the newest snapshot, then replay the log.
+        """Schedule the rollback of a trial restore: restore a stored snapshot and replay the log.
 
         The rollback is requested and the trial is cleared in one critical section. Otherwise a read
         in between could be served from the state that the trial left behind.
@@ -235,7 +241,10 @@ class RestoreManager:
                 self.trial = None
 
     def _report_failed_trial(self, error: BaseException | None) -> None:
-        """Report a failed trial after its rollback has ended. `error` is the rollback's error."""
+        """Tell the requester that a trial restore failed, now that the rollback has ended.
+
+        `error` is the error of the rollback itself, or None if the rollback succeeded.
+        """
         refused, self._failed_trial = self._failed_trial, None
         if refused is None:
             return

@@ -61,7 +61,7 @@ class ResultDispatcher:
 
 
 class QueryQueue:
-    """The queue of pending `FSM.query` calls. `news` wakes the FSM thread."""
+    """The queue of pending `FSM.query` calls. `wakeup` wakes the FSM thread to run them."""
 
     def __init__(self, wakeup: Gate, machine: StateMachine) -> None:
         self._wakeup = wakeup
@@ -69,9 +69,8 @@ class QueryQueue:
         self._waiting: deque[tuple[bytes, Future[Any]]] = deque()
         # Queries for which the FSM returned a future that has not completed yet.
         self._deferred: dict[Future[Any], None] = {}
-        self._closed_error: RaftError | None = (
-            None  # once set, every new query fails with this error
-        )
+        # The error with which every new query fails, or None while the queue is open.
+        self._closed_error: RaftError | None = None
 
     def submit(self, question: bytes, future: Future[Any]) -> None:
         """Queue a query for the FSM thread. Safe on any thread, and in a signal handler."""

@@ -15,12 +15,13 @@ BUFFER_BYTES = 64 * 1024  # read-ahead buffer, for an FSM that reads its snapsho
 
 # Length of the prefix that identifies a snapshot's format. The first read fetches the whole prefix.
 _PREFIX_BYTES = 80
-# A reader may get this far ahead of the rate limit, so that small reads do not have to sleep.
+# A reader may get this many seconds ahead of the rate limit, so that small reads do not sleep.
 _BURST_SECONDS = 0.05
-# One read returns at most this many seconds' worth of data, so that the receiver sees steady
-# progress.
+# One read returns at most the data that the rate limit allows in this many seconds, so that the
+# receiver sees steady progress.
 _MAX_READ_SECONDS = 0.25
-_PROGRESS_INTERVAL = 10.0  # interval between the progress records of a restore
+# Seconds between two log messages about the progress of a restore.
+_PROGRESS_INTERVAL = 10.0
 
 
 class CountingReader:

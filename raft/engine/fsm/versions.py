@@ -1,14 +1,17 @@
 """Tracks the feature versions that a server supports, an entry requires, and the state uses.
 
 Servers run different application versions during a rolling deployment, or when one was not
-upgraded. An entry that some servers may not support declares its requirement in its extensions.
+upgraded. An entry that some servers may not support declares its requirement in `Log.extensions`.
 There are two such entries: a command in a client session, and a version entry, which activates a
-new version. A server that lacks the feature stops applying at that entry until it is upgraded. It
+new version.
+
+A server that lacks the feature stops applying at that entry until it is upgraded. The server
 remains a member, stores the log, and votes. The leader's side is in
 `raft/engine/roles/leadership/upgrades.py`.
 
-A command's data alone never implies a requirement. Logs written before 0.1.0 may contain stray
-`raft.shared` commands that went to the user's state machine, and every server would stop at those.
+A requirement is never inferred from a command's data alone. Logs written before 0.1.0 may contain
+stray `raft.shared` commands that went to the user's state machine. Every server would otherwise
+stop at those commands.
 """
 
 from __future__ import annotations
@@ -41,7 +44,8 @@ Releases before 0.1.0 reject such a snapshot, because they read it as a corrupt 
 class Versions(NamedTuple):
     """Feature versions that a server supports, an entry requires, or the state uses."""
 
-    sessions: int = 0  # 1 for `ExactlyOnce`
+    # 1 means client sessions (`ExactlyOnce`), and 0 means none.
+    sessions: int = 0
     shared: int = 0  # version of the shared primitives (`PartsFSM`)
     own: int = 0  # version of the user's state machine
 
@@ -58,7 +62,7 @@ class Versions(NamedTuple):
         return Versions(*map(max, self, other))
 
     def newer_than(self, other: Versions) -> Versions:
-        """Return the fields that are higher than in `other`, with 0 in the remaining fields."""
+        """Return a copy in which each version that is not higher than in `other` is set to 0."""
         return Versions(*(a if a > b else 0 for a, b in zip(self, other, strict=True)))
 
     def breaks_old_releases(self) -> bool:
@@ -78,9 +82,10 @@ def advertised_versions(header: RPCHeader, *, default_shared: int = 0) -> Versio
 def make_version_entry(to: Versions, used: Versions) -> tuple[LogType, bytes, bytes]:
     """Return the type, data and extensions of the version entry that activates `to`.
 
-    Releases before 0.1.0 skip a barrier. If they would diverge afterwards, it is safer to halt
-    them, so the entry is a `raft.shared` command that they do not know. That works only if
-    `raft.shared` is in use; otherwise the command would reach the user's state machine.
+    The entry is normally a barrier, which releases before 0.1.0 skip. If such a release would
+    diverge after skipping it, halting that server is safer. The entry is then a `raft.shared`
+    command that the old release does not know. This is done only if `raft.shared` is in use,
+    because the command would otherwise reach the user's state machine.
     """
     halts_early = to.breaks_old_releases() and to.join(used).shared
     return LogType.COMMAND if halts_early else LogType.BARRIER, VERSION_ENTRY_DATA, _pack(to)
@@ -130,7 +135,8 @@ class VersionTracker:
         self._extension_prefixes = (
             (_VERSION_PREFIX,) if self.supported.sessions else (_VERSION_PREFIX, OPERATION_PREFIX)
         )
-        self._activated = Versions()  # activated by version entries or a restored snapshot
+        # The versions that log entries or a restored snapshot have activated so far.
+        self._activated = Versions()
         self.use(self._activated)
 
     def header_versions(self) -> tuple[int, ...]:
@@ -144,7 +150,10 @@ class VersionTracker:
         return self._activated.join(Versions(has_sessions, has_parts))
 
     def missing_on_peer(self, other: RPCHeader) -> str:
-        """Describe a feature in use that a peer's header does not advertise, or return ""."""
+        """Describe a feature that the state uses but a peer lacks, or return "" if there is none.
+
+        `other` is the header of a message from that peer.
+        """
         return (
             advertised_versions(other, default_shared=1).describe_missing(self.in_use())
             if other.id
@@ -160,8 +169,8 @@ class VersionTracker:
     def next_batch(self, logs: Sequence[Log]) -> Sequence[Log]:
         """Return the prefix of `logs` that can be applied as one batch.
 
-        An entry that needs a version check is returned alone, and ends the batch before it. Raises
-        `TooOldError` if the first entry requires a feature that this server lacks.
+        An entry that needs a version check forms a batch of its own. Raises `TooOldError` if the
+        first entry requires a feature that this server lacks.
         """
         for offset, log in enumerate(logs):
             if not log.extensions or not log.extensions.startswith(self._extension_prefixes):
@@ -195,11 +204,12 @@ class VersionTracker:
 
     @contextmanager
     def restoring(self, reader: RestoreReader) -> Iterator[None]:
-        """Switch to a snapshot's versions while the block restores it.
+        """Switch to the feature versions of a snapshot, for a block that restores the snapshot.
 
-        Raises `TooOldError` if this server does not support them. A plain FSM may read the
-        underlying stream directly, so nothing is read ahead for it, and the check comes after the
-        restore.
+        Raises `TooOldError` if this server does not support those versions.
+
+        An FSM without any versioned feature may bypass `reader` and read the underlying stream. For
+        such an FSM nothing is read ahead, and the versions are checked after the restore.
         """
         versions = read_versions(reader) if any(self.supported) else Versions()
         self._check_snapshot(versions)
@@ -210,14 +220,18 @@ class VersionTracker:
             self._check_snapshot(_required_by_snapshot(reader.prefix, has_failed=True))
             raise
         self._check_snapshot(_required_by_snapshot(reader.prefix, has_failed=False))
-        self.use(versions)  # again, because `restore` may have replaced the FSM's fields
+        # Set the versions again, because `restore` may have replaced the FSM's fields.
+        self.use(versions)
 
     def _check_snapshot(self, needed: Versions) -> None:
         if lacking := self.supported.describe_missing(needed):
             raise too_old_error("the snapshot", lacking)
 
     def add_version_header(self, view: FSMSnapshot) -> FSMSnapshot:
-        """Add the version header to a snapshot view, unless releases before 0.1.0 can read it."""
+        """Return `view`, wrapped to write a version header if the active versions need one.
+
+        The header is omitted as long as releases before 0.1.0 can use the snapshot.
+        """
         return (
             _VersionedSnapshot(self._activated, view)
             if self._activated.breaks_old_releases()
@@ -226,10 +240,11 @@ class VersionTracker:
 
 
 def _required_by_snapshot(prefix: bytes, *, has_failed: bool) -> Versions:
-    """Return the versions that a snapshot requires, from its first bytes, after a restore attempt.
+    """Return the feature versions that a snapshot requires, judging by its first bytes.
 
-    An application's wrapper may hide an `ExactlyOnce` that can read the sessions. Sessions
-    therefore count as a requirement only if the restore failed.
+    Called after an attempt to restore the snapshot. Client sessions count as a requirement only if
+    that attempt failed. The application may have hidden an `ExactlyOnce` inside its own wrapper,
+    and can then read the sessions although it does not appear to support them.
     """
     reader: BufferedReader = BufferedReader(BytesIO(prefix))
     versions = read_versions(reader)

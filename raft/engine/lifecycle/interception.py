@@ -1,8 +1,8 @@
 """Lets `raft recover` run the user's function that builds a node, without starting that node.
 
-Only that function knows the node's stores, state machine and transport. While it runs under
-`intercepted`, every entry point that would start a node or write to its log asks `handler` first.
-The handler is global to the process, so it also covers nodes that another thread builds.
+Only that function knows the node's stores, state machine and transport. Inside an `intercepted`
+block, any call that would start a node or write to its log calls the block's handler instead. The
+handler is global to the process, so it also covers nodes that another thread builds.
 """
 
 from __future__ import annotations
@@ -37,7 +37,11 @@ class NodeArguments(NamedTuple):
 
 
 class Interrupted(SystemExit):
-    """Ends the user's function. `except Exception` misses it, and threads exit silently."""
+    """Aborts the user's function that builds a node.
+
+    It derives from `SystemExit`, so `except Exception` does not catch it, and it ends a thread
+    without a traceback.
+    """
 
 
 Handler = Callable[[NodeArguments | None], None]
@@ -47,7 +51,7 @@ _handlers: list[Handler] = []
 
 
 def is_active() -> bool:
-    """Return True if no node may start, and no log may be written, in this process."""
+    """Return True inside an `intercepted` block, where no node may start or write to its log."""
     return bool(_handlers)
 
 

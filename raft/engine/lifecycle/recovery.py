@@ -63,7 +63,7 @@ def recover(
     *,
     strict: bool = False,
 ) -> None:
-    """Replace the log with a snapshot of the entire state that has the given configuration.
+    """Replace the log with a snapshot of the entire state, and set a new cluster configuration.
 
     See `raft.recover_cluster` for the errors that this raises.
     """
@@ -80,7 +80,8 @@ def recover(
             "continuing without a lost snapshot term=%d index=%d", replaced.term, replaced.index
         )
     if isinstance(fsm, ConfigurationStore):
-        # Before the snapshot, which may include it.
+        # Give the FSM the new configuration before taking the snapshot, because the FSM may include
+        # the configuration in its state.
         fsm.store_configuration(last.index, configuration)
     view = machine.program.add_version_header(take_fsm_snapshot(fsm))
     try:
@@ -97,8 +98,8 @@ def recover(
         release_view(view)
     for meta in snapshots.list():
         if meta.unsettled:
-            # An uncommitted user restore is either included in the new snapshot or never took
-            # effect.
+            # Remove the snapshot of a user's restore that never committed. The new snapshot either
+            # includes that restore, or the restore never took effect.
             snapshots.remove(meta.id)
     if [meta.id for meta in snapshots.list()[:1]] != [taken.id]:
         raise SnapshotError(
@@ -116,10 +117,11 @@ def recover(
 
 
 class _Failures:
-    """The commands that raised during the replay.
+    """The commands that raised an exception while recovery replayed the log.
 
-    They may have raised on the running node, too. But if the state machine was set up differently
-    for the recovery, they are acknowledged writes that the new snapshot would lack.
+    They may have raised on the running node too, which is harmless. But the state machine may have
+    been set up differently for the recovery. These commands are then acknowledged writes that the
+    new snapshot would lack.
     """
 
     def __init__(self) -> None:
@@ -199,7 +201,7 @@ def _replay(
 
 
 def _clear_corruption_marker(stable: StableStore) -> None:
-    """Clear the corruption marker, since no server is left to resend the lost entries."""
+    """Clear the record that the log is corrupt, since no server can resend the lost entries."""
     upto = read_former_log_end(stable).index
     if upto:
         _log.warning("recovered a damaged log that previously ended at index=%d", upto)

@@ -17,7 +17,8 @@ def reload_all_members(core: Core, changes: Mapping[str, float]) -> dict[ServerI
     if core.state.role is not RaftState.LEADER:
         raise core.not_leader_error()
     core.settings.change(changes)
-    # Update reachable peers first, because the leader already sends heartbeats at the new interval.
+    # Send to the reachable peers first, so that timeouts of the others do not delay them. The
+    # leader is already sending heartbeats at the new interval.
     peers = sorted(describe_peers(core), key=lambda peer: peer.failures)
     errors = {peer.id: _send_settings(core, peer, changes) for peer in peers}
     return {server_id: reason for server_id, reason in errors.items() if reason}

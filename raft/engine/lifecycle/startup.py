@@ -106,10 +106,12 @@ def load_state(core: Core) -> None:
 def _discard_superseded_restores(core: Core, meta: SnapshotMeta) -> None:
     """Discard uncommitted user restores that the snapshot `meta` supersedes.
 
-    This finishes a cleanup that a crash interrupted. If `meta` ends at a lower index than such a
-    restore, it came from a later leader. The restore and the entries after it were then never
-    committed, and are deleted. That is safe: `meta` ends with an entry of the later leader, so it
-    contains everything that was committed before.
+    This finishes a cleanup that a crash interrupted.
+
+    If `meta` ends at a lower index than such a restore, `meta` came from a later leader. The
+    restore and the entries after it were then never committed, and are deleted. Deleting them is
+    safe: `meta` ends with an entry of the later leader, so it contains everything that was
+    committed before.
     """
     last = meta.last
     for other in core.snapshots.list():
@@ -160,8 +162,10 @@ def _handle_lost_snapshot(core: Core, lost: EntryID) -> None:
     """Continue from an older snapshot when the newest one is lost and the log is empty.
 
     The lost snapshot held acknowledged entries, so the node records them as missing and waits for a
-    leader. A non-empty log needs no such handling: it either reaches as far as the lost snapshot,
-    or was never replaced by it.
+    leader to resend them.
+
+    A log that is not empty needs no such handling. Either it reaches as far as the lost snapshot
+    did, or that snapshot never replaced it.
     """
     if not has_other_voters(core):
         raise SnapshotError(
@@ -175,7 +179,11 @@ def _handle_lost_snapshot(core: Core, lost: EntryID) -> None:
 
 
 def _load_term(core: Core) -> None:
-    """Load the vote record. Its term is behind the log only after an interrupted bootstrap."""
+    """Load the current term and vote from the stable store.
+
+    If the stored term is lower than the term of the last entry, raise it to that term. This happens
+    only after an interrupted bootstrap.
+    """
     hard_state = HardState.load(core.stable)
     last_term = core.raft_log.last().term
     if hard_state.term < last_term:
@@ -214,7 +222,9 @@ def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
     restored = restore_newest(
         usable, lambda meta: core.fsm.start_from(meta, read=read), core.log_store
     )
-    if core.fsm.restores.failure is None:  # otherwise keep the marker for a newer application
+    # If the application is too old for the snapshot, the restore stays marked as unfinished, so
+    # that a newer application repeats it.
+    if core.fsm.restores.failure is None:
         mark_restore_finished(core.stable, unfinished)
     newest = max(newest_snapshot_end(usable, core.snapshots), read_replacing_snapshot(core.stable))
     is_newest = restored is not None and restored.last >= newest
@@ -226,9 +236,9 @@ def usable_snapshots(
 ) -> list[SnapshotMeta]:
     """Return the listed snapshots that a node may start from, newest first.
 
-    An uncommitted user restore is usable only if it has already replaced the log. An empty log does
-    not prove that, because an earlier snapshot may have replaced it. `replaced` is the last entry
-    of the snapshot that did.
+    The snapshot of an uncommitted user restore is usable only if it has already replaced the log.
+    An empty log does not prove that, because an earlier snapshot may have emptied the log.
+    `replaced` settles that case: it is the last entry of the snapshot that last replaced the log.
     """
     first = logs.first_index()
 
@@ -260,7 +270,9 @@ def restore_newest(
         try:
             restore(meta)
         except TooOldError:
-            raise  # starting from an older snapshot would need the same missing feature
+            # Do not fall back: a node that starts from an older snapshot would need the same
+            # missing feature later.
+            raise
         except Exception as error:  # noqa: BLE001 - after any failure, try the next older snapshot
             _log.exception("failed to restore snapshot id=%s", meta.id)
             failures.append(error)
@@ -269,7 +281,8 @@ def restore_newest(
     if not listed:
         return None
     problem = f"none of {len(listed)} snapshots can be restored, the newest is {listed[0].id}"
-    if not isinstance(failures[0], (RaftError, OSError)):  # so the FSM failed, not the store
+    # Stores raise `RaftError` or `OSError`, so any other exception came from the FSM.
+    if not isinstance(failures[0], (RaftError, OSError)):
         raise SnapshotError(
             f"{problem}: the state machine's method restore raised {safe_repr(failures[0])}."
             " Correct"

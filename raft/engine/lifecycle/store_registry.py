@@ -19,16 +19,18 @@ _claims: dict[int, StoreClaim] = {}
 
 
 class StoreClaim:
-    """A node's exclusive claim on its stores, held until `release` or until a store is collected.
+    """A node's exclusive claim on its store objects.
 
-    The constructor raises `StoreLockedError` if another node has claimed one of the stores.
+    The claim on a store lasts until `release` is called or the store is garbage collected. The
+    constructor raises `StoreLockedError` if another node has claimed one of the stores.
     """
 
     def __init__(self, owner: str, *stores: object) -> None:
         self.owner = owner
         self._pid = os.getpid()
         self._stores: dict[int, weakref.ref[Any]] = {}
-        # Copying only the keys is atomic, so other threads cannot interfere.
+        # Remove stale claims. Iterate over a copy of the keys: that copy is made atomically, so
+        # other threads may change the dict meanwhile.
         for key in list(_claims):
             claim = _claims.get(key)
             if claim is not None and claim.is_stale(key):

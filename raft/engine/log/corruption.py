@@ -1,10 +1,12 @@
-"""Tracking of log entries that were corrupted or lost on disk, until a leader has replaced them.
+"""Tracks log entries that were corrupted or lost on disk, until a leader has replaced them.
 
 An intact entry is never deleted because another entry is corrupt. Instead, the log is treated as
-ending before the corrupt entry, and the later entries stay on disk until a leader's entries replace
-them. Until the log reaches its former end again, this node does not become leader, and it compares
-candidates with the former end when it votes. The former end is saved in the stable store before any
-entry is replaced.
+ending before the corrupt entry. The later entries stay on disk until a leader's entries replace
+them.
+
+The log's *former end* is its last entry before the corruption. It is saved in the stable store
+before any entry is replaced. Until the log reaches its former end again, this node does not become
+leader. When it votes, it compares the candidate's log with the former end.
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ LOG_REPLACED_KEY = b"LogReplacedBy"
 def record_replacing_snapshot(stable: StableStore, snapshot: EntryID) -> None:
     """Record which durable snapshot replaces the log. Call before the log is emptied.
 
-    If the snapshot is missing at startup (say, a volume is not mounted or a directory was deleted),
-    this record shows that the server has lost data and is not a new one. Runs on the disk thread.
+    The snapshot may be missing at the next startup, for example because a volume is not mounted.
+    This record then shows that the server has lost data and is not a new server. Runs on the disk
+    thread.
     """
     stable.set(LOG_REPLACED_KEY, encode_entry_id(snapshot))
 
@@ -35,7 +38,7 @@ def read_replacing_snapshot(stable: StableStore) -> EntryID:
 
 
 def read_former_log_end(stable: StableStore) -> EntryID:
-    """Return the saved former end of a corrupt log, or `NO_ENTRY` if the log is intact."""
+    """Return the last entry that the log had before it was corrupted, or `NO_ENTRY` if intact."""
     none: list[int] = []
     numbers = read_value(
         stable, CORRUPTION_KEY, lambda data: [int(part) for part in data.split()], none
@@ -67,11 +70,11 @@ class CorruptionTracker:
         return self.former_end == NO_ENTRY
 
     def load(self) -> None:
-        """Load the log's former end from the stable store. Call before the node starts."""
+        """Load the saved record of where the log ended before corruption. Call before startup."""
         self.former_end = read_former_log_end(self._stable)
 
     def record_former_end(self, end: EntryID) -> None:
-        """Durably record that the log once reached `end`.
+        """Durably record that the log reached `end` before entries were corrupted or lost.
 
         Must complete before any entry is discarded. Runs on the disk thread, or before the node
         starts.
@@ -88,11 +91,12 @@ class CorruptionTracker:
         return max(self._raft_log.last(), self.former_end)
 
     def clear_if_repaired(self) -> None:
-        """Clear the corruption record if the log has caught up with its former end.
+        """Mark the log as intact again if leaders have resent everything that corruption removed.
 
         All entries received since the corruption came from leaders, and a leader has every
-        committed entry (§5.4). So reaching the former index is sufficient, whatever the terms are.
-        An entry of a later term is also sufficient, however short the log is.
+        committed entry (§5.4). So the log is repaired in either of two cases. It has reached the
+        last index that it had before the corruption, whatever the terms are. Or it ends in a later
+        term than it did before, however short it is.
         """
         last = self._raft_log.last()
         if not self.is_intact() and (

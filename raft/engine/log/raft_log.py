@@ -1,8 +1,8 @@
 """The engine's view of the Raft log: a durable store with an in-memory cache of recent entries.
 
 Entries are immutable and are appended in order. The *tail* consists of the entries that a leader
-has appended but not yet written to its disk. They can be sent, applied and looked up at once, while
-the store holds only durable entries (see the write invariants in docs/architecture.md).
+has appended but not yet written to its disk. They can be sent, applied and looked up at once. The
+store holds only durable entries (see the write invariants in docs/architecture.md).
 
 The *boundary* is the last entry that the newest snapshot covers. The log has no gaps: it starts at
 index 1, or no later than the entry after the boundary.
@@ -40,11 +40,11 @@ from raft.types import (
     total_size,
 )
 
-# Minimum entries deleted per compaction step. With fewer, compaction may never catch up on a slow
-# disk.
+# The minimum number of entries to delete per compaction step. With fewer, compaction may never
+# catch up on a slow disk.
 _MIN_DELETE_BATCH = 256
 _DELETE_BATCH_TARGET_SECONDS = 0.004  # target duration of one compaction step
-# Maximum entries deleted per compaction step.
+# The maximum number of entries to delete per compaction step.
 _MAX_DELETE_BATCH = 65_536
 # Maximum bytes of intact entries that are rewritten in one transaction to repair a corrupt log.
 _MAX_REWRITE_BYTES = 64 * 1024 * 1024
@@ -70,7 +70,8 @@ class RaftLog:
     ) -> None:
         self._runtime = runtime
         self._store = store
-        # Called before the store's last entry is deleted, with the snapshot that replaces the log.
+        # Called just before the store becomes empty. Its argument is the last entry of the snapshot
+        # that replaces the log.
         self._before_empty = before_empty
         self._suffix_replacing_store = store if isinstance(store, SuffixReplacingLogStore) else None
         self._range_store = store if isinstance(store, RangeLogStore) else None
@@ -88,10 +89,11 @@ class RaftLog:
         self._boundary = NO_ENTRY
         # The last entry deleted by compaction. An AppendEntries request may still need its term.
         self._last_compacted = NO_ENTRY
-        # True while the disk thread may write the tail. Cleared when the leader steps down.
+        # Whether the disk thread may write the entries that a leader has appended in memory.
+        # Cleared when the leader steps down.
         self._tail_writable = False
-        # Index of the corrupt entry before which the log is cut off, or 0. That entry and all later
-        # ones remain in the store.
+        # The index of a corrupt entry, or 0. The log is treated as ending before that entry,
+        # although the entry and all later ones remain in the store.
         self._corrupt_index = NO_INDEX
 
     # ---- commit index tracking ----
@@ -112,7 +114,7 @@ class RaftLog:
         return min(self._commit_tracking_store.get_commit_index(), self._durable_index)
 
     def _stage_commit_index(self, commit_index: int, logs: Sequence[Log]) -> None:
-        """Include the commit index, capped at the last of `logs`, in the next transaction."""
+        """Save the commit index with the store's next write, but no higher than `logs` reaches."""
         if self._commit_tracking_store is not None and commit_index:
             self._commit_tracking_store.stage_commit_index(min(commit_index, logs[-1].index))
 
@@ -253,10 +255,10 @@ class RaftLog:
             self._recent.append(logs)
 
     def store_tail(self, commit_index: int = NO_INDEX) -> int:
-        """Write all pending entries in one transaction, and return the last durable index.
+        """Write the entries that are only in memory to the store, in one transaction.
 
-        Runs on the disk thread. `commit_index` is the leader's commit index, which may be higher
-        than the last entry written.
+        Return the last durable index. Runs on the disk thread. `commit_index` is the leader's
+        commit index, which may be higher than the last entry written.
         """
         with self._lock:
             if not self._tail_writable:
@@ -273,9 +275,9 @@ class RaftLog:
         return self._durable_index
 
     def stop_tail_writes(self) -> None:
-        """Prevent further writes of pending entries, because the leader has stepped down.
+        """Stop writing appended entries to the store, because the leader has stepped down.
 
-        The entries stay in memory until `reload` is called.
+        Entries that were not written stay in memory until `reload` is called.
         """
         with self._lock:
             self._tail_writable = False
@@ -344,17 +346,19 @@ class RaftLog:
     def cut_off_at_corruption(self, corrupt_index: int) -> None:
         """Treat the log as ending just before the corrupt entry at the given index.
 
-        That entry and all later ones stay in the store until the next write replaces them. The
-        change takes effect at the next `reload`. Index 0 cancels it.
+        That entry and all later ones stay in the store until the next write replaces them. The log
+        is shortened at the next `reload`. Pass 0 to use the whole stored log again.
         """
         self._corrupt_index = corrupt_index
 
     def salvageable_entries(self, last: Log | EntryID) -> list[Log]:
-        """Return the intact stored entries after the corruption that continue a leader's log.
+        """Return the intact entries after a corrupt one that can be kept when the log is repaired.
 
-        `last` is the last entry received from the leader. The stored entries continue it if the
-        store also contains `last` (§5.3), or if the next entry has the same term, which means that
-        one leader created both. They are kept because no other server may have them.
+        `last` is the last entry received from the leader. Stored entries are kept only if they are
+        known to follow `last`. That is so if the store also contains `last` (§5.3). It is also so
+        if the next stored entry has the term of `last`, because one leader then created both.
+
+        Keeping these entries matters because no other server may have them.
         """
         if self._corrupt_index == NO_INDEX:
             return []
@@ -399,10 +403,12 @@ class RaftLog:
     def drop_all(self, boundary: EntryID) -> None:
         """Delete the whole log, because a durable snapshot at `boundary` replaces it (Figure 5.3).
 
-        The boundary may move backwards only if the snapshot replaces an uncommitted user restore.
+        `boundary` may be lower than the previous snapshot's last entry in only one case: the new
+        snapshot replaces a user restore that was never committed.
         """
         first, last = self._store.first_index(), self._store.last_index()
-        # Needed even if the log is already empty, to replace the record of the previous snapshot.
+        # Record the new snapshot even if the log is already empty, because the record still names
+        # the previous snapshot.
         self._before_empty(boundary)
         if last:
             self._store.delete_range(first, last)
@@ -478,8 +484,8 @@ class RaftLog:
 def is_snapshot_usable(snapshot: SnapshotMeta, log: RaftLog) -> bool:
     """Return True if a running node can resume from a stored snapshot.
 
-    A snapshot is unusable if there is a gap between it and the log, or if it is an uncommitted user
-    restore that another snapshot has replaced.
+    A snapshot is unusable if there is a gap between it and the log. The snapshot of an uncommitted
+    user restore is also unusable once another snapshot has replaced it.
     """
     end = log.snapshot_boundary()
     is_replaced = snapshot.unsettled and (snapshot.term, snapshot.index) != (end.term, end.index)
@@ -515,7 +521,10 @@ class RecentEntries:
         return self._logs.get(index)
 
     def get_range(self, first: int, count: int) -> _EntryRange:
-        """Return up to `count` entries from `first`, which must be cached or past the log's end."""
+        """Return up to `count` entries, starting at index `first`.
+
+        `first` must be in the cache, or past the end of the log.
+        """
         last = min(first + count - 1, self.last.index)
         if (first, last) != (self._last_range.first, self._last_range.last):
             logs = tuple([self._logs[index] for index in range(first, last + 1)])

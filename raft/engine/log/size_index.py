@@ -11,14 +11,14 @@ from collections import deque
 from raft.types import NO_INDEX
 
 MIB = 1 << 20
-# Maximum number of indexes kept, at one per MiB of log.
+# The maximum number of log indexes to remember. One is recorded for each MiB of log.
 _MAX_TRACKED_MIB = 1 << 16
 
 
 class LogSizeIndex:
-    """Records the log index at which each further MiB of applied entries was reached.
+    """Records one log index for each MiB of applied entries, to convert sizes to indexes.
 
-    Covers only the entries applied since startup, which follow the snapshot that was restored.
+    Only the entries applied since startup are covered.
     """
 
     def __init__(self) -> None:
@@ -32,5 +32,8 @@ class LogSizeIndex:
             self._mib_end_indexes.extend([index] * passed)
 
     def index_before_last_mib(self, mib: int) -> int:
-        """Return the index that about `mib` MiB of entries follow, or 0 if fewer were applied."""
+        """Return the index after which about `mib` MiB of entries have been applied.
+
+        Return 0 if less than that has been applied since startup.
+        """
         return self._mib_end_indexes[-mib] if len(self._mib_end_indexes) >= mib else NO_INDEX

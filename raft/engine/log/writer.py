@@ -1,9 +1,10 @@
 """The disk writer, which serializes all writes to the log store and the stable store.
 
-Once the node is running, every write goes through `DiskWriter`, in order, and most run on the disk
-thread (see the write invariants in docs/architecture.md). A write that fails or stalls marks the
-disk as unhealthy. The node then neither votes nor leads until that write has ended and a probe
-write is durable.
+Once the node is running, every write goes through `DiskWriter`, in order. Most writes run on the
+disk thread (see the write invariants in docs/architecture.md).
+
+A write that fails or stalls marks the disk as unhealthy. The node then neither votes nor leads
+until that write has ended and a *probe* is durable. A probe is a small write that tests the disk.
 """
 
 from __future__ import annotations
@@ -18,9 +19,8 @@ from raft.logs import Logger
 from raft.runtime import Runtime
 
 PROBE_KEY = b"DiskProbe"
-_LATENCY_AVERAGE_WINDOW = (
-    8  # approximate number of recent writes that `DiskWriter.average_write_seconds` averages over
-)
+# `DiskWriter.average_write_seconds` is an average over about this many recent writes.
+_LATENCY_AVERAGE_WINDOW = 8
 
 T = TypeVar("T")
 
@@ -44,7 +44,8 @@ class Write:
         self.action = action
         self.on_done = on_done
         self.error: BaseException | None = None
-        self.is_probe = False  # True for a probe, the only write attempted after a failure
+        # Whether this write tests the disk. After a failure, only such writes are attempted.
+        self.is_probe = False
         self.begun = False
         self.done = False
 
@@ -52,9 +53,9 @@ class Write:
 class DiskWriter:
     """Runs store writes one at a time, in order, and detects failed or stalled writes.
 
-    Any thread may submit a write. Background jobs such as compaction run in small steps: while no
-    write is waiting, and whenever store maintenance is due. Each step returns True if the job has
-    more work to do.
+    Any thread may submit a write. Background jobs such as compaction run in small steps. A step
+    runs when no write is waiting, and also whenever store maintenance is due. Each step returns
+    True if the job has more work to do.
     """
 
     def __init__(
@@ -69,22 +70,24 @@ class DiskWriter:
         self._changed = runtime.condition(self._lock)
         self._writes: deque[Write] = deque()
         self._background: deque[Callable[[], bool]] = deque()
-        self._operation_started_at: float | None = (
-            None  # start time of the operation in progress, or None
-        )
+        # When the disk operation in progress began, or None if there is none.
+        self._operation_started_at: float | None = None
         self._busy = False  # True while a thread is writing or running maintenance
-        self._inline_waiters = 0  # number of threads waiting in `write_inline` to write inline
-        # True if the disk thread went to sleep because another thread was writing inline.
+        # The number of threads that are waiting for their turn in `write_inline`.
+        self._inline_waiters = 0
+        # Whether the disk thread went to sleep because another thread was in `write_inline`.
         self._waiting_for_inline_write = False
         self._maintenance = StoreMaintenance(runtime, stores, logger)
         self._stopped = False
-        # Only the thread that set `_busy` may change the next two attributes.
-        # Error of the last failed write, until a probe succeeds.
+        # The error of the last failed write, until a test write (`probe`) succeeds. Only the thread
+        # that set `_busy` may change this attribute and `_writes_to_retry`.
         self._failure: Exception | None = None
-        # Failed writes that had no callback, in order. The next probe retries them.
+        # Failed writes whose submitter gave no `on_done` callback, and so never learned of the
+        # failure. `probe` retries them, in order, before the disk counts as healthy again.
         self._writes_to_retry: list[Callable[[], None]] = []
         self.average_write_seconds = 0.0  # moving average of the write duration, in seconds
-        self.is_unhealthy = False  # True from a failed or stalled write until a probe succeeds
+        # Set when a write fails or stalls, and cleared when a test write (`probe`) succeeds.
+        self.is_unhealthy = False
 
     def submit(
         self,
@@ -120,7 +123,7 @@ class DiskWriter:
                 self._changed.wait()
             self._inline_waiters -= 1
             if self._stopped:
-                # The disk thread waits for inline writers before it exits.
+                # Wake the disk thread, which cannot exit while a thread is waiting here.
                 self._changed.notify_all()
                 write.error = StorageFailedError("not written: the node is shut down")
                 return write
@@ -147,7 +150,8 @@ class DiskWriter:
     def _has_work(self) -> bool:
         """Return True if the disk thread has work to do. The caller must hold the lock.
 
-        Threads waiting to write inline take priority over background jobs and shutdown.
+        Background jobs and shutdown do not count as work while a thread is waiting in
+        `write_inline`, so that this thread gets the disk first.
         """
         if self._writes or self._maintenance.is_due():
             return True
@@ -170,13 +174,17 @@ class DiskWriter:
 
     @property
     def is_full(self) -> bool:
-        """True if the disk is too full for client entries. Essential writes use reserved space."""
+        """True if the disk is too full for new commands.
+
+        The writes that Raft itself needs still succeed, because they use reserved space.
+        """
         return self._maintenance.is_full
 
     def probe(self, stable: StableStore, on_done: Callable[[Write], None]) -> Write:
-        """Queue a probe write, which marks the disk as healthy again if it succeeds.
+        """Queue a test write, which marks the disk as healthy again if it succeeds.
 
-        The probe first reopens the stores and retries the failed writes that had no callback.
+        The test first reopens the stores. It then retries the failed writes that were submitted
+        without an `on_done` callback.
         """
 
         def action() -> None:
@@ -307,7 +315,8 @@ class StoreMaintenance:
         self._reserving_stores = unique_stores(s for s in stores if isinstance(s, ReservingStore))
         # When maintenance is next due, or None if nothing was written since it last ran.
         self._due_at: float | None = None
-        # True if the disk is too full for client entries. Essential writes use reserved space.
+        # Whether the disk is too full for new commands. The writes that Raft itself needs still
+        # succeed, because they use reserved space.
         self.is_full = False
 
     def schedule(self, *, has_failed: bool) -> bool:
@@ -331,8 +340,8 @@ class StoreMaintenance:
     def perform(self, *, maintains: bool) -> None:
         """Run maintenance on the stores, and check whether their disk is full.
 
-        With `maintains=False`, only check the free space. A store whose write has failed must not
-        be written to.
+        With `maintains=False`, only check the free space. Use that after a failed write, when the
+        store must not be written to.
         """
         self._due_at = None
         for store in self._maintained_stores if maintains else ():

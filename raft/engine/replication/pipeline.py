@@ -11,9 +11,10 @@ from raft.interfaces import AppendPipeline, PromptPipeline, WithProgress
 from raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from raft.types import NO_INDEX, Server
 
-# The window allows one in-flight request per this many seconds of round-trip time.
+# One more request may be in flight for each this many seconds of round-trip time.
 _ROUND_TRIP_PER_REQUEST = 0.005
-_MAX_WINDOW_SIZE = 128  # limit on the window's growth on high-latency links, in requests
+# The highest number of in-flight requests that a long round-trip time can allow.
+_MAX_WINDOW_SIZE = 128
 
 
 class Progress:
@@ -29,13 +30,13 @@ class Progress:
         # Highest index that the peer has acknowledged as durable. It decreases only if the peer
         # later rejects those entries, for example after its disk was wiped.
         self.match_index = NO_INDEX
-        self.known_commit_index = (
-            NO_INDEX  # highest commit index in a request that the peer accepted
-        )
+        # The highest commit index that was sent in a request that the peer accepted.
+        self.known_commit_index = NO_INDEX
         # How often the peer has rejected entries that it had acknowledged. The leader backs off
         # longer each time before it resends the log.
         self.data_loss_count = 0
-        self._back_step = 1  # entries to step back on the next rejection; doubles each time
+        # How many entries to step back after the next rejection. Doubles with each rejection.
+        self._back_step = 1
 
     def record_success(self, last_index: int, leader_commit: int = NO_INDEX) -> None:
         """Record that the peer's log matches up to `last_index` and it has seen `leader_commit`."""
@@ -45,10 +46,13 @@ class Progress:
         self._back_step = 1
 
     def record_rejection(self, last_log: int) -> bool:
-        """Move `next_index` back after a rejection, using the peer's hint or doubling steps.
+        """Move `next_index` back after the peer has rejected a request.
 
-        `next_index` stays above the match index. Return True if the peer rejected entries that it
-        had acknowledged, which means that it has lost data. The match index is then reset.
+        The step doubles with each rejection. `next_index` moves back further if the peer's log,
+        which ends at `last_log`, is shorter than that. It always stays above the match index.
+
+        Return True if the peer rejected entries that it had acknowledged, which means that it has
+        lost data. The match index is then reset.
         """
         back = min(self.next_index - self._back_step, last_log + 1)
         self._back_step *= 2
@@ -85,8 +89,8 @@ class InflightWindow:
     """The in-flight requests on one pipeline. Guarded by the lock of its `PeerReplicator`.
 
     Only one thread sends at a time. `is_sending` is True from when a thread claims the next request
-    until it has sent it. Other threads skip sending meanwhile, so the sender must check for new
-    entries before it stops.
+    until it has sent it. Other threads do not wait for their turn, but skip sending. The sending
+    thread must therefore check for new entries before it stops.
     """
 
     def __init__(self, pipeline: AppendPipeline, size: int, now: float) -> None:
@@ -108,9 +112,9 @@ class InflightWindow:
     def complete_oldest(self, round_trip: float) -> InflightRequest:
         """Remove and return the oldest in-flight request, and adapt the window to the latency.
 
-        A distant peer gets a larger window. A nearby peer gets a small one, so that waiting entries
-        are batched into a single write to its disk. `round_trip` is measured by heartbeats, and so
-        excludes disk time.
+        A distant peer may have more requests in flight. A nearby peer may have only a few, so that
+        waiting entries are batched into a single write to its disk. `round_trip` is measured by
+        heartbeats, and so excludes disk time.
         """
         if self._min_size > 1:
             self._size = max(

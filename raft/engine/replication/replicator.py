@@ -94,10 +94,10 @@ class PeerStatus:
 class TransferProgress(NamedTuple):
     """How much data a peer has received. `CommitStallDetector` uses this to detect a commit stall.
 
-    `match_index` is durable on the peer. `transferred` measures the transfer in progress, which is
-    not
-    durable: in bytes for a pipeline, or in seconds for a snapshot. `transfer_id` identifies that
-        pipeline or snapshot transfer, and `transferred` starts over when it changes.
+    `match_index` is the last index that is durable on the peer. `transferred` measures the transfer
+    in progress, which is not durable yet. Its unit is bytes for a pipeline, and seconds for a
+    snapshot. `transfer_id` identifies that pipeline or snapshot transfer. `transferred` starts over
+    when `transfer_id` changes.
     """
 
     match_index: int
@@ -109,7 +109,7 @@ class PeerReplicator:
     """Replicates the leader's log to one peer until it is stopped.
 
     Invariants: the number of in-flight requests never exceeds what the `InflightWindow` allows, and
-        no entry of a term later than the leader's is ever sent.
+    no entry of a term later than the leader's is ever sent.
     """
 
     def __init__(self, context: ReplicationContext, server: Server, next_index: int) -> None:
@@ -127,7 +127,8 @@ class PeerReplicator:
         # delivering that entry.
         self._removal: tuple[int, Deadline] | None = None
         self._window: InflightWindow | None = None  # the current pipeline, or None
-        # True if the replication thread must close the pipeline and probe again.
+        # Whether the replication thread must close the pipeline, and search again for the last
+        # entry that matches the peer's log.
         self._pipeline_broken = False
         # True if the peer is up to date, in which case the replication thread sleeps longer.
         self._is_idle = False
@@ -167,7 +168,11 @@ class PeerReplicator:
             self._changed.notify_all()
 
     def probe_again(self) -> None:
-        """Return to the probing state. The probe also resends the incarnation records."""
+        """Drop the pipeline, and search again for the last entry that matches the peer's log.
+
+        The requests of that search also resend the incarnation records, which say which data
+        directory each voter is known to use.
+        """
         with self._lock:
             self._failures = 0
             self._pipeline_broken = True
@@ -274,7 +279,10 @@ class PeerReplicator:
         return self._progress.knows_committed(upto) or deadline.is_over()
 
     def _replicate_once(self) -> None:
-        """Send the next request, probe or snapshot. A failure increases the backoff."""
+        """Send the peer what it needs next: entries, a log consistency check, or a snapshot.
+
+        A failure increases the delay before the next attempt.
+        """
         try:
             if self._state() is PeerState.PIPELINING:
                 self._send_next()
@@ -321,13 +329,13 @@ class PeerReplicator:
             return
         self.heartbeats.record_contact(response.header, began)
         if not response.success:
-            # A peer that rejects a probe at index 0 holds a user restore that was never committed.
-            # Only a snapshot can replace that.
+            # Every log matches at index 0, unless the peer holds a user's restored snapshot that
+            # was never committed. Only a snapshot from the leader can replace that.
             return (
                 self._handle_rejection(response) if request.prev_log_index else self._try_snapshot()
             )
-        # Do not reset `_failures` yet: a peer may accept empty probes but fail on requests with
-        # entries.
+        # Do not reset `_failures` yet. A peer may accept an empty request like this one, but fail
+        # on requests with entries.
         self._record_match(request.prev_log_index, response.header, request.leader_commit)
         self.heartbeats.end_backoff()
         self._enter_pipeline(server)
@@ -443,8 +451,8 @@ class PeerReplicator:
             if window is not self._window or self._pipeline_broken:
                 return
             if self._is_idle:
-                # Wake the idle replication thread, which must send the commit index once these
-                # entries commit.
+                # Wake the replication thread from its long idle sleep. It must send the new commit
+                # index once these entries commit.
                 self._changed.notify_all()
             window.inflight.append(InflightRequest(last, window.sent_at, request))
             self._progress.next_index = last + 1
@@ -510,7 +518,10 @@ class PeerReplicator:
             window.pipeline.close()
 
     def _mark_broken(self, window: InflightWindow) -> bool:
-        """Mark a pipeline as broken. Return True if it is current and the replicator is running."""
+        """Mark a pipeline as broken, unless it has already been replaced.
+
+        Return True if it was the current pipeline and the replicator is still running.
+        """
         with self._lock:
             if self._window is not window:
                 return False

@@ -16,7 +16,7 @@ from raft.types import NO_INDEX, Server, SnapshotMeta
 
 
 class SupersededError(Exception):
-    """The log or the snapshot has an entry of a later term, so this leadership has ended."""
+    """The log or a snapshot has an entry of a later term, so this node is no longer the leader."""
 
 
 class SnapshotTransfer(NamedTuple):
@@ -94,10 +94,10 @@ class SnapshotSender:
 
 
 def _open_newest_snapshot(context: ReplicationContext) -> tuple[SnapshotMeta, SnapshotReader]:
-    """Open the newest readable snapshot that this node has itself adopted.
+    """Open the newest readable snapshot that this node's own log builds on.
 
-    A snapshot that is stored but not yet adopted is skipped, because this node may still reject it.
-    If none can be opened, request a new snapshot and raise `SnapshotError`.
+    A newer snapshot that is only stored so far is skipped, because this node may still reject it.
+    If no snapshot can be opened, request a new one and raise `SnapshotError`.
     """
     for meta in context.snapshots.list():
         if meta.index > context.log.snapshot_boundary().index or not is_snapshot_usable(

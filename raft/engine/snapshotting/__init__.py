@@ -1,1 +1,1 @@
-"""Taking snapshots, and tracking a restore until it commits."""
+"""Taking snapshots, compacting the log, and tracking a user's restore until it commits."""

@@ -13,10 +13,12 @@ from raft.engine.state import NodeState
 from raft.metrics import timed_steps
 from raft.types import SnapshotMeta
 
-# For a lagging peer, keep extra entries: up to this multiple of what the log normally holds.
+# Extra entries are kept for a lagging peer, up to this multiple of the log's normal length.
 _LAGGING_ENTRIES_FACTOR = 16
-_MIN_LAGGING_ENTRIES = 4096  # a lagging peer is always allowed at least this many extra entries
-# The log kept behind a snapshot is limited to the snapshot's size, or this many MiB if larger.
+# The limit on extra entries that are kept for a lagging peer is never lower than this.
+_MIN_LAGGING_ENTRIES = 4096
+# The entries that are kept after a snapshot covers them may be as large in total as that snapshot.
+# For a small snapshot, the limit is this many MiB instead.
 _MIN_RETAINED_MIB = 32
 _LAGGING_SIZE_FACTOR = 4  # multiplies the retained log's size limit while a peer is lagging
 _FREE_SPACE_INTERVAL = 10  # election timeouts between attempts to free space on a full disk
@@ -44,10 +46,10 @@ class Compaction:
         self._size_index = marks
         self._snapshotter = snapshotter
         self._pending_restore = pending_restore
-        self._retained_mib = _MIN_RETAINED_MIB  # size limit for the entries kept behind a snapshot
-        self._free_space_at: float | None = (
-            None  # when to free space again; None unless the disk is full
-        )
+        # The size limit, in MiB, for the entries that are kept although a snapshot covers them.
+        self._retained_mib = _MIN_RETAINED_MIB
+        # When to try again to free disk space, or None if the disk is not full.
+        self._free_space_at: float | None = None
 
     def update_size_limit(self, meta: SnapshotMeta) -> None:
         """Set the size limit of the retained log to the size of the newest snapshot.
@@ -93,8 +95,10 @@ class Compaction:
         """Free space on a full disk by compacting the log and taking a new snapshot.
 
         Called periodically in every role. A small snapshot fits even on a full disk. A large one
-        may fit only after the compaction, so a failed snapshot is retried once there is space. Does
-        nothing while a user restore is uncommitted, because the earlier data may still be needed.
+        may fit only after the compaction, so a failed snapshot is retried once there is space.
+
+        Does nothing while a user's restore is uncommitted. The restore may still be undone, and the
+        data from before it would then be needed.
         """
         now, is_full = self._runtime.monotonic(), self._disk.is_full
         if self._pending_restore.meta is not None:

@@ -1,8 +1,9 @@
 """Tracks a user restore until it commits, and then keeps or removes its snapshot.
 
-Like an uncommitted entry, the restore may still be overwritten by a later leader. The snapshot
-store marks its snapshot as `unsettled`. The mark survives a restart, and is cleared once the commit
-index is known to have reached the snapshot's index.
+A user restore replaces the cluster's state with a snapshot that the user supplies. Until it
+commits, a later leader may overwrite it, like any uncommitted entry. The snapshot store marks such
+a snapshot as `unsettled`. The mark survives a restart, and is cleared once the commit index is
+known to have reached the snapshot's index.
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ from raft.types import SnapshotMeta
 
 
 class PendingRestore:
-    """The uncommitted snapshot at which this node's log starts, if any. Main thread only.
+    """Tracks the snapshot of a user's restore that is not committed yet. Main thread only.
 
-    Invariant: while there is such a snapshot, the log has no entries before it. A leader may have
-    to resend data that this node had already seen committed.
+    Invariant: while there is such a snapshot, the log has no entries before it. If the restore is
+    overwritten, a leader may therefore have to resend data that this node had already seen
+    committed.
     """
 
     def __init__(self, disk: DiskWriter, snapshots: SnapshotStore, logger: Logger) -> None:
@@ -50,7 +52,10 @@ class PendingRestore:
         self._run_on_disk_thread(lambda: self._snapshots.remove(meta.id))
 
     def _run_on_disk_thread(self, action: Callable[[], None]) -> None:
-        """Run `action` on the disk thread. A failure is logged and left to the next startup."""
+        """Run a snapshot cleanup on the disk thread.
+
+        A failure is only logged, because the next startup repeats the cleanup.
+        """
 
         def step() -> bool:
             try:

@@ -82,7 +82,8 @@ class Snapshotter:
 
         `on_done` receives the error, or None on success, and must not block.
         """
-        # This future belongs to no node, so its callback runs on the thread that completes it.
+        # This future is not attached to the node's events thread, so its callback runs on the
+        # thread that completes it.
         future = SnapshotFuture()
         future.add_done_callback(lambda done: on_done(done.exception()))
         self.request(future)
@@ -168,12 +169,14 @@ class Snapshotter:
         )
 
     def _exceeds_growth_threshold(self, applied: int) -> bool:
-        """Return True if `applied` bytes of log growth justify a snapshot before the interval.
+        """Return True if the log has grown enough to take a snapshot before the next interval.
 
-        The growth must exceed the size of the newest snapshot, so that snapshots never write more
-        than the log does. The threshold is randomized, so that the servers do not all pause at
-        once. It also applies after a failed snapshot: by the next interval the log may have filled
-        the disk, and then no snapshot would fit.
+        `applied` is the growth in bytes. It must exceed the size of the newest snapshot, so that
+        snapshots never write more than the log does. The threshold is randomized, so that the
+        servers do not all pause at once.
+
+        The threshold also applies after a failed snapshot. By the next interval the log may have
+        filled the disk, and then no snapshot would fit.
         """
         if applied < _MIN_GROWTH_BYTES:
             return False

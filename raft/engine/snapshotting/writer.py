@@ -76,9 +76,12 @@ def _copy(reader: SnapshotReader, sink: SnapshotSink, size: int) -> None:
 def persist(view: FSMSnapshot, sink: SnapshotSink) -> None:
     """Write an FSM snapshot view to `sink`. Raises `SnapshotError` on any failure.
 
-    Only the caller closes or cancels the real sink. An FSM may close its sink while an exception
-    unwinds, which must not publish a partial snapshot. If the FSM cancels its sink, this function
-    raises, so that the log is not compacted for a snapshot that does not exist.
+    The FSM gets a wrapper of `sink`, and only the caller closes or cancels the real sink. The
+    reason is that an FSM may close its sink while an exception unwinds, which must not publish a
+    partial snapshot.
+
+    If the FSM cancels its sink, this function raises. The log is then not compacted for a snapshot
+    that does not exist.
     """
     held = _GuardedSink(sink)
     try:
