@@ -9,8 +9,8 @@ from typing import Protocol
 from raft.runtime import Deadline, Runtime, ThreadRuntime
 from raft.util.lockfree import CombiningQueue, Waiters
 
-# Number of size changes to queue before adding them to the total. Updating the total costs more
-# than summing a short queue.
+# Changes to the number of pending bytes are queued, and added to the total once more than this many
+# are waiting. Updating the total costs more than summing a short queue.
 _MAX_QUEUED_CHANGES = 32
 
 
@@ -23,8 +23,9 @@ class BudgetHolder(Protocol):
 class ByteBudget:
     """Enforces `Config.max_pending_bytes`. Thread-safe.
 
-    The limit applies both to commands that await their result and to entries that await the
-    leader's own disk, because the followers can commit entries without that disk.
+    The limit applies to commands that await their result. It also applies to entries that the
+    leader has not written to its own disk yet. The followers can commit those entries without the
+    leader's disk, so they could otherwise pile up.
 
     No thread waits for a lock (see `raft.util.lockfree`). Concurrent callers may therefore claim
     the same free space, which makes this a soft limit.
@@ -42,8 +43,9 @@ class ByteBudget:
         self._unwritten_bytes: Callable[[], int] = int
 
     def track_unwritten(self, unwritten_bytes: Callable[[], int] = int) -> None:
-        """Also limit the unwritten log bytes reported by `unwritten_bytes`. Omit the argument to
-        stop.
+        """Apply the limit also to the log entries that are not on disk yet.
+
+        `unwritten_bytes` returns the size of those entries. Omit it to stop limiting them.
         """
         self._unwritten_bytes = unwritten_bytes
         self.wake_waiters()
@@ -82,14 +84,19 @@ class ByteBudget:
         if holder is not None:
             if holder.budget is None:
                 return
-            holder.budget = None  # as in `acquire`, make no call before the append below
+            # A signal handler can raise after any call, so make no call between this line and the
+            # append below.
+            holder.budget = None
         self._changes.items.append(-size)
         if len(self._changes.items) > self._max_queued_changes:
             self._changes.process()
         self._waiters.wake_all()  # the freed space may fit several smaller commands
 
     def close(self) -> None:
-        """Stop enforcing the limit at shutdown. The closed inbox rejects the unblocked callers."""
+        """Stop enforcing the limit at shutdown, and wake all blocked callers.
+
+        Their commands then fail, because the inbox is closed.
+        """
         self._closed = True
         self._waiters.wake_all()
 

@@ -2,29 +2,33 @@
 
 A message or a disk write takes almost as long for one command as for sixty, and one heartbeat round
 confirms any number of reads. Callers that get their results together tend to send their next
-requests together. So the first request waits for the others, and a small batch also waits while a
+requests together. So the first request waits for the others. A small batch also waits while a
 larger one is in flight.
 
-Callers that do other work between requests do not return promptly. After a wait that gained too
-little, the next few batches are sent without waiting.
+Callers that do other work between requests do not send the next one promptly. So if a wait collects
+too few requests, the next few batches are sent without waiting.
 """
 
 from __future__ import annotations
 
 from raft.runtime import Runtime, has_one_core, wakeup_delay_factor
 
-# Wait times in seconds, for a runtime whose threads wake instantly, such as a simulation.
-# `runtime.wakeup_delay_factor` gives the factor for real threads.
-_BASE_WAIT = 0.0003  # base time for callers to send their next request after a result
+# The following waits are in seconds, and assume that threads wake instantly, as in a simulation.
+# For real threads, they are multiplied by `wakeup_delay_factor`.
+_BASE_WAIT = 0.0003  # time allowed for callers to send a new request after getting a result
 _WAIT_PER_CALLER = 0.00003  # extra time per expected caller, since Python runs one thread at a time
 _MAX_WAIT = 0.005  # longest time that a request waits for others
 
-_MAX_BATCH_SIZE = 256  # requests; larger batches barely reduce the cost per request
-_MIN_SPLIT_SIZE = 64  # requests; for smaller batches, each half costs almost as much as the whole
-_USEFUL_WAIT_FRACTION = (
-    0.75  # a wait counts as useful if this fraction of the expected requests arrived
-)
-_MAX_SKIPPED_WAITS = 255  # most batches that skip the wait after repeated useless waits
+# The most requests to wait for. Larger batches barely reduce the cost per request.
+_MAX_BATCH_SIZE = 256
+# A batch is split in two only if it has this many requests. In a smaller batch, each half would
+# cost almost as much as the whole.
+_MIN_SPLIT_SIZE = 64
+# Waiting for more requests was worthwhile if this fraction of the expected ones arrived.
+_USEFUL_WAIT_FRACTION = 0.75
+# When waiting for more requests repeatedly fails to pay off, a growing number of batches is sent
+# without waiting. This is the upper limit of that number.
+_MAX_SKIPPED_WAITS = 255
 
 
 class RequestBatcher:
@@ -41,17 +45,17 @@ class RequestBatcher:
         # in flight.
         self._split_batches = split_batches
         self._in_flight = 0  # requests dispatched but not yet completed
-        self._expected_arrivals = (
-            0  # requests expected once every completed caller has sent its next one
-        )
+        # How many requests will be queued once every caller that got a result has sent a new one.
+        self._expected_arrivals = 0
         self.target_size = 0  # the batch size worth waiting for; any thread may read it
         self._wait_started_at: float | None = None  # when the current batch started waiting
-        self._checked_at: float | None = None  # time of the first check after the latest results
+        # When the queue was first examined after the latest requests completed.
+        self._checked_at: float | None = None
         self._queued_at_check = 0  # number of requests that were queued at `_checked_at`
         self._waits_to_skip = 0  # remaining batches to dispatch without waiting
-        self._skip_backoff = (
-            0  # batches skipped after the last useless wait; a useful wait halves it
-        )
+        # How many batches were sent without waiting after the last wait that collected too few
+        # requests. Each wait that collects enough halves this number.
+        self._skip_backoff = 0
 
     def record_dispatched(self, count: int) -> None:
         """Record that a batch of `count` requests was dispatched."""
@@ -75,7 +79,10 @@ class RequestBatcher:
         self.target_size = min(callers, self._limit)
 
     def dispatch_time(self, waiting: int, now: float) -> float:
-        """Return when to dispatch the `waiting` queued requests; `now` for no delay."""
+        """Return the time at which to dispatch the queued requests, or `now` for no delay.
+
+        `waiting` is the number of queued requests.
+        """
         expected = self.target_size
         if self._waits_to_skip or (waiting >= expected and self._wait_started_at is None):
             return now
@@ -105,8 +112,8 @@ class RequestBatcher:
             self._checked_at, self._queued_at_check = now, waiting
         at = self._checked_at + base_wait + caller_wait
         if now >= at and waiting - self._queued_at_check >= missing:
-            # Callers return more slowly on a busy machine. At least half of those expected have
-            # arrived, so extend the wait for the rest.
+            # On a busy machine, callers take longer to send their next request. At least half of
+            # the expected requests have arrived, so extend the wait for the rest.
             self._checked_at, self._queued_at_check = now, waiting
             at = now + base_wait + caller_wait
         return min(self._wait_started_at + self._wait_scale * _MAX_WAIT, at)

@@ -18,9 +18,9 @@ DISK_LOSS_REASON = "another data directory, or another history, than before"
 """The reason reported when a vote does not count because the server has lost its disk."""
 
 _WARNING_INTERVAL = 10.0  # minimum seconds between warnings about lost elections
-_MAX_IGNORE_SECONDS = (
-    600.0  # maximum seconds to ignore the terms of a non-voter that deposed this node
-)
+# A leader temporarily ignores newer terms from a non-voter that keeps deposing it. This is the
+# longest such period, in seconds.
+_MAX_IGNORE_SECONDS = 600.0
 _MAX_REASON_LENGTH = 500  # maximum characters kept of a peer's reason for rejecting a vote
 
 
@@ -50,21 +50,24 @@ class ElectionHistory:
         self._runtime = runtime
         self._throttle = Throttle(runtime, _WARNING_INTERVAL)
         self.last_lost_round: LostRound | None = None
-        # Numbers the rounds across all candidacies, so that a late response to an earlier round is
-        # not counted.
+        # The number of election rounds that this node has started. Each round is identified by this
+        # count, so that a late response to an earlier round is not counted.
         self.rounds = 0
-        # The servers that have not yet responded to a sole voter's startup probe (see
-        # `engine/disk_loss/startup_probe.py`).
+        # The servers that a sole voter is still waiting to hear from at startup, before it elects
+        # itself (see `engine/disk_loss/startup_probe.py`).
         self.unprobed_servers: tuple[ServerID, ...] = ()
         self.disruptive_servers = DisruptiveServers(runtime)
         # The latest candidate that was not a member or used the wrong address, and the time of its
         # vote request.
         self.non_member_candidate: tuple[RPCHeader, float] = RPCHeader(), 0.0
-        self.transfer_candidacy = False  # set by TimeoutNow, for the next round only (thesis 3.10)
-        self.commit_stalls = 0  # consecutive leaderships of this node that ended in a commit stall
-        self.no_campaign_until = 0.0  # after a stall, this node does not campaign before this time
-        # For each preferred server: when it was last given the leadership, and for how many seconds
-        # it must be healthy before it gets it again.
+        # True if the next election round is part of a leadership transfer (thesis 3.10).
+        self.transfer_candidacy = False
+        # How many times in a row this node has stepped down because it could not commit.
+        self.commit_stalls = 0
+        # After stepping down for failing to commit, this node does not campaign before this time.
+        self.no_campaign_until = 0.0
+        # For each higher-priority server: the time of the last leadership transfer to it, and the
+        # seconds for which it must be healthy before the next one.
         self.priority_transfers: dict[ServerID, tuple[float, float]] = {}
 
     def begin_transfer_candidacy(self) -> None:
@@ -76,9 +79,10 @@ class ElectionHistory:
         self.transfer_candidacy = False
 
     def record_stall(self, shortest: float, longest: float) -> float:
-        """Record a commit stall, and return how many seconds this node must not campaign.
+        """Record that this node stepped down because it could not commit.
 
-        The delay doubles with each consecutive stall, from `shortest` up to `longest`.
+        Return the seconds for which it must not campaign. The delay doubles with each consecutive
+        stall, from `shortest` up to `longest`.
         """
         self.commit_stalls += 1
         pause = backoff(shortest, self.commit_stalls, longest)
@@ -113,10 +117,12 @@ class ElectionHistory:
 class DisruptiveServers:
     """Tracks servers without a vote that have deposed this node by reporting a newer term (§5.1).
 
-    These are non-voters, and voters that have lost their disk. An honest one has a newer term
+    These are non-voters, and voters that have lost their disk. An honest server has a newer term
     because it campaigned earlier or heard from a later leader, and the next election overtakes that
-    term. A dishonest one could depose every leader. So the terms of a repeat offender are ignored
-    for a period that doubles each time. Main thread only.
+    term. A dishonest server could depose every leader. So if a server deposes this node repeatedly,
+    its terms are ignored for a period that doubles each time.
+
+    Main thread only.
     """
 
     def __init__(self, runtime: Runtime) -> None:

@@ -40,11 +40,12 @@ class DrainedMessages:
 
 
 _NEVER = float("inf")
+# The request types that may be delayed for batching.
 _BATCHED_TYPES = (
     Apply,
     VerifyLeader,
     ReadBarrier,
-)  # request types that may be delayed for batching
+)
 
 
 class Inbox:
@@ -64,16 +65,16 @@ class Inbox:
         self._control: deque[ControlMessage] = deque()
         self._rpcs: deque[RPC] = deque()
         self._clients: deque[ClientMessage] = deque()
-        self.batcher: RequestBatcher | None = (
-            None  # set while leading; decides when requests are dispatched
-        )
-        self._released_count = 0  # queued client requests that the batcher has already released
+        # Decides how long client requests wait to form a batch. None unless this node leads.
+        self.batcher: RequestBatcher | None = None
+        # How many of the queued client requests have finished waiting for a batch.
+        self._released_count = 0
         # True while the main thread has a timer set for the batch that is waiting, so that new
         # requests need not wake it.
         self._has_batch_timer = False
         self._interrupted = False
         self._prefer_rpc = True
-        self.closed = False  # set once
+        self.closed = False  # set at shutdown, and never cleared
 
     # ---- methods for any thread ----
 
@@ -110,8 +111,8 @@ class Inbox:
     def deliver(self, rpc: RPC) -> None:
         """Pass a peer's request to the node.
 
-        If `rpc.is_awaited`, the calling thread may handle the request inline, which includes
-        blocking on its disk write.
+        If `rpc.is_awaited` is set and the main thread is idle, the calling thread may handle the
+        request itself. It then also blocks on any disk write that the request needs.
         """
         if rpc.is_awaited and self._try_handle_inline(rpc):
             return
@@ -136,7 +137,8 @@ class Inbox:
         if self.closed:
             raise ShutdownNotAppliedError("the node is shut down")
         self._clients.append(message)
-        # Do not wake the main thread if this request joins an incomplete batch: its timer is set.
+        # Do not wake the main thread if this request joins a batch that is still incomplete. The
+        # main thread already has a timer set for that batch.
         batcher = self.batcher  # read the field once, because leadership may end concurrently
         if not (
             self._has_batch_timer
@@ -154,7 +156,10 @@ class Inbox:
             self._capacity_waiters.wait(lambda: self._is_full() and not self.closed, deadline)
 
     def _fail_clients_if_closed(self) -> None:
-        """Fail all queued client requests if the inbox is closed, as it may already be drained."""
+        """Fail all queued client requests if the inbox is closed.
+
+        Shutdown may already have drained the inbox, and then nothing else would fail them.
+        """
         if self.closed:
             for message in drain(self._clients):
                 message.fail(ShutdownNotAppliedError("the node is shut down"))
@@ -219,7 +224,10 @@ class Inbox:
         return None
 
     def _next_client_time(self, now: float, *, at_once: bool) -> float:
-        """Return when the next client request is due, allowing for batching; infinity if none."""
+        """Return the time at which to dequeue the next client request, or infinity if none waits.
+
+        The time is in the future while the batcher is waiting for more requests.
+        """
         if not self._clients:
             return _NEVER
         if at_once or self._released_count or self.batcher is None:
@@ -234,8 +242,9 @@ class Inbox:
     def _wait_unlocked(self, seconds: float | None) -> None:
         """Release the role lock while waiting for a wake-up, then reacquire it.
 
-        Other threads may handle messages inline in the meantime. During shutdown, return without
-        the lock if its holder is blocked in a disk write, which may never finish.
+        Other threads may take the lock and handle their own messages in the meantime. During
+        shutdown, return without the lock if its holder is blocked in a disk write, which may never
+        finish.
         """
         self.role_lock.release_and_wait(seconds)
         while not self.role_lock.try_reacquire():
@@ -249,7 +258,7 @@ class Inbox:
             self.batcher.record_dispatched(count)
 
     def record_completed(self, count: int) -> None:
-        """Notify the batcher that `count` requests completed, so their callers may return soon."""
+        """Tell the batcher that `count` requests completed, so their callers may soon send more."""
         if self.batcher is not None and count:
             self.batcher.record_completed(count, len(self._clients))
             if self._clients:

@@ -4,7 +4,7 @@ With `Config.lease_reads`, each heartbeat response states for how long this serv
 for another server nor campaign. The leader relies on these promises to serve reads without
 contacting its peers (`engine/roles/leadership/read_lease.py`). A promise must therefore survive a
 newer term, the loss of the known leader, a change of settings and a restart. Only the leader can
-end it, by campaigning itself or by transferring leadership.
+end a promise early, by campaigning itself or by transferring leadership.
 
 A restarted server does not remember its promises, so it waits for the longest duration that it may
 have promised. That duration is written to the stable store before the first promise is made, and is
@@ -22,39 +22,45 @@ from raft.types import ServerID
 
 PROMISE_KEY = b"Promise"
 
-_MAX_PROMISE_SECONDS = (
-    10.0  # maximum promise in seconds, which bounds the election delay after a restart
-)
+# The longest time for which a follower promises not to elect another leader, in seconds. A
+# restarted server may have to wait this long before it votes.
+_MAX_PROMISE_SECONDS = 10.0
 
 
 class LeasePromise:
-    """Makes and enforces this server's lease promises. `NodeState.lease_promise` holds the expiry.
+    """Makes and enforces this server's promises not to elect another leader for a while.
 
-    Main thread only, except for `offer`.
+    The leader relies on these promises for lease reads. `NodeState.lease_promise` holds the time at
+    which the current promise expires. Main thread only, except for `offer`.
     """
 
     def __init__(self, context: NodeContext, stable: StableStore, state: NodeState) -> None:
         self._runtime, self._config = context.runtime, context.config
         self._stable = stable
         self._state = state
-        # Durations are in milliseconds. Invariant: no unexpired promise was longer than
+        # The next two fields are durations of the promise not to elect another leader, in
+        # milliseconds. Invariant: no promise that is still in force was made for longer than
         # `_stored_ms`.
         self._stored_ms = 0  # the duration recorded in the stable store
-        self._duration_ms = 0  # the duration of new promises
-        self._old_promises_expire_at = (
-            0.0  # until this time, a promise longer than `_duration_ms` may be in force
-        )
+        self._duration_ms = 0  # how long each new heartbeat response rules out another leader
+        # Until this time, an earlier promise not to elect another leader may still be in force that
+        # was made for longer than `_duration_ms`.
+        self._old_promises_expire_at = 0.0
 
     def load(self) -> None:
-        """At startup, assume that a promise of the stored duration was made just before."""
+        """Refuse to vote for the stored duration after startup.
+
+        This server may have promised not to elect another leader just before it stopped.
+        """
         self._stored_ms = read_value(self._stable, PROMISE_KEY, int, 0)
         self._old_promises_expire_at = self._runtime.elapsed() + self._stored_ms / 1000
         self._state.lease_promise = ("", self._old_promises_expire_at)
 
     def update_duration(self) -> Callable[[], None] | None:
-        """Adjust the promise duration to the current settings.
+        """Adjust to the current settings how long this server promises not to elect a new leader.
 
-        Return the write that the caller must run to complete the change, or None if none is needed.
+        Return a disk write that the caller must run to complete the change, or None if no write is
+        needed.
         """
         longest = min(self._config.heartbeat_timeout, _MAX_PROMISE_SECONDS)
         wanted = int(longest * 1000) if self._config.lease_reads else 0
@@ -79,9 +85,10 @@ class LeasePromise:
         return persist
 
     def offer(self) -> tuple[int, float]:
-        """Return the duration in milliseconds and the expiry time of a new promise. Thread-safe.
+        """Prepare a promise not to elect another leader, for a heartbeat response. Thread-safe.
 
-        The promise takes effect only once `NodeState.try_record_heartbeat` has accepted it.
+        Return its duration in milliseconds and its expiry time. The promise takes effect only once
+        `NodeState.try_record_heartbeat` has accepted it.
         """
         if not self._duration_ms:
             return 0, 0.0
@@ -90,7 +97,9 @@ class LeasePromise:
         return length, now + length / 1000
 
     def forbids_vote_for(self, candidate: ServerID) -> bool:
-        """Return True if a promise forbids voting for `candidate`, which may be this server.
+        """Return True if this server has promised a leader not to elect `candidate` yet.
+
+        The candidate may be this server itself.
 
         The thread that handles heartbeats can make new promises as long as a leader is known. The
         main thread must therefore call this only after ensuring that no leader is known.

@@ -25,9 +25,9 @@ class RoleLock:
         # True while the main thread is idle, so other threads may take the lock.
         self._main_is_idle = False
         self.is_held_inline = False  # True while a thread other than the main thread holds the lock
-        # True while an inline handler is blocked in a disk write, which may never finish. Shutdown
-        # may then end the main thread first, and the handler must not change any more state (see
-        # `Core.write`).
+        # True while another thread holds the lock and is blocked in a disk write, which may never
+        # finish. Shutdown does not wait for that write, so the main thread may exit first. The
+        # other thread must then change no more state (see `Core.write`).
         self.inline_write_in_progress = False
 
     def wake(self) -> None:
@@ -50,7 +50,8 @@ class RoleLock:
     def try_reacquire(self) -> bool:
         """Try to reacquire the lock after `release_and_wait`.
 
-        Return False if an inline handler holds it. That thread wakes the main thread on release.
+        Return False if another thread holds the lock to handle a message. That thread wakes the
+        main thread when it releases the lock.
         """
         return self._lock.acquire(False)
 
@@ -64,10 +65,9 @@ class RoleLock:
         return False
 
     def release(self) -> None:
-        """Release the lock after handling a message inline."""
+        """Release the lock that `try_acquire` took, after handling a message on this thread."""
         self.is_held_inline = False
         self._lock.release()
-        if (
-            not self._main_is_idle
-        ):  # the main thread woke up, and may be waiting to reacquire the lock
+        # If the main thread has woken up, it may be waiting to reacquire the lock.
+        if not self._main_is_idle:
             self._wakeup.open()

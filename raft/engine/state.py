@@ -31,13 +31,15 @@ CLUSTER_ID_KEY = b"ClusterID"
 RESTORE_KEY = b"RestoreBegun"
 COMMITTED_CONFIGURATION_KEY = b"CommittedConfiguration"
 
-# The keys that hashicorp/raft uses. They are read only if an imported store has no vote record.
+# The stable store keys that hashicorp/raft uses. They are read only if the store has no
+# `HARD_STATE_KEY`, as in a store imported from hashicorp/raft.
 LEGACY_TERM_KEY = b"CurrentTerm"
 LEGACY_VOTE_TERM_KEY = b"LastVoteTerm"
 
 T = TypeVar("T")
 
-_MAX_READ_ATTEMPTS = 10  # maximum retries to get two identical readings of the published state
+# `NodeState.published` rereads the state until two readings agree, at most this many times.
+_MAX_READ_ATTEMPTS = 10
 # Number of leadership events kept for `Raft.history`.
 _MAX_HISTORY_EVENTS = 50
 
@@ -94,7 +96,7 @@ class HardState:
         return cls(request.term, request.header.id, request.header.address, nonce=request.nonce)
 
     def max_term_at(self, index: int) -> int:
-        """Return an upper bound for the term of the unreadable entry at `index`."""
+        """Return an upper bound for the term of the entry at `index`, for use if it is corrupt."""
         return self.log_end.term if index <= self.log_end.index else self.term
 
     def save(self, stable: StableStore) -> None:
@@ -156,7 +158,11 @@ def mark_restore_started(stable: StableStore, snapshot: EntryID) -> None:
 
 
 def mark_restore_finished(stable: StableStore, snapshot: EntryID) -> None:
-    """Clear the restore marker, unless another restore has started. Runs on the disk thread."""
+    """Record that the restore of `snapshot` has finished. Runs on the disk thread.
+
+    This clears the marker that `mark_restore_started` wrote, unless another restore has started
+    since.
+    """
     if load_unfinished_restore(stable) == snapshot != NO_ENTRY:
         stable.set(RESTORE_KEY, encode_entry_id(NO_ENTRY))
 
@@ -172,7 +178,7 @@ def load_committed_configuration(stable: StableStore) -> int:
 
 
 class PublishedState(NamedTuple):
-    """An immutable copy of a node's published state."""
+    """An immutable copy of the part of a node's state that any thread may read."""
 
     role: RaftState = RaftState.FOLLOWER
     term: int = NO_TERM
@@ -188,11 +194,11 @@ class PublishedState(NamedTuple):
 
 
 class NodeState:
-    """The state that a node publishes. The main thread writes; any thread reads without a lock.
+    """The part of a node's state that any thread may read without a lock.
 
-    There are two other writers: a transport thread calls `try_record_heartbeat`, and the FSM thread
-    calls `set_applied`. Only the node's own threads take the lock, so a signal handler may read
-    too.
+    The main thread writes it, with two exceptions: a transport thread calls `try_record_heartbeat`,
+    and the FSM thread calls `set_applied`. Only the node's own threads take the lock, so it is safe
+    to read the state in a signal handler.
 
     Invariants: the term and the commit index never decrease. Neither does the last snapshot, unless
     it came from a user restore that was never committed.
@@ -208,8 +214,8 @@ class NodeState:
         self.last_contact: float | None = None  # time of the last leader contact; None if never
         self._leader: tuple[ServerAddress, ServerID] = ("", "")
         self.leader_since = runtime.monotonic()  # when the known leader last changed
-        # The lease promise: the only server that this one may vote for, and when that restriction
-        # expires (see `LeasePromise`).
+        # For lease reads, this server promises to vote only for its leader for a while. This holds
+        # that leader's id and the time at which the promise expires (see `LeasePromise`).
         self.lease_promise: tuple[ServerID, float] = ("", 0.0)
         self._last_log = NO_ENTRY
         self._last_snapshot = NO_ENTRY
@@ -325,7 +331,9 @@ class NodeState:
         now: float,
         promised_until: float = 0.0,
     ) -> bool:
-        """Record a heartbeat and its lease promise without involving the main thread. Thread-safe.
+        """Record a heartbeat from the leader without involving the main thread. Thread-safe.
+
+        If `promised_until` is set, also promise not to elect another leader before that time.
 
         Return False, and record nothing, unless this node already follows that leader in that term.
         The main thread must then handle the heartbeat.

@@ -57,8 +57,9 @@ def _try_reload(core: Core, *, has_failed: bool = True) -> Exception | None:
 def _reload(core: Core, has_failed: bool) -> None:
     """Reload the last index, cluster id, vote and latest configuration from the stores.
 
-    Raises `LogCorruptError` for a corrupt entry that cannot be dropped or fetched again, such as
-    one that the next snapshot will cover.
+    Raises `LogCorruptError` for a corrupt entry that can be neither dropped nor fetched from a
+    leader. An example is an applied entry, which stays in the log until the next snapshot covers
+    it.
     """
     if isinstance(core.storage_error, LogCorruptError):
         repair_log(core, core.storage_error, core.write)
@@ -82,7 +83,8 @@ class CorruptionRemedy(Enum):
 def has_other_voters(core: Core) -> bool:
     """Return True if another voter exists that may have the data that this node has lost.
 
-    If the configuration is lost too, the incarnation records show whether other voters exist.
+    If the configuration is lost too, check whether this node has ever recorded another voter's data
+    directory.
     """
     members = core.membership.latest
     return (
@@ -141,9 +143,9 @@ def _end_log_before(core: Core, corrupt_index: int) -> None:
 def _read_stores(core: Core, has_failed: bool) -> None:
     """Reload the log position, cluster id, vote and configuration from the stores.
 
-    The log is scanned for configurations only if the latest one was dropped, or if a write failed
-    and may have stored one that this server does not know about. The scan takes time proportional
-    to the length of the log, and the node cannot vote until it ends.
+    Scanning the log for configurations takes time proportional to its length, and the node cannot
+    vote until the scan ends. So the log is scanned in only two cases: the latest configuration
+    entry was dropped, or a failed write may have stored one that this server does not know about.
     """
     core.raft_log.reload()
     core.publish_cluster_id(load_cluster_id(core.stable))

@@ -1,8 +1,8 @@
 """Sanity checks that reject impossible peer requests before the node acts on them.
 
-Terms and indexes are sent as unsigned 64-bit integers, but stores use signed ones, and a term near
-the maximum would leave no later term for an election. So a request's term may exceed the local term
-only by as much as a long outage could explain, which keeps the maximum out of reach.
+Terms and indexes are sent as unsigned 64-bit integers, but stores use signed ones. A term near the
+maximum would also leave no later term for an election. So a request's term may exceed the local
+term only by as much as a long outage could explain. This keeps the maximum out of reach.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raft.messages import (
 from raft.types import NO_INDEX, NO_TERM
 
 MAX_TERM_JUMP = 2**24
-"""The most terms that a server can have missed: half a year at one election per second."""
+"""How far a request's term may be ahead of ours: half a year at one election per second."""
 MAX_TERM = 2**62
 """The largest term accepted by a server that has no term yet."""
 MAX_INDEX = 2**62

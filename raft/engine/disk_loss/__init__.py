@@ -1,11 +1,11 @@
-"""Disk-loss detection: a voter whose disk was emptied or rolled back must not count.
+"""Disk-loss detection: keeps a voter whose disk was emptied or rolled back out of every quorum.
 
 Raft assumes that a server never forgets a vote or an acknowledged entry. A server that has lost its
 disk, or runs on an older copy of it, breaks that assumption and could make the cluster lose
 committed entries. hashicorp/raft does not detect this.
 
-- `incarnations` has the stored records, which `Core` holds.
-- `voters` is the leader's side: it decides which voters count towards a quorum.
+- `incarnations` stores the identity and history of data directories. `Core` holds this state.
+- `voters` is the leader's side: it decides which voters count toward a quorum.
 - `rollback_check` is the affected server's side: it learns from its peers that it was rolled back.
-- `startup_probe` covers a sole voter, which asks the configured servers before it leads alone.
+- `startup_probe` makes a sole voter ask the configured servers before it leads alone.
 """

@@ -1,8 +1,11 @@
 """The state that a server stores in order to detect lost and rolled-back disks.
 
-`Incarnations` records which data directory of each voter this server has counted toward a quorum.
-`Epochs` holds the epochs of the server's own data directory, which reveal a rollback. `CommitFloor`
-is the commit floor: a wiped server does not vote for a candidate whose log ends below it.
+- `Incarnations` records the incarnation of each voter that this server has counted toward a quorum.
+  An incarnation is the random id of a data directory.
+- `Epochs` divides the history of this server's own data directory into numbered periods. If a peer
+  remembers a period that the directory lacks, the directory was rolled back.
+- `CommitFloor` holds the highest commit index that leaders have reported. A wiped server does not
+  vote for a candidate whose log ends before that index.
 """
 
 from __future__ import annotations
@@ -34,42 +37,50 @@ from raft.types import NO_ENTRY, NO_INDEX, NO_TERM, Configuration, EntryID, Log,
 INCARNATION_KEY = b"Incarnation"
 INCARNATION_RECORDS_KEY = b"Incarnations"
 
-# Stored in place of the incarnation of a leader that contradicted this server's committed entries.
+# A marker for a leader that contradicted this server's committed entries. It is stored in place of
+# the id of that leader's data directory.
 _DISTRUSTED = "disowned"
-# Random bytes in an incarnation, enough that two data directories of one server never collide.
+# The number of random bytes in an incarnation (the id of a data directory). It is large enough that
+# two directories of one server never get the same id.
 _INCARNATION_BYTES = 8
-_REPORT_INTERVAL = 60.0  # minimum seconds between log messages about the same replaced voter
+# The minimum number of seconds between two log messages about the same voter's lost data.
+_REPORT_INTERVAL = 60.0
 
 EPOCHS_KEY = b"Runs"
 ROLLED_BACK_KEY = b"IsCopy"
 
-# Random bytes in an epoch, below its sequence number.
+# An epoch id (see `Epochs`) is an integer that consists of a sequence number followed by this many
+# random bytes.
 _EPOCH_RANDOM_BYTES = 4
-_EPOCHS_KEPT = 100  # number of epochs stored; an older epoch is assumed to be this server's own
-_EPOCH_TIMEOUTS = 600  # election timeouts after which a new epoch begins, if commands arrive
+# A server stores this many of its latest epoch ids. If a peer reports an older one, the server
+# assumes that the id is its own.
+_EPOCHS_KEPT = 100
+# While commands are being committed, a server begins a new epoch (see `Epochs`) after this many
+# election timeouts.
+_EPOCH_TIMEOUTS = 600
 
 COMMIT_FLOOR_KEY = b"CommittedAsTold"
 
 
 def new_incarnation(runtime: Runtime) -> str:
-    """Return a new random incarnation."""
+    """Return a new incarnation: a random id for a data directory."""
     return runtime.random_bytes(_INCARNATION_BYTES).hex()
 
 
 def load_incarnation(stable: StableStore, runtime: Runtime) -> str:
-    """Return the data directory's stored incarnation, or a new one if it has none.
+    """Return the data directory's stored id (its incarnation), or a new id if it has none.
 
-    `save_incarnation` saves a new one. A store written by an older version has no incarnation
-    either. It gets one and keeps its data.
+    A new id is not stored until `save_incarnation` is called. A store written by an older version
+    has no id. It gets a new one, and keeps its data.
     """
     return read_value(stable, INCARNATION_KEY, bytes.decode, "") or new_incarnation(runtime)
 
 
 def save_incarnation(stable: StableStore, incarnation: str) -> None:
-    """Save the incarnation unless one is already stored. Call before the node starts.
+    """Store the data directory's id (its incarnation), unless it already has one.
 
-    Call only after all other state has been read successfully, so that a store written by a newer
-    version is left unchanged.
+    Call this before the node starts, but only after all other state has been read successfully. A
+    store written by a newer version is then left unchanged.
     """
     try:
         stable.get(INCARNATION_KEY)
@@ -78,7 +89,7 @@ def save_incarnation(stable: StableStore, incarnation: str) -> None:
 
 
 def forget_incarnations(stable: StableStore) -> None:
-    """Delete all incarnation records, after a manual recovery has replaced the membership."""
+    """Forget the ids of all voters' data directories, after a recovery replaced the membership."""
     stable.set(INCARNATION_RECORDS_KEY, dumps([]))
 
 
@@ -87,7 +98,7 @@ def _cap_record_index(index: int, note: Note) -> Note:
 
 
 class IncarnationVerdict(Enum):
-    """The result of comparing a voter's incarnation with the recorded one."""
+    """Whether a voter's data directory is the one that this server has recorded for that voter."""
 
     KNOWN = "matches the recorded incarnation, so the voter counts"
     NEW = "a new incarnation, which counts once it is durably recorded"
@@ -95,17 +106,17 @@ class IncarnationVerdict(Enum):
 
 
 class Incarnations:
-    """This server's records of the incarnation of each voter.
-
-    Main thread only, except that any thread may read `notes`.
+    """This server's records of which data directory each voter uses.
 
     A voter that loses its disk and returns under its old ID has forgotten its acknowledgements and
     its votes, which can lose an acknowledged write. So each data directory has an *incarnation*: a
     random value that is created at first start, kept in the stable store, and sent in every message
-    header. A server durably records a voter's incarnation before it counts that voter. A different
+    header.
+
+    A server durably records a voter's incarnation before it counts that voter. A different
     incarnation under the same ID does not count toward elections, commits, leadership confirmation
-    or the lease until the ID is removed from the configuration and added again. It still receives
-    the log.
+    or the lease until the ID is removed from the configuration and added again. Such a voter still
+    receives the log.
 
     Leaders send their records to their peers, so that a server also knows about voters that it has
     never heard from. An empty incarnation (from another protocol or an older version) carries no
@@ -114,6 +125,8 @@ class Incarnations:
     A leader that contradicts this server's committed entries is *distrusted*: it is neither counted
     nor followed, whatever its incarnation. That record is never sent to other servers, because this
     server may be the one that is wrong, and each server can detect the conflict itself.
+
+    Main thread only, except that any thread may read `records`.
     """
 
     def __init__(
@@ -143,7 +156,7 @@ class Incarnations:
         self._latest_records = {note.server_id: note for note in self.records}
 
     def verdict(self, server_id: ServerID, incarnation: str) -> IncarnationVerdict:
-        """Decide whether a server with this incarnation counts toward a quorum."""
+        """Decide whether a server counts toward a quorum, given the id of its data directory."""
         if not self.is_distrusted(server_id):
             noted = self._valid_record(server_id)
             if not incarnation or (noted is not None and noted.incarnation == incarnation):
@@ -153,7 +166,7 @@ class Incarnations:
         return IncarnationVerdict.ANOTHER
 
     def has_record(self, server_id: ServerID) -> bool:
-        """Return True if this server or one of its leaders has a record for `server_id`."""
+        """Return True if this server or its leaders have recorded `server_id`'s data directory."""
         return server_id in self._latest_records
 
     def is_distrusted(self, server_id: ServerID) -> bool:
@@ -168,7 +181,7 @@ class Incarnations:
         return [server_id for server_id in self._latest_records if self.is_distrusted(server_id)]
 
     def _valid_record(self, server_id: ServerID) -> Note | None:
-        """Return a voter's durable incarnation record, or None.
+        """Return the durable record of a voter's data directory, or None if there is none.
 
         A record from before the server was demoted or removed is ignored.
         """
@@ -183,10 +196,12 @@ class Incarnations:
     def _quorum_needs_all_voters(self) -> bool:
         """Return True if a quorum needs all voters, as it does with one or two voters.
 
-        This must hold for both the latest and the committed configuration. Then every voter has
-        every committed entry, and no leader is elected without all voters, so a voter that has lost
-        data may count again immediately. `Commitment.prepare_third_voter` ensures that both of two
-        voters know when a third is added.
+        This must hold for both the latest and the committed configuration. Every voter then has
+        every committed entry, and no leader is elected without all voters. A voter that has lost
+        data may therefore count again immediately.
+
+        When a third voter is added, `Commitment.prepare_third_voter` ensures that both existing
+        voters know about it.
         """
         members = self._membership
         return all(
@@ -195,10 +210,10 @@ class Incarnations:
         )
 
     def records_to_broadcast(self, leader: RPCHeader, epoch: int = 0) -> tuple[Note, ...]:
-        """Return the incarnation records that a leader sends to its peers. Thread-safe.
+        """Return the records of the voters' data directories that a leader sends to its peers.
 
-        They include a record of the leader itself, because a server added during its term has heard
-        from no other server that could provide one.
+        The leader includes a record of its own directory. A server that was added during this term
+        has heard from no other server that could provide that record. Thread-safe.
         """
         notes = [note for note in self.records if note.incarnation != _DISTRUSTED]
         if leader.incarnation:
@@ -206,10 +221,10 @@ class Incarnations:
         return tuple(notes)
 
     def records_for_rollback_check(self, server_id: ServerID) -> tuple[Note, ...]:
-        """Return the record to send to a voter, so that it can check itself for a rollback.
+        """Return what this server has recorded about a voter's data directory, to send to it.
 
-        The voter does this check before it votes or leads. The result is empty if no epoch is
-        recorded for the voter.
+        Before it votes or leads, the voter compares the record with its own disk to detect a
+        rollback. The result is empty if the record has no epoch (see `Epochs`) to compare.
         """
         noted = self._valid_record(server_id)
         return (noted,) if noted is not None and noted.run else ()
@@ -217,7 +232,7 @@ class Incarnations:
     # ---- updating records: the returned callables write them, on the disk thread ----
 
     def prepare_record(self, server_id: ServerID, incarnation: str) -> Callable[[], None]:
-        """Record a voter's incarnation, and return the write that makes the record durable."""
+        """Record the id of a voter's data directory. Return a function that writes it to disk."""
         self._merge_records([Note(server_id, incarnation, self._membership.latest_index)])
         return self._prepare_write(self._latest_records.values())
 
@@ -230,42 +245,49 @@ class Incarnations:
                 continue
             self._latest_records[note.server_id] = note._replace(has=NO_INDEX)
             for report in [each for each in self._report_throttles if each[0] == note.server_id]:
-                del self._report_throttles[
-                    report
-                ]  # the report was about a different data directory
+                # The earlier report was about a different data directory of this server.
+                del self._report_throttles[report]
 
     def distrust(self, server_id: ServerID) -> Callable[[], None]:
-        """Distrust a leader that contradicts committed entries, and return the write to run."""
+        """Stop following or counting a leader that has contradicted committed entries.
+
+        Return a function that writes this decision to disk.
+        """
         return self.prepare_record(server_id, _DISTRUSTED)
 
     def prepare_merge(self, notes: Iterable[Note]) -> Callable[[], None] | None:
-        """Adopt the records that are newer than the local ones.
+        """Adopt those records of the voters' data directories that are newer than the local ones.
 
-        Return the write that makes them durable, or None if no record is newer.
+        Return a function that writes them to disk, or None if no record is newer.
         """
         learned = [note for note in notes if self._is_newer(note)]
         self._merge_records(learned)
         return self._prepare_write(self._latest_records.values()) if learned else None
 
     def prepare_clear(self) -> Callable[[], None]:
-        """Drop all records, which a rollback has outdated. Return the write that saves this."""
+        """Drop all records, because this server's disk was rolled back and they are outdated.
+
+        Return a function that writes the change to disk.
+        """
         self._latest_records = {}
         return self._prepare_write(())
 
     def forget_removed(self, committed: Configuration) -> None:
         """Drop the records of servers that are not in the committed configuration.
 
-        A server that is added again is a new server, whose incarnation is in the entry that adds
-        it. The old record is dropped whatever its index, because a record from a dishonest server
-        could claim to be newer than that entry.
+        A server that is added again counts as a new server. The entry that adds it carries the id
+        of its data directory. The old record is dropped whatever its index, because a record from a
+        dishonest server could claim to be newer than that entry.
         """
         self._forget(note for note in self.records if committed.server(note.server_id) is None)
 
     def truncate(self, first: int) -> None:
-        """Cap each record's index below `first`, after the log was truncated from there.
+        """Adjust the records after the log was truncated from index `first`.
 
-        The truncated entries and their pins are gone. A record that kept its index would override
-        the record of a server that is later added again at the same index.
+        Each record has the log index from which it is valid, and that index is lowered to below
+        `first`. The truncated entries are gone, along with the incarnations that they carried. A
+        record that kept its index would override the record of a server that is later added again
+        at the same index.
         """
         if any(note.since >= first for note in self._latest_records.values()):
             older = partial(_cap_record_index, first - 1)
@@ -275,9 +297,9 @@ class Incarnations:
             self._disk.submit("incarnations", self._prepare_write(self._latest_records.values()))
 
     def clear_distrust(self) -> None:
-        """Stop distrusting leaders, after a snapshot replaced the log that they contradicted.
+        """Trust leaders again after a snapshot has replaced the log that they contradicted.
 
-        They may have been removed and added again in the entries that the snapshot covers.
+        Those servers may have been removed and added again in the entries that the snapshot covers.
         """
         self._forget(note for note in self.records if note.incarnation == _DISTRUSTED)
 
@@ -300,23 +322,25 @@ class Incarnations:
             return True
         if note.incarnation == own.incarnation:
             return note.run > own.run
-        # After a unanimous election (`Tally.is_unanimous`), a rolled-back server counts again
-        # without a configuration change. Its new incarnation is recognized by a later epoch.
+        # After a unanimous election (`Tally.is_unanimous`), a server whose disk was rolled back
+        # counts again without a configuration change. Its old and new records then have the same
+        # index, so the one with the later epoch is the newer one.
         return note.since == own.since and note.run > own.run
 
     def encode_pins(self, incarnations: Mapping[ServerID, str]) -> bytes:
-        """Encode incarnations as the extensions of the configuration entry that adds a voter.
+        """Encode the ids of voters' data directories, for the log entry that adds a voter.
 
-        Every server thus learns of a new voter and of its incarnation in one atomic step.
+        The result becomes the entry's extensions, and is said to *pin* those ids. Every server thus
+        learns of a new voter and of its data directory in one atomic step.
         """
         pins = [Note(i, each, NO_INDEX) for i, each in incarnations.items() if each]
         return dumps(pack_incarnation_records(pins)) if pins else b""
 
     def adopt_pins(self, log: Log) -> None:
-        """Adopt the incarnations that a configuration entry pins.
+        """Record the data directory ids that a configuration entry carries (see `encode_pins`).
 
-        They take effect immediately, because the entry is durable. They are also written to the
-        stable store, so that they survive compaction of the entry.
+        The records take effect immediately, because the entry is durable. They are also written to
+        the stable store, so that they survive compaction of the entry.
         """
         try:
             pins = (
@@ -325,7 +349,7 @@ class Incarnations:
                 else ()
             )
         except ProtocolError:
-            return  # the extensions hold something other than pins
+            return  # the extensions were not written by `encode_pins`
         if learn := self.prepare_merge(pin._replace(since=log.index) for pin in pins):
             self.records = tuple(self._latest_records.values())
             self._disk.submit("incarnations", learn)
@@ -342,9 +366,10 @@ class Incarnations:
     # ---- reporting ----
 
     def report_excluded_voter(self, server_id: ServerID, incarnation: str) -> None:
-        """Report a voter that no longer counts, through a metric, an observation and the log.
+        """Report that a voter no longer counts toward a quorum, because its data is not trusted.
 
-        The observation and the log message are rate-limited.
+        This increments a metric, notifies observers and logs an error. The last two are
+        rate-limited.
         """
         count(self._context.metrics, "raft.voter.replaced")
         throttle = self._report_throttles.setdefault(
@@ -372,7 +397,10 @@ class Incarnations:
         )
 
     def replaced_voters(self) -> list[ServerID]:
-        """Return the IDs of reported voters that still do not count. Thread-safe."""
+        """Return the voters that `report_excluded_voter` has reported and that still do not count.
+
+        Thread-safe.
+        """
         return sorted(
             {
                 server_id
@@ -393,17 +421,19 @@ def _epoch_number(epoch: int) -> int:
 
 
 class Epochs:
-    """The recent epochs of this data directory. Any thread may read the durable state.
+    """Detects that this server's data directory was rolled back to an older copy.
 
     A server cannot detect a rollback of its own disk, but its peers remember what it has reported.
-    So it divides its history into *epochs*, and leaders distribute its latest epoch in their
-    incarnation records. If a peer names an epoch that the data directory does not contain, the
-    directory was rolled back.
+    So the server divides its history into periods called *epochs*, and reports the id of the latest
+    one. Leaders pass that id on to their peers. If a peer names an epoch that the data directory
+    does not contain, the directory was rolled back.
 
     A new epoch begins when the server finds a leader after a start or an election, and every 600
-    election timeouts while commands arrive. An epoch consists of an increasing number, which lets
-    peers identify the latest one, and 32 random bits. Without those bits, a rolled-back server
-    could catch up with the number by restarting a few times.
+    election timeouts while commands arrive. An epoch id consists of an increasing number and 32
+    random bits. The number lets peers identify the latest epoch. Without the random bits, a
+    rolled-back server could reach the same id again by restarting a few times.
+
+    Any thread may read the durable state.
     """
 
     def __init__(self, context: NodeContext, stable: StableStore, disk: DiskWriter) -> None:
@@ -413,31 +443,36 @@ class Epochs:
         self._epochs: tuple[int, ...] = ()  # the durable epochs, oldest first; replaced atomically
         # Term, commit index and time at which the latest epoch began.
         self._epoch_start = NO_TERM, NO_INDEX, 0.0
-        # True from the detection of a rollback until a peer accepts the new incarnation.
+        # True from when this server detects that its disk was rolled back, until a peer accepts the
+        # directory's new id (its incarnation).
         self.is_rolled_back = False
 
     def load(self) -> None:
-        """Load the epochs and the rollback flag. Call before the node starts."""
+        """Load the epoch ids, and whether a rollback was detected. Call before the node starts."""
         self._epochs = read_value(
             self._stable, EPOCHS_KEY, lambda data: tuple(map(int, loads(data))), ()
         )
         self.is_rolled_back = read_value(self._stable, ROLLED_BACK_KEY, bool, False)
 
     def latest(self) -> int:
-        """Return the latest durable epoch, which may be reported to peers, or 0 if none exists."""
+        """Return the id of the latest epoch on disk, or 0. Only this id may be sent to peers."""
         return self._epochs[-1] if self._epochs else 0
 
     def is_unknown(self, epoch: int) -> bool:
-        """Return True if this data directory does not know an epoch that a peer has recorded.
+        """Return True if a peer remembers an epoch (a period of history) that this disk lacks.
 
-        An epoch that is older than all retained epochs is assumed to be known.
+        That means the disk was rolled back. An epoch that is older than all retained epochs is
+        assumed to be known.
         """
         epochs = self._epochs
         is_too_old = len(epochs) == _EPOCHS_KEPT and _epoch_number(epoch) < _epoch_number(epochs[0])
         return bool(epoch) and epoch not in epochs and not is_too_old
 
     def advance_if_due(self, term: int, commit_index: int) -> None:
-        """Begin a new epoch if one is due, without waiting for the write.
+        """Begin a new epoch, a period in this disk's history that peers use to detect a rollback.
+
+        Do nothing unless the term has changed, or the current epoch is old and entries were
+        committed during it. The new epoch is written to disk in the background.
 
         Called on the main thread while a leader is known.
         """
@@ -463,7 +498,10 @@ class Epochs:
         self._epochs = epochs
 
     def record_rollback(self, known: int) -> None:
-        """Mark the directory as rolled back, and begin an epoch later than the `known` one."""
+        """Mark the data directory as rolled back, and begin a new epoch.
+
+        The new epoch is later than `known`, the epoch that a peer remembers.
+        """
         self._stable.set(ROLLED_BACK_KEY, b"1")
         self.is_rolled_back = True
         self._begin_epoch(known)
@@ -475,19 +513,25 @@ class Epochs:
 
 
 def clear_commit_floor(stable: StableStore) -> None:
-    """Clear the stored commit floor, for example after a manual recovery redefined the commits."""
+    """Forget the highest commit index that leaders have reported (see `CommitFloor`).
+
+    This is needed, for example, after a manual recovery has redefined what is committed.
+    """
     stable.set(COMMIT_FLOOR_KEY, encode_entry_id(NO_ENTRY))
 
 
 class CommitFloor:
     """The commit floor: the highest index and term that leaders have reported as committed.
 
-    A server that was wiped and added again under its old ID has forgotten its votes and
-    acknowledgements. A former member that is unaware of its own removal may still ask it for a
-    vote, and cannot notice the new incarnation if it never recorded the old one. But once the wiped
-    server has heard from a leader, it knows more than its log shows. A legitimate leader has every
-    committed entry (leader completeness, thesis 3.6.3), so a candidate's log must reach the floor
-    in both index and term.
+    A server votes only for a candidate whose log reaches the floor in both index and term. A
+    legitimate leader always does, because it has every committed entry (leader completeness, thesis
+    3.6.3).
+
+    The floor protects a server that was wiped and added again under its old ID, and so has
+    forgotten its votes and acknowledgements. A former member that is unaware of its own removal may
+    still ask that server for a vote. The former member cannot notice the wipe if it never recorded
+    the server's old data directory. But once the wiped server has heard from a leader, it knows
+    more about what is committed than its own log shows.
 
     Once this server's own log reaches the floor, the normal election restriction is sufficient. The
     floor is then cleared, because a dishonest server could have reported any value.
@@ -503,12 +547,12 @@ class CommitFloor:
         self._is_stored = False
 
     def load(self) -> None:
-        """Load the commit floor from the stable store. Call before the node starts."""
+        """Load the commit index that leaders reported earlier. Call before the node starts."""
         self.floor = read_value(self._stable, COMMIT_FLOOR_KEY, decode_entry_id, NO_ENTRY)
         self._is_stored = self.floor != NO_ENTRY
 
     def clear(self, write: Callable[[str, Callable[[], None]], None]) -> None:
-        """Clear the commit floor, because the log has reached it.
+        """Forget the commit index that leaders have reported, usually as the log has reached it.
 
         `write` is called to run the update of the stable store, if one is needed.
         """
@@ -518,16 +562,20 @@ class CommitFloor:
             write("committed as told", lambda: clear_commit_floor(self._stable))
 
     def observe_request(self, request: AppendEntriesRequest) -> Callable[[], None] | None:
-        """Raise the floor to a request's commit index. Return the write to run, or None."""
+        """Remember the commit index in a leader's request, if it is the highest so far.
+
+        Return a function that writes it to disk, or None if no write is needed.
+        """
         is_committed = NO_INDEX < request.prev_log_index <= request.leader_commit
         term = request.prev_log_term if is_committed else NO_TERM
         return self.observe_commit(EntryID(term, request.leader_commit))
 
     def observe_commit(self, committed: EntryID) -> Callable[[], None] | None:
-        """Raise the floor to a committed entry. Return the write to run, or None.
+        """Remember an entry that a leader reports as committed, if it is the highest so far.
 
-        The floor is saved only while the log is empty. Once the log has an entry, the election
-        restriction begins to apply, and further increases are kept in memory only.
+        Return a function that writes it to disk, or None if no write is needed. The value is
+        written only while the log is empty. Once the log has an entry, the election restriction
+        begins to apply, and further increases are kept in memory only.
         """
         floor = EntryID(
             max(self.floor.term, committed.term), max(self.floor.index, committed.index)
@@ -541,7 +589,7 @@ class CommitFloor:
         return lambda: self._stable.set(COMMIT_FLOOR_KEY, encode_entry_id(floor))
 
     def is_catching_up(self) -> bool:
-        """Return True if this server started empty and its log has not reached the floor yet."""
+        """Return True if this server started empty and still lacks some committed entries."""
         return self._is_stored and self.rejection_reason(self._raft_log.last()) is not None
 
     def rejection_reason(self, last: EntryID) -> str | None:

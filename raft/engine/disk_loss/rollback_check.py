@@ -13,7 +13,7 @@ from raft.messages import Note
 
 
 def check_for_rollback(core: Core, notes: Sequence[Note]) -> None:
-    """Check a peer's incarnation records for evidence that this server was rolled back."""
+    """Compare what a peer remembers about this server with its disk, to detect a rollback."""
     for note in notes:
         if (note.server_id, note.incarnation) != (core.local_id, core.header.incarnation):
             continue
@@ -24,22 +24,23 @@ def check_for_rollback(core: Core, notes: Sequence[Note]) -> None:
             mark_rolled_back(
                 core, "it is missing state that this server reported to its peers", note.run
             )
-        elif core.epochs.is_rolled_back:  # the peer has accepted the new incarnation
+        elif core.epochs.is_rolled_back:  # the peer has accepted this directory's new id
             core.write("older copy", core.epochs.clear_rollback)
 
 
 def mark_rolled_back(core: Core, reason: str, known_epoch: int = 0) -> None:
-    """Mark this data directory as rolled back, and switch to a new incarnation.
+    """Mark this data directory as an older copy, and give it a new id (incarnation).
 
-    All peers then treat this server as one that was wiped, and it does not become leader. Its
-    incarnation records are outdated too. They are dropped so that it does not reject a voter that
-    has since been added again.
+    All peers then treat this server as one that was wiped, and it does not become leader.
+
+    This server's records of the other voters' data directories are outdated too. They are dropped,
+    so that the server does not reject a voter that has since been added again.
     """
     incarnation = new_incarnation(core.runtime)
     forget_notes = core.incarnations.prepare_clear()
 
     def begin_anew() -> None:
-        # Write the incarnation first, so that the directory cannot pass as intact after a crash.
+        # Write the new id first, so that the directory cannot pass as intact after a crash.
         core.stable.set(INCARNATION_KEY, incarnation.encode())
         forget_notes()
         core.epochs.record_rollback(known_epoch)

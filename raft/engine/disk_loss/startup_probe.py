@@ -1,4 +1,4 @@
-"""The startup check that keeps a rolled-back sole voter from leading on its own.
+"""A startup check that keeps a server on an outdated disk from leading as the only voter.
 
 The data directory may be a copy from when this server was the only voter, while the real cluster
 has since grown and is still running. So the server first queries all servers that were passed to
@@ -17,7 +17,8 @@ from raft.runtime import Deadline
 from raft.types import NO_INDEX, NO_TERM, Server
 
 _PROBE_ELECTION_TIMEOUTS = 10  # how long to wait for the other servers, in election timeouts
-NO_ROUND = 0  # round number for probe requests, which are not part of an election
+# The round number of startup queries, which look like pre-votes but belong to no election.
+NO_ROUND = 0
 
 
 class StartupProbe:

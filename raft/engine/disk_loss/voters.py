@@ -14,10 +14,10 @@ from raft.types import NO_INDEX, Configuration, ServerID
 
 
 class VoterTracker:
-    """Tracks each peer's incarnation during one leadership term, and whether the peer counts.
+    """Decides which voters count toward a quorum during one leader's term. Main thread only.
 
-    Main thread only. Invariant: a voter that reports an incarnation counts toward a quorum only
-    once its incarnation record is durable on this server.
+    Each peer reports its incarnation, the random id of its data directory. Invariant: a voter that
+    reports an incarnation counts only once this server has durably recorded it.
     """
 
     def __init__(
@@ -34,16 +34,17 @@ class VoterTracker:
         self.excluded: set[ServerID] = set()  # voters that do not count toward a quorum
 
     def on_peer_identified(self, message: PeerIncarnationSeen) -> None:
-        """Record the incarnation that a peer reported, and decide whether it counts.
+        """Record the data directory id that a peer reported, and decide whether the peer counts.
 
-        The match indexes that the peer has reported so far are held back until this decision.
+        The entries that the peer has acknowledged do not count toward a commit before this
+        decision.
         """
         if message.term == self._term:
             self._reported_incarnations[message.server_id] = message.incarnation
             self._evaluate_voter(message.server_id)
 
     def forget(self, server_id: ServerID) -> None:
-        """Forget the incarnation of a demoted or removed voter, which may now be wiped."""
+        """Forget the data directory of a demoted or removed voter, which is now free to wipe it."""
         self._reported_incarnations.pop(server_id, None)
 
     def on_configuration_change(self, configuration: Configuration) -> None:
@@ -58,15 +59,18 @@ class VoterTracker:
                 self._evaluate_voter(server.id)
 
     def knows_incarnation(self, server_id: ServerID) -> bool:
-        """Return True if the server's incarnation is known."""
+        """Return True if the server has reported the id of its data directory to this leader."""
         return server_id in self._reported_incarnations
 
     def pin_incarnations(self, server_id: ServerID, configuration: Configuration) -> bytes:
-        """Return the extensions for a configuration entry, which pin a new voter's incarnation.
+        """Encode the id of a new voter's data directory, for the configuration entry that adds it.
 
-        The result is empty unless the entry makes `server_id` a voter. When a third voter is added,
-        the two existing voters are pinned too: either may have been wiped, without a configuration
-        change, since the new voter last learned of its incarnation.
+        The result becomes the entry's extensions. It is empty unless the entry makes `server_id` a
+        voter.
+
+        When a third voter is added, the ids of the two existing voters are included too. Either of
+        them may have been wiped, without a configuration change, since the new voter last learned
+        its id.
         """
         core, before = self._core, self._core.membership.latest
         if before.has_vote(server_id) or not configuration.has_vote(server_id):
@@ -78,9 +82,10 @@ class VoterTracker:
         return core.incarnations.encode_pins(pins)
 
     def refresh_records(self, pair: Configuration) -> None:
-        """Re-record the incarnations of two voters as of the entry that adds a third.
+        """Record the data directories of both existing voters again, when a third voter is added.
 
-        That entry pins them too, but snapshots do not include pins.
+        The entry that adds the third voter carries the same information, but a snapshot that
+        replaces the entry does not.
         """
         for each in pair.voters():
             if incarnation := self._counted_incarnations.get(each.id):
@@ -88,15 +93,18 @@ class VoterTracker:
                 self._core.disk.submit("incarnation", write)
 
     def counts_for_quorum(self, server_id: ServerID, incarnation: str) -> bool:
-        """Return True if a response from this incarnation of a server counts toward a quorum."""
+        """Return True if a response from this server and data directory counts toward a quorum."""
         return not incarnation or self._counted_incarnations.get(server_id) == incarnation
 
     def on_tick(self, reported: Mapping[ServerID, tuple[str, int]]) -> None:
-        """Record the epochs that voters have reported, and broadcast those recorded earlier.
+        """Record the latest epoch of each voter, and send earlier changes to all peers.
 
-        `reported` maps each voter to its incarnation and epoch. This runs at most once per
-        heartbeat timeout, and not right after the election, because a broadcast pauses replication
-        for one round trip.
+        An epoch is a period in the history of a data directory (see `Epochs`). Peers remember it so
+        that the voter can detect a rollback. `reported` maps each voter to the id of its data
+        directory and its latest epoch.
+
+        Sending the records pauses replication for one round trip. So this runs at most once per
+        heartbeat timeout, and not right after the election.
         """
         core, now = self._core, self._core.runtime.monotonic()
         if now < self._next_check_at or not core.membership.latest.has_other_voter(core.local_id):
@@ -115,7 +123,7 @@ class VoterTracker:
             core.disk.submit("runs of voters", write)
 
     def _broadcast_if_changed(self) -> None:
-        """Send the incarnation records to all peers if they changed since the last broadcast."""
+        """Send the records of the voters' data directories to all peers, if they have changed."""
         noted = self._core.incarnations.records, self._core.epochs.latest()
         if noted != self._last_broadcast:
             self._last_broadcast = noted
@@ -145,7 +153,7 @@ class VoterTracker:
             core.incarnations.report_excluded_voter(server_id, incarnation)
 
     def _on_record_written(self, write: Write, message: PeerIncarnationSeen) -> None:
-        """Notify the main thread that the write of an incarnation record has finished or failed.
+        """Tell the main thread whether the record of a voter's data directory was written.
 
         Runs on the disk thread.
         """

@@ -76,7 +76,7 @@ def next_configuration(
     try:
         check_configuration(changed)
         if kind in (ChangeKind.ADD_VOTER, ChangeKind.ADD_NONVOTER):
-            # Check only the new address: it is too late to reject those of existing members.
+            # Validate only the new address. It is too late to reject an existing member's address.
             check_address(address)
     except ValueError as exc:
         raise InvalidConfigurationError(str(exc)) from exc
@@ -130,7 +130,10 @@ class Membership:
         self._voting_since: dict[ServerID, int] = {}
 
     def voting_since(self, server_id: ServerID) -> int:
-        """Return the index of the entry that last made a server a voter, or 0 if compacted."""
+        """Return the index of the entry that last made a server a voter.
+
+        Return 0 if that entry is unknown, for example because it was compacted.
+        """
         return self._voting_since.get(server_id, NO_INDEX)
 
     def _set_latest(self, index: int, configuration: Configuration) -> None:
@@ -146,8 +149,9 @@ class Membership:
     def may_lead(self, server_id: ServerID) -> bool:
         """Return True if a server is a voter in the latest or the committed configuration.
 
-        A server may campaign until its removal is committed, because it may be the only one left
-        that has the entry and can commit it (thesis 4.2.2).
+        A server may campaign until its removal is committed. It may be the only server left that
+        has the entry that removes it, and so the only one that can commit that entry (thesis
+        4.2.2).
         """
         return self.latest.has_vote(server_id) or self.committed.has_vote(server_id)
 
@@ -182,10 +186,10 @@ class Membership:
             self.latest, self.latest_index = self.committed, self.committed_index
 
     def restore(self, index: int, configuration: Configuration) -> None:
-        """Adopt a snapshot's configuration as committed. A later one in the log stays the latest.
+        """Adopt a snapshot's configuration as the committed one.
 
-        Do nothing if a later configuration is already committed, because a new leader may send an
-        old snapshot.
+        If the log has a later configuration, that one remains the latest. Do nothing if a later
+        configuration is already committed, because a new leader may send an old snapshot.
         """
         if index < self.committed_index:
             return

@@ -16,11 +16,16 @@ from raft.errors import NotAppliedError, RemoteError
 from raft.messages import RPC, AppendEntriesRequest, InstallSnapshotRequest
 from raft.types import EMPTY_CONFIGURATION, ServerID
 
-LEADERLESS_TRUST_TIMEOUTS = 10  # heartbeat timeouts without a leader before non-members are trusted
+# A node accepts non-members as leaders or candidates after this many heartbeat timeouts without a
+# leader.
+LEADERLESS_TRUST_TIMEOUTS = 10
 
 
 def is_known_voter(core: Core, server_id: ServerID) -> bool:
-    """Return True if the server may lead in a known configuration, or none is known yet."""
+    """Return True if the server is a voter in the latest or the committed configuration.
+
+    A node that has no configuration yet treats every server as a voter.
+    """
     members = core.membership
     return members.latest == EMPTY_CONFIGURATION or members.may_lead(server_id)
 
@@ -60,7 +65,10 @@ def receive_admin_request(core: Core, rpc: RPC, sender: ServerID) -> None:
 
 
 def _voter_id_by_address(core: Core, address: str) -> ServerID:
-    """Return the id of the voter at `address`, or "". Older hashicorp/raft versions send no id."""
+    """Return the id of the voter at `address`, or "" if there is none.
+
+    This identifies senders that run an older hashicorp/raft, whose requests carry no id.
+    """
     members = core.membership
     voters = (*members.committed.voters(), *members.latest.voters())
     return next((server.id for server in voters if server.address == address), "")

@@ -1,4 +1,4 @@
-"""The base class of the Raft roles: the event loop, and the message handlers that all share."""
+"""The base class of the Raft roles, with their common event loop and message handlers."""
 
 from __future__ import annotations
 
@@ -251,10 +251,10 @@ class Role:
     # ---- internal messages ----
 
     def on_read_confirmed(self, message: ReadConfirmed) -> None:
-        """Complete confirmed reads once the FSM has applied their read index (thesis 6.4).
+        """Complete reads that the leader has confirmed, once the FSM has applied their read index.
 
-        Fail the reads while a user restore is uncommitted: the FSM then holds state that may still
-        be rolled back.
+        See thesis 6.4. The reads fail if a user restore (`Raft.restore`) is not committed yet,
+        because the FSM then holds state that may still be rolled back.
         """
         core = self.core
         for future in message.futures:
@@ -268,14 +268,15 @@ class Role:
         self.core.on_snapshot_taken(message.meta)
 
     def on_restore_stored(self, message: RestoreStored) -> None:
-        """Discard the snapshot of a user restore whose leader stepped down while copying it."""
+        """Discard the snapshot that `Raft.restore` stored, because this node no longer leads."""
         if message.meta is not None:
             self.core.pending_restore.discard(message.meta)
 
     def on_fsm_failed(self, message: FSMRestoreFailed) -> None:
-        """Report that the FSM has failed or is too old for the log, so that the node cannot lead.
+        """Log that the FSM cannot apply entries, and report this to the peers.
 
-        A sole voter whose FSM is too old halts, because no other server could lead in its place.
+        The FSM has either failed or is too old for the log, so this node cannot lead. A sole voter
+        whose FSM is too old halts, because no other server could lead in its place.
         """
         core, error = self.core, message.error
         core.logger.error("state machine cannot apply entries error=%s", error)
@@ -285,10 +286,11 @@ class Role:
             core.threads.on_crash("fsm", error)
 
     def on_tail_write_failed(self, message: TailWriteFailed) -> None:
-        """Mark the stores as faulty until they are reloaded, even if leadership has already ended.
+        """Mark the stores as faulty after a log write that this node started as leader has failed.
 
-        A failed write may leave entries that look durable but are not, and only durable entries may
-        be acknowledged.
+        The mark stays until the stores are reloaded, and is set even if leadership has already
+        ended. A failed write may leave entries that look durable but are not, and only durable
+        entries may be acknowledged.
         """
         self.core.set_storage_error(message.error)
 
@@ -326,5 +328,5 @@ class Role:
         core.logger.warning("process was stalled seconds=%.3f likely_cause=%s", seconds, cause)
 
     def on_digest_taken(self, message: DigestComputed) -> None:
-        """Advertise the FSM's digest in every message header, so that the leader can compare it."""
+        """Put the FSM's digest in outgoing headers, for the leader to compare with its own."""
         self.core.advertise_digest(message.index, message.digest)

@@ -37,7 +37,8 @@ class Tally:
 
     quorum: int
     granted: set[ServerID] = field(default_factory=set)
-    # Voters that granted their vote from a rolled-back data directory, with their incarnations.
+    # Voters that granted their vote although their data directory was rolled back to an older copy.
+    # Each maps to its incarnation, the random id of that directory.
     rolled_back_voters: dict[ServerID, str] = field(default_factory=dict)
 
     def add(self, server_id: ServerID) -> bool:
@@ -46,11 +47,14 @@ class Tally:
         return len(self.granted) >= self.quorum
 
     def is_unanimous(self, voters: Iterable[Server]) -> bool:
-        """Return True if every voter has granted its vote, including rolled-back voters.
+        """Return True if every voter has granted its vote, counting voters with rolled-back disks.
 
-        No voter then has an entry that the candidate is missing. This allows an election after all
-        machines were restored from backups of different ages. Voters with an emptied disk are not
-        counted this way: two of them could elect a lagging server and lose committed writes.
+        In a unanimous election, no voter has an entry that the candidate is missing. This rule lets
+        a cluster elect a leader after all of its machines were restored from backups of different
+        ages.
+
+        The rule does not count voters whose disk was emptied. Two of those could elect a lagging
+        server, and committed writes would be lost.
         """
         return all(
             voter.id in self.granted or voter.id in self.rolled_back_voters for voter in voters
@@ -68,18 +72,17 @@ class Candidate(Role):
         self.is_pre_vote = False
         self.campaign_term = 0
         self.tally = Tally(quorum=0)
-        self.rejection_reasons: dict[
-            ServerID, str
-        ] = {}  # why each peer withheld its vote this round
+        # The reason why each peer withheld its vote in this round.
+        self.rejection_reasons: dict[ServerID, str] = {}
         self.startup_probe = StartupProbe(core)
         self.handlers[VoteReceived] = self.on_vote
 
     def enter(self) -> None:
-        """Start the first round. Only this round can carry the leadership transfer flag."""
+        """Start the first round, the only one that can be part of a leadership transfer."""
         self._start_round()
 
     def leave(self) -> None:
-        """Clear the leadership transfer flag and the list of unreachable peers."""
+        """Clear the leadership transfer flag, and stop waiting for peers queried at startup."""
         self.core.elections.end_transfer_candidacy()
         self.core.elections.unprobed_servers = ()
 
@@ -101,7 +104,7 @@ class Candidate(Role):
         self._reset_election_timer()
 
     def _reset_election_timer(self) -> float:
-        """Set the round's deadline to a randomized election timeout, and return that in seconds."""
+        """Set the round's deadline from a random election timeout, and return that timeout."""
         timeout = random_timeout(self.core.runtime, self.core.config.election_timeout)
         self.deadline = self.core.runtime.monotonic() + timeout
         return timeout
@@ -137,7 +140,7 @@ class Candidate(Role):
         self._request_votes(is_pre_vote=False)
 
     def _request_votes(self, *, is_pre_vote: bool) -> None:
-        """Start a round: send requests to all other voters, and count this node's vote if any.
+        """Start a round: request the other voters' votes, and count our own if we are a voter.
 
         The voters come from the latest configuration, whether or not it is committed (thesis 4.1).
         That configuration may no longer include this node.
@@ -181,10 +184,13 @@ class Candidate(Role):
     def on_vote(self, vote: VoteReceived) -> None:
         """Count a response to the current round, or become a follower if its term is newer (§5.1).
 
-        Disk-loss detection adds three rules. The vote and term of a server that has lost its data
-        are ignored. A new voter's incarnation is stored durably before its vote counts, except in a
-        pre-vote, which decides nothing. A rolled-back voter counts only in a unanimous election,
-        after which it is trusted again.
+        Disk-loss detection adds three rules:
+
+        - If the voter has lost its data, both its vote and its term are ignored.
+        - If the voter is new, its incarnation (the id of its data directory) is stored durably
+          before its vote counts. A pre-vote skips this write, because it decides nothing.
+        - If the voter's disk was rolled back to an older copy, its vote counts only in a unanimous
+          election. After such an election the voter is trusted again.
         """
         core, incarnations = self.core, self.core.incarnations
         if vote.round == NO_ROUND:

@@ -13,9 +13,10 @@ from raft.metrics import count
 from raft.runtime import backoff, random_timeout, was_stalled
 from raft.types import NO_INDEX, RaftState
 
-# Seconds before the first probe write to a failed disk. The delay doubles after each failed probe.
+# Seconds to wait before testing a failed disk with a write. The delay doubles after each failed
+# test.
 _INITIAL_DISK_PROBE_DELAY = 0.1
-# The maximum delay between two probe writes to a failed disk, in seconds.
+# The maximum delay between two test writes to a failed disk, in seconds.
 _MAX_DISK_PROBE_DELAY = 5.0
 
 
@@ -27,15 +28,16 @@ class Follower(Role):
     def __init__(self, core: Core, snapshots: SnapshotReceiver) -> None:
         super().__init__(core, snapshots)
         self.handlers[NewerTermSeen] = self.on_newer_term
-        # A pause of this process may postpone an election only once per leader contact. These two
-        # fields record whether that has happened, and the time of the last contact before the pause
-        # (None if there was no contact).
+        # If this process was paused, the follower postpones its election, but only once until it
+        # hears from the leader again. The first field records that it has done so. The second holds
+        # the time of the last leader contact before the pause, or None if there was none.
         self._postponed_for_pause = False
         self._contact_before_pause: float | None = None
         self._campaign_at = 0.0
-        self._probe_at: float | None = None  # time of the next disk probe; None if healthy
-        self._failed_probes = 0  # consecutive probes after which the disk was still unhealthy
-        self._warned = False  # the reason for not campaigning is logged once per instance
+        # When to test the failed disk next, or None while the disk is healthy.
+        self._probe_at: float | None = None
+        self._failed_probes = 0  # consecutive test writes that left the disk unhealthy
+        self._warned = False  # True once this follower has logged why it does not campaign
 
     def enter(self) -> None:
         """Start the election timer."""
@@ -62,10 +64,10 @@ class Follower(Role):
         self._update_deadline()
 
     def _update_deadline(self) -> None:
-        """Set `deadline` to the election timeout or the next disk probe, whichever is earlier.
+        """Set `deadline` to the election timeout or the next disk test, whichever is earlier.
 
-        An unhealthy disk is probed with exponential backoff, whether or not a leader is known,
-        because this node cannot acknowledge anything until the disk recovers.
+        This node cannot acknowledge anything while its disk is unhealthy. So the disk is tested
+        with a write, with exponential backoff, whether or not a leader is known.
         """
         if self.core.storage_error is None and self.core.disk.is_healthy():
             self._probe_at, self._failed_probes = None, 0
@@ -77,12 +79,12 @@ class Follower(Role):
         self.deadline = min(self._campaign_at, self._probe_at or self._campaign_at)
 
     def handle(self, message: Message) -> None:
-        """Handle a message, then schedule a disk probe if the disk has failed meanwhile."""
+        """Handle a message, then schedule a test write if the disk has failed in the meantime."""
         super().handle(message)
         self._update_deadline()
 
     def on_deadline(self) -> None:
-        """Probe an unhealthy disk, and start an election if the leader has been silent too long."""
+        """Retest an unhealthy disk, and start an election if the leader is silent for too long."""
         core = self.core
         core.compaction.free_disk_space(core.leadership)
         if core.state.leader()[1] and core.storage_error is None and core.disk.is_healthy():
@@ -162,7 +164,7 @@ class Follower(Role):
         self._update_deadline()
 
     def on_bootstrap(self, message: Bootstrap) -> None:
-        """Bootstrap the cluster, and campaign at once if it is new, since it has no leader yet."""
+        """Store the initial configuration. In a new cluster, start an election immediately."""
         is_new = self.core.membership.latest_index == NO_INDEX
         super().on_bootstrap(message)
         if is_new:
@@ -172,8 +174,8 @@ class Follower(Role):
     def on_newer_term(self, message: NewerTermSeen) -> None:
         """Adopt a newer term that this node saw in a response while it was the leader (§5.1).
 
-        Otherwise a non-voter in that term would depose one leader after another, until their terms
-        caught up with its own.
+        If the term were not adopted, a non-voter in that term would depose one leader after
+        another, until the leaders' terms had caught up with the non-voter's.
         """
         if message.newer_term > self.core.state.term:
             self.core.become_follower(message.newer_term)

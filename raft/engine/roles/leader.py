@@ -110,13 +110,14 @@ class Leader(Role):
             self._post_peer_reached_index,
         )
         self.inflight = InFlight(core.metrics)  # client requests whose entries are uncommitted
-        # The most recently submitted write of the log tail. Entries that are appended before this
-        # write starts are included in it (group commit).
+        # The most recently submitted disk write of new log entries. Entries that are appended
+        # before this write starts are included in it (group commit).
         self.tail_write: Write | None = None
         self.lease = LeaderLease(core.config.leader_lease_timeout, core.runtime.monotonic())
         # The error that ended leadership. In-flight requests fail with it.
         self.step_down_error: RaftError | None = None
-        # Heartbeats carry the verification sequence number, and each new read increments it.
+        # Each new read increments a sequence number. Heartbeats carry that number, so a response
+        # shows which reads it confirms.
         verifications = Verifications()
         links = make_replication_context(
             core,
@@ -195,8 +196,8 @@ class Leader(Role):
         core.budget.track_unwritten()
         self.peers.stop()
         self.abandon()
-        # Clear the reference only now: if an earlier step raises, shutdown needs it to call
-        # `abandon`.
+        # Clear `core.leadership` only after the steps above. If one of them raises, shutdown uses
+        # that field to call `abandon`.
         core.leadership = None
         # Reset the last contact time, so that the follower waits a full timeout before it
         # campaigns.
@@ -253,7 +254,7 @@ class Leader(Role):
         return self.peers.headers()
 
     def peer_indexes(self) -> list[int]:
-        """Return the last index that each reachable peer has, or will soon have."""
+        """Return each reachable peer's last index, counting a snapshot that is being sent to it."""
         return self.peers.indexes()
 
     def transfer_target(self) -> ServerID:
@@ -310,7 +311,11 @@ class Leader(Role):
             self.reads.add(ReadBarrier(future, sender))
 
     def _sync_clock(self) -> int:
-        """Return the index that reads must wait for after a test has moved the clock, or 0."""
+        """Catch up with a clock that a test has frozen or moved with freezegun.
+
+        Return the index of the entry that records the new time, or 0 if no entry was needed. Reads
+        must wait for that entry.
+        """
         return NO_INDEX if self._new_entry_rejection() else self.frozen_clock.sync()
 
     def _dispatch_one(self, apply: Apply) -> int:
@@ -342,7 +347,7 @@ class Leader(Role):
     # ---- on the disk thread ----
 
     def _store_tail(self) -> None:
-        """Write all entries that are not durable yet, including any appended since submission."""
+        """Write all entries that are not durable yet, even those appended after this was queued."""
         self.core.raft_log.store_tail(self.commitment.commit_index)
 
     def _on_tail_written(self, write: Write) -> None:
@@ -360,7 +365,8 @@ class Leader(Role):
     def on_tail_write_failed(self, message: TailWriteFailed) -> None:
         """Step down after a failed log write, so that nothing more is appended in this term.
 
-        Peers may already have the entries, and no other content may get the same index and term.
+        Peers may already have the entries that failed to be written. Appending others in their
+        place would give two different entries the same index and term.
         """
         super().on_tail_write_failed(message)
         self._step_down(StorageFailedError(f"the leader's disk failed: {message.error}"))
@@ -393,7 +399,8 @@ class Leader(Role):
             own, members = complete_forwarded_commands(core, committed)
             core.apply_committed(upto, own)
             for member in members:
-                self.peers.kick(member)  # the member's caller is waiting for the new commit index
+                # The caller on that member is waiting to learn the new commit index.
+                self.peers.kick(member)
         self.reads.serve_confirmed()
         if core.membership.is_stable() and not core.membership.latest.has_vote(core.local_id):
             self._leave_cluster()
@@ -401,8 +408,8 @@ class Leader(Role):
     def _leave_cluster(self) -> None:
         """Step down because this leader's own removal or demotion has been committed.
 
-        Send the commit index to the peers first. Until they learn of the commit, they would follow
-        any server that holds this node's certificate.
+        The commit index is sent to the peers first. Until they learn that the change is committed,
+        they would accept as leader any server that holds this node's TLS certificate.
         """
         core = self.core
         self.peers.kick()
@@ -450,7 +457,11 @@ class Leader(Role):
         self.changes.on_peer_reached_index(server_id, index)
 
     def _new_entry_rejection(self) -> NotAppliedError | None:
-        """Return the error for new entries during a transfer or restore, or None to accept them."""
+        """Return the error to reject new entries with, or None if they are accepted.
+
+        New entries are rejected during a leadership transfer, and while a user restore is replacing
+        the log.
+        """
         return self.transfers.rejection() or self.restores.rejection()
 
     def on_user_restore(self, message: UserRestore) -> None:
@@ -462,9 +473,10 @@ class Leader(Role):
         self.restores.begin(message)
 
     def _abort_pending_for_restore(self) -> NotAppliedError | None:
-        """Fail the pending requests that a user restore is about to overwrite, and return None.
+        """Fail the pending requests, because a restored snapshot is about to replace the log.
 
-        During a leadership transfer, change nothing and return the error that rejects the restore.
+        Return None on success. If a leadership transfer is in progress, the restore must not
+        proceed: leave the requests pending, and return the error to fail the restore with.
         """
         if refusal := self.transfers.rejection():
             return refusal
@@ -474,7 +486,10 @@ class Leader(Role):
         return None
 
     def on_restore_stored(self, message: RestoreStored) -> None:
-        """Continue a user restore once its snapshot is stored, or discard a stale snapshot."""
+        """Continue `Raft.restore` now that its snapshot is stored.
+
+        If the message belongs to a restore that has already ended, discard the snapshot.
+        """
         if message.term != self.term or not self.restores.on_snapshot_stored(message):
             super().on_restore_stored(message)
 
@@ -489,7 +504,7 @@ class Leader(Role):
             self.reads.confirm(message.server_id, message.sequence, message.incarnation)
 
     def _check_for_process_pause(self) -> None:
-        """Detect a pause of this process, and if there was one, confirm pending reads again."""
+        """Check whether this process was paused. If so, pending reads need new heartbeats."""
         now = self.core.runtime.monotonic()
         if now >= self.lease.next_check_at and (stalled := self.lease.detect_pause(now)):
             self.reads.require_new_round()
@@ -500,8 +515,8 @@ class Leader(Role):
         sender = message.server_id
         is_member = self.core.membership.latest.server(sender) is not None
         if message.term == self.term and is_member and self.peers.accepts_term_from(sender):
-            # Requeue the message, so that the follower adopts the term after the leader has cleaned
-            # up.
+            # Requeue the message. This node adopts the term as a follower, after the leader role
+            # has cleaned up.
             self.core.inbox.post(message)
             self._step_down(f"{sender} is in a later term")
             self.peers.record_deposed_by(sender, message.incarnation, message.newer_term)
@@ -523,8 +538,8 @@ class Leader(Role):
             self.frozen_clock.on_tick()
         self.health_handover.on_tick(now, is_busy=is_busy)
         if not self.core.disk.is_healthy():
-            # Step down even if the stalled write has since finished, or the failed write was a
-            # background job.
+            # Step down even if the disk was only stalled and the write has since finished. A failed
+            # background write is a reason to step down, too.
             self._step_down(StorageFailedError("the leader's disk has failed or stalled"))
             self.core.logger.error("local disk failed or stalled, stepped down")
         elif reason := self.stall_detector.on_tick(now) or self.clock_jump_handover.on_tick(
@@ -550,11 +565,14 @@ class Leader(Role):
             count(core.metrics, "raft.transition.leader_lease_timeout")
 
     def _seconds_overdue(self) -> float:
-        """Return how far the main thread is past its deadline; negative before it. Any thread."""
+        """Return the seconds by which the main thread has missed its deadline. Thread-safe.
+
+        The result is negative if the deadline has not been reached.
+        """
         return self.core.runtime.monotonic() - (self.deadline or math.inf)
 
     def _update_deadline(self) -> None:
-        """Set `deadline` to the next lease check, or to an earlier deadline of a component."""
+        """Set `deadline` to the next lease check, membership or transfer timeout, or FSM timer."""
         moments = (*self.changes.deadlines(), *self.transfers.deadlines(), *self.timers.deadlines())
         self.deadline = min([self.lease.next_check_at, *moments])
 
@@ -566,7 +584,10 @@ class Leader(Role):
     # ---- RPCs from peers ----
 
     def on_rpc(self, rpc: RPC) -> None:
-        """Handle an RPC. If it deposes this leader, step down and requeue it for the follower."""
+        """Handle an RPC from a peer.
+
+        If the RPC deposes this leader, step down and requeue the RPC for the follower role.
+        """
         request = rpc.command
         self.check_sender(request)
         if (
@@ -583,9 +604,10 @@ class Leader(Role):
     def _reject_second_leader(self, rpc: RPC) -> None:
         """Reject a request from another leader of this term, which breaks election safety (§5.2).
 
-        The error is sent but not raised, because raising it would halt this node. The fault may lie
-        with the sender alone, such as a clone of a server or a member of another cluster, and its
-        request must not stop a healthy leader. The sender's transport reports a `RemoteError`.
+        The error is sent to the other leader, whose transport reports a `RemoteError`. It is not
+        raised here, because that would halt this node. The fault may lie with the sender alone,
+        which could be a clone of a server or a member of another cluster. Such a sender must not be
+        able to stop a healthy leader.
         """
         core = self.core
         core.logger.error(

@@ -17,7 +17,7 @@ from raft.types import NO_INDEX, Server
 
 
 class Vote(NamedTuple):
-    """A peer's response to a vote or pre-vote request, or a stand-in for a failed RPC."""
+    """The outcome of a vote or pre-vote request: the peer's response, or the RPC's failure."""
 
     term: int
     granted: bool

@@ -17,14 +17,14 @@ from raft.errors import LeadershipLostError
 from raft.metrics import count
 from raft.types import NO_INDEX, ServerID
 
-# Election timeouts for which a stalled leader does not campaign after it steps down. The delay
-# doubles with each consecutive stall.
+# A leader that steps down because it cannot commit does not campaign for this many election
+# timeouts. The delay doubles with each consecutive stall.
 _STALL_BACKOFF_TIMEOUTS = 4
 
 
 @dataclass(slots=True)
 class _VoterProgress:
-    """A voter's best replication progress so far, measured from the start of each send attempt."""
+    """The furthest that any attempt to send data to one voter has got so far."""
 
     match_index: int
     attempt: object
@@ -50,10 +50,15 @@ class _VoterProgress:
 class CommitStallDetector:
     """Measures how long uncommitted entries have waited without any progress. Main thread only.
 
-    Progress means that the commit index rises, or that a voter that is missing the next entry
-    advances: it acknowledges more entries, receives more bytes of a request in flight, or a
-    snapshot transfer to it outlasts all earlier ones. So a slow link or a long catch-up is not a
-    stall. Pauses of this process are not counted.
+    A rising commit index is progress. So is each of the following, for a voter that is still
+    missing the next entry to commit:
+
+    - The voter acknowledges more entries.
+    - The voter receives more bytes of a request in flight.
+    - A snapshot transfer to the voter lasts longer than all earlier ones.
+
+    A slow link or a long catch-up is therefore not a stall. Time for which this process was paused
+    is not counted.
     """
 
     def __init__(self, core: Core, commitment: Commitment, peers: Peers) -> None:
@@ -68,8 +73,8 @@ class CommitStallDetector:
     def on_tick(self, now: float) -> LeadershipLostError | None:
         """Return an error to step down with if commits have stalled for too long, or None."""
         core = self._core
-        # Ticks occur several times per lease period, so a longer gap is a process pause and is
-        # capped.
+        # This method runs several times per `leader_lease_timeout`. A longer gap means that the
+        # process was paused, so at most one timeout is counted.
         step = min(now - self._checked_at, core.config.leader_lease_timeout)
         self._checked_at = now
         commit_index = self._commitment.commit_index

@@ -14,16 +14,16 @@ from raft.runtime import Deadline
 from raft.sessions import name_in_log
 from raft.types import LogType, ServerID
 
-# An upper bound on the size of a command id, in bytes. It is added to the size limit, because the
-# sender counts only the command and the caller's extensions.
+# The maximum size of a command id, in bytes. The leader allows this much on top of
+# `max_command_bytes`, because the sender's own size check does not include the id.
 _MAX_COMMAND_ID_BYTES = 8 * 1024
-# The maximum number of offending commands that one rejection lists. Any others are listed when the
-# sender retries.
+# When the leader rejects a batch of forwarded commands, its response lists at most this many of the
+# invalid ones. The rest are reported when the sender retries.
 _MAX_REPORTED_COMMANDS = 100
 
 
 class ForwardRejection(NamedTuple):
-    """The reason for rejecting forwarded commands, and the positions of the offending ones."""
+    """Why the leader rejected a batch of forwarded commands, and which of them are invalid."""
 
     reason: str
     positions: tuple[int, ...] = ()
@@ -32,15 +32,16 @@ class ForwardRejection(NamedTuple):
 def admit_forwarded_commands(
     core: Core, request: ForwardRequest, upgrades: Upgrades
 ) -> ForwardRejection | None:
-    """Return the reason to reject a forward request, or None to accept it.
+    """Return the reason to reject a batch of forwarded commands, or None to accept it.
 
-    Accepting the request charges the size of its commands to the leader's byte budget.
+    The size of accepted commands counts against the leader's `max_pending_bytes`.
     """
     sender, limit = request.header.id, core.config.max_command_bytes
     if core.membership.latest.server(sender) is None:
         return ForwardRejection(f"{sender} is not a member")
-    # Command ids are visible in the log, so a member could guess another server's next id. That
-    # server's caller would then get the forged command's result, and its own command would be lost.
+    # Each command id must name its sender. Ids are visible in the log, so a member could otherwise
+    # forge another server's next id. The caller on that server would then get the forged command's
+    # result, and the caller's own command would be lost.
     name = name_in_log(sender)
     foreign = [call_id.split(b"/", 2)[1:2] != [name] for call_id, _ in request.commands]
     if any(foreign):

@@ -1,9 +1,9 @@
 """Makes the leader's entry timestamps follow a clock that a test controls with freezegun.
 
-Entries carry exactly the frozen time. That is not enough for the clock of `raft.shared`, which
-advances by at most 15 seconds per entry and must also advance in real time, or retries and leases
-would stall in every frozen test. So the leader appends a separate command with the elapsed time,
-which every server applies identically.
+Each entry carries exactly the frozen time. The clock of `raft.shared` needs more than these
+timestamps, for two reasons. It advances by at most 15 seconds per entry. It must also keep
+advancing in real time, or retries and leases would stall in every test that freezes time. So the
+leader appends a separate command with the elapsed time, which every server applies identically.
 """
 
 from __future__ import annotations
@@ -43,9 +43,10 @@ class FrozenClock:
         timers.frozen_at = self._read_frozen_time()
 
     def sync(self, *, is_write: bool = False) -> int:
-        """Adopt the test's time before a write or a read.
+        """Adopt the time that a test has set with freezegun. Call this before a write or a read.
 
-        Return the index of the entry that advances the shared primitives, or 0 if none was needed.
+        Return the index of the entry that advances the clock of `raft.shared`, or 0 if no entry was
+        needed.
         """
         frozen, index = self._read_frozen_time(), NO_INDEX
         if frozen is not None or self._timers.frozen_at is not None:
@@ -57,7 +58,7 @@ class FrozenClock:
         return index
 
     def on_tick(self) -> None:
-        """Sync with the frozen clock if a freeze has begun or ended, or a timer is due."""
+        """Call `sync` if a test has frozen, unfrozen or rewound time, or if an FSM timer is due."""
         frozen, before = self._read_frozen_time(), self._timers.frozen_at
         if frozen is not None and before is not None and frozen >= before:
             wanted = self._timers.next_wake()
@@ -76,10 +77,11 @@ class FrozenClock:
         return index
 
     def _elapsed_since_sync(self, frozen: int | None) -> int:
-        """Return the nanoseconds since the last sync: the larger of frozen and real elapsed time.
+        """Return the nanoseconds since the last `sync`, in frozen or real time, whichever is more.
 
-        Frozen time is measured from the nearest earlier time that the clock has shown. So neither
-        the end of a freeze nor a return to an already counted time adds anything.
+        Frozen time is measured from the nearest earlier time that the clock has shown. As a result,
+        no time is added when a freeze ends, or when a test returns to a time that was already
+        counted.
         """
         # Outside a freeze, the entry timestamps already account for real time.
         was_frozen = self._timers.frozen_at is not None

@@ -21,23 +21,26 @@ from raft.engine.roles.leadership.user_restore import UserRestores
 from raft.errors import DiskFullError
 from raft.types import Peer, ServerID, ServerSuffrage
 
-# The wall clock error, in nanoseconds, that triggers a leadership transfer. A smaller error does
-# not justify the interruption.
+# The leader transfers leadership if its entry timestamps differ from the wall clock by this many
+# nanoseconds. A smaller difference does not justify the interruption.
 _MAX_CLOCK_ERROR_NS = 5 * 10**9
-_CLOCK_RETRY_TIMEOUTS = 10.0  # election timeouts between transfers after a clock jump
+# After a wall clock jump, attempts to transfer leadership are this many election timeouts apart.
+_CLOCK_RETRY_TIMEOUTS = 10.0
 
-# The number of election timeouts that an unhealthy leader waits before a leadership transfer, both
-# after its election and between attempts.
+# An unhealthy leader waits this many election timeouts before it transfers leadership. The wait
+# applies after its election, and again after each attempt.
 _HEALTH_RETRY_TIMEOUTS = 10.0
 
-_SNAPSHOT_RETRY_TIMEOUTS = 10.0  # election timeouts between attempts to replace a lost snapshot
+# Attempts to replace an unreadable snapshot are at least this many election timeouts apart.
+_SNAPSHOT_RETRY_TIMEOUTS = 10.0
 
-# Election timeouts for which a higher-priority voter must stay healthy before it gets leadership.
+# A voter with a higher priority gets the leadership after being healthy for this many election
+# timeouts.
 _PRIORITY_WAIT_TIMEOUTS = 10.0
-_MAX_PRIORITY_BACKOFF = (
-    3600.0  # The maximum backoff between transfers to a higher-priority voter, in seconds.
-)
-# The transfer backoff is reset once this multiple of it has passed since the last transfer.
+# The longest wait between two leadership transfers to a higher-priority voter, in seconds.
+_MAX_PRIORITY_BACKOFF = 3600.0
+# The wait between transfers to a higher-priority voter returns to its minimum once the last
+# transfer is this many waits ago.
 _BACKOFF_RESET_FACTOR = 10.0
 
 
@@ -77,11 +80,12 @@ class ClockJumpHandover:
 class HealthHandover:
     """Transfers leadership if the leader's disk is full or its FSM lags. Main thread only.
 
-    A transfer starts only if another voter is healthy. While the disk is full, the leader also
-    rejects client entries before they are written or sent, so they are certain to have no effect.
+    A transfer starts only if another voter is healthy.
 
-    The store reserves space for essential writes: votes, no-ops, membership changes and compaction.
-    A write that still fails is handled like any other disk failure.
+    While the disk is full, the leader also rejects client entries. It does so before writing or
+    sending them, so they are certain to have no effect. Votes, no-ops, membership changes and
+    compaction continue, in space that the store has reserved for them. If one of those writes
+    fails, it is handled like any other disk failure.
     """
 
     def __init__(self, core: Core, transfers: LeadershipTransfers) -> None:
@@ -147,7 +151,7 @@ class LostSnapshotRecovery:
         self._next_attempt_at = float("-inf")
 
     def on_snapshot_needed(self, message: SnapshotNeeded) -> None:
-        """Take a replacement snapshot, at a limited rate because the state may be large."""
+        """Replace an unreadable snapshot, at a limited rate because the state may be large."""
         core = self._core
         now = core.runtime.monotonic()
         if message.term != self._term or now < self._next_attempt_at:
@@ -173,8 +177,8 @@ class PriorityHandover:
     """Selects a higher-priority voter for a leadership transfer (thesis 3.10). Main thread only.
 
     Each server reports its priority in its responses. A voter is selected once it has been healthy
-    for a waiting period. That period doubles if leadership soon returns from the voter, so that a
-    server that fails repeatedly does not keep disrupting the cluster.
+    for a waiting period. That period doubles if the voter loses the leadership soon after receiving
+    it, so that a server that fails repeatedly does not keep disrupting the cluster.
     """
 
     def __init__(self, core: Core) -> None:
@@ -206,7 +210,7 @@ class PriorityHandover:
         return best
 
     def _is_eligible(self, peer: Peer) -> bool:
-        """Return True if the peer is a trusted voter that is reachable and nearly caught up."""
+        """Return True if the peer counts toward a quorum, is reachable and is nearly caught up."""
         config = self._core.config
         is_reachable = not peer.failures and (peer.last_contact or 0.0) < config.heartbeat_timeout
         is_close = (peer.lag or 0) <= 2 * config.max_append_entries

@@ -14,7 +14,7 @@ _CLIENT_ENTRY_TYPES = (LogType.COMMAND, LogType.BARRIER)
 
 
 class DispatchMetrics:
-    """Records dispatch and commit latency metrics for in-flight entries."""
+    """Records how long a leader takes to append its entries (dispatch) and to commit them."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics

@@ -1,8 +1,9 @@
 """The leader lease and leadership verification (thesis 6.2, 6.4).
 
-The lease makes a leader step down when it loses contact with a quorum. Reads never rely on that
-lease or any other clock: they are confirmed by a round of heartbeats. The only exception is a read
-that explicitly asks for a lease read (see `read_lease.py`).
+The leader lease makes a leader step down when it loses contact with a quorum.
+
+Reads are confirmed by a round of heartbeats, and never rely on the leader lease. They rely on no
+other clock either, unless the caller explicitly asks for a lease read (see `read_lease.py`).
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ from raft.runtime import was_stalled
 from raft.types import Configuration, ServerID
 
 MIN_CHECK_INTERVAL = 0.01  # minimum seconds between two checks of the leader lease
-_CHECKS_PER_LEASE = 5  # checks for a process pause during each lease period
-_MAX_RECORDED_PAUSES = 16  # process pauses to remember; more than can occur in two lease periods
+# How many times per lease period the leader checks whether its process was paused.
+_CHECKS_PER_LEASE = 5
+# The number of process pauses to remember. Fewer than this can occur in two lease periods.
+_MAX_RECORDED_PAUSES = 16
 
 
 def quorum_contact(
@@ -59,27 +62,28 @@ class LeaderLease:
     The lease is polled several times per period to detect pauses of this process, such as a held
     GIL or a suspended machine. No response can be read during a pause, so the peers get a full
     lease period afterwards. Until a quorum is in contact again, each further pause extends the
-    lease by its own length, up to one period in total. So a pause alone does not end leadership,
-    but a process that barely runs cannot keep it.
+    lease by the length of that pause. These extensions are limited to one period in total. So a
+    pause alone does not end leadership, but a process that barely runs cannot stay the leader.
 
-    A contact counts from the arrival of the response, so high latency is not mistaken for silence.
-    A new leader gets `heartbeat_timeout` for its first contact, because a new connection takes
-    three round trips. The safety of reads and of `verify_leader` does not depend on this lease.
+    Contact with a peer is timed from the arrival of its response, so high latency is not mistaken
+    for silence. A new leader has `heartbeat_timeout` to make its first contact, because a new
+    connection takes three round trips.
+
+    The safety of reads and of `verify_leader` does not depend on this lease.
     """
 
     def __init__(self, seconds: float, now: float) -> None:
         self._seconds = seconds
-        self._stalls: deque[tuple[float, float]] = deque(
-            maxlen=_MAX_RECORDED_PAUSES
-        )  # (end, length)
+        # The end time and the length of each recent pause of this process.
+        self._stalls: deque[tuple[float, float]] = deque(maxlen=_MAX_RECORDED_PAUSES)
         self.renew(now, seconds)
 
     def renew(self, now: float, seconds: float) -> None:
         """Renew the lease for `seconds` from `now`, after contact with a quorum."""
         self._was_extended_for_pause = False
-        self._extension_budget = (
-            self._seconds
-        )  # seconds by which further pauses may extend the lease
+        # No response can be read while this process is paused, so `detect_pause` extends the lease.
+        # This is the total number of seconds that it may still add after the first pause.
+        self._extension_budget = self._seconds
         self._expires_at = now + seconds
         self._schedule_check(now)
 
@@ -90,7 +94,7 @@ class LeaderLease:
     def detect_pause(self, now: float) -> float:
         """Schedule the next check, and extend the lease if this process was paused.
 
-        Return how many seconds late this check is after a pause, or 0.0 if there was no pause.
+        Return the seconds by which a pause has delayed this check, or 0.0 if there was no pause.
         """
         late = now - self.next_check_at
         if not was_stalled(late, self._seconds):
@@ -148,7 +152,7 @@ class _PendingVerification:
 
 
 class _HeartbeatAck(NamedTuple):
-    """The latest heartbeat round that a voter acknowledged, and the voter's incarnation."""
+    """The latest heartbeat round that a voter acknowledged, and the id of its data directory."""
 
     sequence: int = 0
     incarnation: str = ""
@@ -157,12 +161,15 @@ class _HeartbeatAck(NamedTuple):
 class Verifications:
     """Tracks the requests that wait for a quorum to confirm that this node is still the leader.
 
-    Main thread only, except that heartbeat threads read `sequence`. A heartbeat round confirms only
-    the requests made before it started, and only voters count. All waiting requests share rounds.
+    All waiting requests share the same rounds of heartbeats. A round confirms only the requests
+    that were made before it started, and only the responses of voters count.
 
-    Whether a voter is trusted is checked when responses are counted, not when they arrive. A voter
-    responds to each round only once, and its incarnation record may not be durable yet at that
-    time.
+    A voter counts only after the leader has durably recorded its incarnation, the id of its data
+    directory. That write may finish after the voter's response has arrived, and a voter responds to
+    each round only once. So every response is kept, and the voter is checked when the responses are
+    counted.
+
+    Main thread only, except that heartbeat threads read `sequence`.
     """
 
     def __init__(self) -> None:
@@ -222,8 +229,8 @@ class ReadQueue:
     """Serves the leader's read barriers and `verify_leader` calls (thesis 6.4). Main thread only.
 
     A read is passed to the FSM once a quorum has confirmed leadership and an entry of this term is
-    committed. Before that, the leader may not know the true commit index. Reads also wait while a
-    user restore is uncommitted.
+    committed. Until such an entry is committed, the leader may not know the true commit index.
+    Reads also wait while a snapshot from `Raft.restore` is uncommitted.
     """
 
     def __init__(
@@ -268,7 +275,7 @@ class ReadQueue:
         self.serve_confirmed()
 
     def on_peer_identified(self, message: PeerIncarnationSeen) -> None:
-        """Check a voter's incarnation, and serve any reads that its responses now confirm."""
+        """Decide whether a peer counts toward a quorum, then serve any reads that are confirmed."""
         self._peers.voters.on_peer_identified(message)
         self.serve_confirmed()
 
@@ -293,15 +300,17 @@ class ReadQueue:
                     self._confirmed.append(message)
                 else:
                     message.future.respond(None)
-            # Replicators send the commit index without involving the main thread, so a follower may
-            # already have returned results up to that newer index.
+            # Use the newest commit index, even if the main thread has not published it yet.
+            # Replication threads send that index on their own, so a follower may already have
+            # returned results up to it.
             committed = max(core.state.commit_index, self._commitment.commit_index)
             is_known = committed >= self._start_index and core.pending_restore.meta is None
             if self._confirmed and is_known:
                 for read in self._confirmed:
                     if read.origin in ("", core.local_id):
                         core.fsm.notify_when_applied(committed, read.future)
-                    # A remote reader waits for its own FSM, not the leader's, which may be stuck.
+                    # A read on a follower waits for that follower's FSM. It must not wait for the
+                    # leader's FSM, which may be stuck.
                     else:
                         read.future.respond(committed)
                         self._peers.kick(read.origin)  # the reader's node needs the commit index

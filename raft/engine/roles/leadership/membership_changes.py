@@ -28,11 +28,11 @@ from raft.futures import IndexFuture
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, ChangeKind, LogType, ServerID
 
-# Catch-up fails after this many rounds that each took longer than an election timeout.
+# A new server fails to catch up after this many rounds of replication that each took longer than an
+# election timeout.
 _MAX_CATCH_UP_ROUNDS = 10
-_CATCH_UP_SILENCE_TIMEOUTS = (
-    10.0  # Catch-up fails if the server does not respond for this many election timeouts.
-)
+# A new server fails to catch up if it does not respond for this many election timeouts.
+_CATCH_UP_SILENCE_TIMEOUTS = 10.0
 _VOTE_REMOVING_KINDS = (ChangeKind.REMOVE_SERVER, ChangeKind.DEMOTE_VOTER)
 
 
@@ -70,12 +70,12 @@ class MembershipChanges:
         self._catching_up: dict[ServerID, _CatchUp] = {}
         # Promotions of servers that have caught up. They take precedence over queued changes.
         self._promotions: deque[ChangeConfiguration] = deque()
-        # The change that is waiting for a majority of the remaining voters to respond, and the
-        # deadline of that wait.
+        # A queued removal or demotion that cannot start until a majority of the remaining voters
+        # has responded, and the deadline for their responses.
         self._awaiting_quorum: tuple[ChangeConfiguration, Deadline] | None = None
 
     def add(self, message: ChangeConfiguration) -> None:
-        """Queue a membership change, and start it at once if the configuration is stable."""
+        """Queue a membership change, and start it at once if no other change is uncommitted."""
         self._queue.append(message)
         self.advance(fresh=message)
 
@@ -103,10 +103,12 @@ class MembershipChanges:
                 raise
 
     def _reject_unsafe_changes(self) -> bool:
-        """Reject queued changes that would lose the quorum. Return True if a change can start.
+        """Reject queued changes that would leave the cluster without a reachable quorum.
 
-        Such a change first waits up to one election timeout for heartbeat responses, because a new
-        leader has not heard from every peer yet.
+        Before it is rejected, such a change waits up to one election timeout for heartbeat
+        responses, because a new leader has not heard from every peer yet.
+
+        Return True if the change at the front of the queue can start.
         """
         while self._queue and (refusal := self._quorum_loss_reason(message := self._queue[0])):
             if self._awaiting_quorum is None or self._awaiting_quorum[0] is not message:
@@ -144,7 +146,10 @@ class MembershipChanges:
         )
 
     def _pop_next(self) -> ChangeConfiguration:
-        """Pop the next change, promotions first. A promotion uses the server's current address."""
+        """Remove and return the next change. Promotions of caught-up servers come first.
+
+        A promotion uses the server's current address, which may have changed since the request.
+        """
         if not self._promotions:
             return self._queue.popleft()
         message = self._promotions.popleft()
@@ -185,9 +190,10 @@ class MembershipChanges:
             self._queue.popleft().fail(error)
 
     def abandon(self, refusal: RaftError, loss: RaftError) -> None:
-        """Fail all changes when leadership ends: queued ones with `refusal`, the rest with `loss`.
+        """Fail all pending membership changes, because leadership has ended.
 
-        A server that was catching up remains a non-voter.
+        Changes that have not started fail with `refusal`. Catch-ups and promotions fail with
+        `loss`. A server that was catching up remains a non-voter.
         """
         self.reject_queued(refusal)
         while self._promotions:
@@ -285,7 +291,8 @@ class MembershipChanges:
             self._fail_catch_up(server_id, f"applies nothing, because its program lacks {lacking}")
         elif now - entry.round_started_at <= self._core.config.election_timeout:
             del self._catching_up[server_id]
-            # `prev_index` and the deadline applied only to adding the server as a non-voter.
+            # The request's `prev_index` and deadline applied to adding the server as a non-voter.
+            # They do not apply to its promotion.
             promotion = replace(
                 entry.message,
                 prev_index=NO_INDEX,

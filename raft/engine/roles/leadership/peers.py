@@ -17,10 +17,11 @@ from raft.messages import Note, RPCHeader
 from raft.observer import PeerObservation
 from raft.types import NO_INDEX, Configuration, Peer, Server, ServerID
 
-# Heartbeat timeouts for which a non-voter is ignored after it has deposed this node twice.
+# After a non-voter has deposed this node twice, the leader ignores its newer terms for this many
+# heartbeat timeouts.
 _DISRUPTIVE_PEER_TIMEOUTS = 10.0
-# Heartbeat timeouts for which replication to a removed peer continues, so that it learns of its
-# removal.
+# The leader keeps replicating to a removed peer for this many heartbeat timeouts, so that the peer
+# learns of its removal.
 _REMOVAL_GRACE_TIMEOUTS = 2.0
 
 
@@ -79,10 +80,10 @@ class Peers:
         # Replicators that are still notifying removed peers. Weak references suffice, because each
         # replicator's threads keep it alive until it finishes.
         self._departing: list[ref[PeerReplicator]] = []
-        self._has_missing_replicators = (
-            False  # True if a peer has no replicator; `on_tick` then retries
-        )
-        # Peers whose replication was suspended because their newer terms are being ignored.
+        # True if a peer has no replicator. `on_tick` then tries again to start one.
+        self._has_missing_replicators = False
+        # Disruptive peers that the leader has stopped replicating to, because it is ignoring their
+        # newer terms.
         self._suspended: set[ServerID] = set()
 
     def set_configuration(self, configuration: Configuration) -> None:
@@ -137,7 +138,9 @@ class Peers:
     def accepts_term_from(self, server_id: ServerID) -> bool:
         """Return True if a newer term from this server should depose the leader.
 
-        Otherwise, suspend replication to the server until `DisruptiveServers` trusts it again.
+        Return False for a server without a valid vote that has deposed this node repeatedly. In
+        that case, also suspend replication to the server for as long as `DisruptiveServers` ignores
+        it.
         """
         if not self._is_disruptive(server_id):
             return True
@@ -177,7 +180,7 @@ class Peers:
         self._core.logger.info("removed peer, stopping replication peer=%s", server.id)
 
     def on_tick(self) -> None:
-        """Retry replicators that failed to start, and check the state that peers have reported."""
+        """Retry replicators that failed to start, and check for FSM divergence and disk loss."""
         if self._has_missing_replicators:
             self.set_configuration(self._core.membership.latest)
         self._check_fsm_divergence()
@@ -186,7 +189,7 @@ class Peers:
         )
 
     def _check_fsm_divergence(self) -> None:
-        """Log an error if the local FSM and a peer's disagree on whether a command raised."""
+        """Log an error if a command raised in the local FSM but not in a peer's, or vice versa."""
         core, own = self._core, self._core.fsm.rejection_report()
         if own is None:
             return
@@ -208,7 +211,11 @@ class Peers:
                 replicator.trigger_send()
 
     def probe_again(self) -> None:
-        """Make each replicator probe its peer's log, which also sends new incarnation records."""
+        """Make each replicator recheck where its peer's log matches the leader's.
+
+        The recheck also sends the peer the latest incarnation records, which identify each voter's
+        data directory.
+        """
         for replicator in self._replicators.values():
             replicator.probe_again()
 
@@ -226,9 +233,10 @@ class Peers:
         }
 
     def transfer_candidates(self) -> set[ServerID]:
-        """Return the peers that could take over leadership: trusted and recently in contact.
+        """Return the peers that could take over leadership.
 
-        Peers with a full disk or a lagging FSM are returned only if no peer is healthy.
+        These are the peers that have responded recently and have not lost their data. Peers with a
+        full disk or a lagging FSM are returned only if no peer is healthy.
         """
         return self.healthy_peers() or self._recently_contacted()
 
@@ -245,7 +253,10 @@ class Peers:
         }
 
     def reachable_headers(self) -> dict[ServerID, RPCHeader]:
-        """Return each reachable peer's latest response header, which is empty before the first."""
+        """Return the header of each reachable peer's latest response.
+
+        The header is empty for a peer that has not responded yet.
+        """
         since = self._core.runtime.monotonic() - self._core.config.heartbeat_timeout
         hearts = {i: peer.heartbeats for i, peer in self._replicators.items()}
         return {
@@ -253,7 +264,10 @@ class Peers:
         }
 
     def lease_promise(self, server_id: ServerID) -> PeerPromise:
-        """Return a peer's latest lease promise, or an empty promise if it has no replicator."""
+        """Return a peer's latest promise not to elect another leader, which lease reads rely on.
+
+        The promise is empty if the peer has no replicator.
+        """
         replicator = self._replicators.get(server_id)
         return PeerPromise() if replicator is None else replicator.heartbeats.lease_promise
 
@@ -280,15 +294,18 @@ class Peers:
         self._published = tuple(self._replicators.values())
 
     def states(self) -> tuple[Peer, ...]:
-        """Return the replication state of each peer. Any thread."""
+        """Return the replication state of each peer. Thread-safe."""
         return tuple([self._describe(peer.status()) for peer in self._published])
 
     def headers(self) -> list[RPCHeader]:
-        """Return the header of each peer's latest response. Any thread."""
+        """Return the header of each peer's latest response. Thread-safe."""
         return [peer.heartbeats.peer_header for peer in self._published]
 
     def indexes(self) -> list[int]:
-        """Return the last index that each reachable peer has, or will soon have. Any thread."""
+        """Return the last log index of each reachable peer. Thread-safe.
+
+        For a peer that is receiving a snapshot, return the last index of that snapshot.
+        """
         return [
             index for peer in self._published if (index := _expected_match_index(peer)) is not None
         ]

@@ -11,14 +11,18 @@ from raft.engine.core import Core
 from raft.engine.roles.leadership.peers import Peers
 from raft.types import ServerID
 
-# The fraction of a lease promise that the leader leaves unused, because its clock may run slower
-# than a voter's. Time daemons change a clock's rate by up to 1/12 (chrony), and Linux allows 1/10.
-# The margin covers the worst case: 1.1 / 0.9 < 1 / (1 - 0.2).
+# A voter promises not to elect another leader for some time. The leader leaves this fraction of
+# that time unused, because its clock may run slower than the voter's. Time daemons change a clock's
+# rate by up to 1/12 (chrony), and Linux allows 1/10. The margin covers the worst case: 1.1 / 0.9 <
+# 1 / (1 - 0.2).
 _CLOCK_DRIFT_MARGIN = 0.2
 
 
 class ReadLease:
-    """Decides whether the voters' promises allow lease reads. Main thread only."""
+    """Decides whether the leader may serve a read without contacting its peers. Main thread only.
+
+    It may do so while a quorum of voters has promised not to elect another leader.
+    """
 
     def __init__(self, core: Core, peers: Peers) -> None:
         self._core = core
@@ -28,7 +32,9 @@ class ReadLease:
     def give_up(self) -> None:
         """Disable lease reads for the rest of this term. Call this before sending TimeoutNow.
 
-        Voters elect a transfer target despite their promises, however late TimeoutNow reaches it.
+        Voters elect the target of a leadership transfer even if they have promised not to elect
+        another leader. TimeoutNow may reach the target arbitrarily late, so the lease never becomes
+        safe again in this term.
         """
         self._is_disabled = True
 
@@ -44,10 +50,11 @@ class ReadLease:
         return not self._is_disabled and len(bound) >= latest.quorum()
 
     def _has_valid_promise(self, server_id: ServerID, now: float) -> bool:
-        """Return True if a voter's lease promise is unexpired and the voter has not lost its data.
+        """Return True if the leader can still rely on a voter's promise not to elect another one.
 
-        The promise is measured from before the heartbeat was sent, because the leader cannot know
-        when the voter responded.
+        The promise must not have expired, and the voter must not have lost its data. The promised
+        time is measured from before the heartbeat was sent, because the leader cannot know when the
+        voter responded.
         """
         promised = self._peers.lease_promise(server_id)
         lasts = now < promised.sent_at + promised.seconds * (1 - _CLOCK_DRIFT_MARGIN)

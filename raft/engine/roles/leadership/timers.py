@@ -13,8 +13,8 @@ from raft.sessions import name_in_log
 from raft.types import LogType, check_type
 
 _MIN_POLL_INTERVAL = 0.01  # minimum seconds between two polls of the FSM's timers
-# Seconds without a response after which a peer is reported to the FSM as unreachable, because its
-# clients may have exited.
+# A peer that has not responded for this many seconds is reported to the FSM as unreachable, because
+# the clients on that peer may have exited.
 _PEER_UNREACHABLE_TIMEOUT = 2.0
 
 
@@ -30,9 +30,8 @@ class LeaderTimers:
         self._dispatch = dispatch
         self._wall_clock_offset = core.runtime.wall_time_ns() - self._elapsed_ns()
         self.frozen_at: int | None = None  # the time frozen by a test; set by `FrozenClock`
-        self._pending_command: IndexFuture[object] | None = (
-            None  # future of the latest timer command
-        )
+        # The future of the most recently appended timer command.
+        self._pending_command: IndexFuture[object] | None = None
         self._timed_fsms = [each for each in core.fsm_layers if isinstance(each, TimedFSM)]
         self._farewell_fsms = [each for each in core.fsm_layers if isinstance(each, FarewellFSM)]
 
@@ -44,7 +43,7 @@ class LeaderTimers:
         return self.real_now() if self.frozen_at is None else self.frozen_at
 
     def real_now(self) -> int:
-        """Return the time that an entry would get outside `freeze_time`."""
+        """Return the timestamp for a new entry, ignoring any time that a test has frozen."""
         return self._wall_clock_offset + self._elapsed_ns()
 
     def next_wake(self) -> Wake | None:
@@ -67,7 +66,7 @@ class LeaderTimers:
         return (wanted.at - self.now()) / 1e9 if wanted.term == self._term else 0.0
 
     def deadlines(self) -> list[float]:
-        """Return the monotonic time of the next timer check as a list, empty if no timer is set."""
+        """Return a list with the monotonic time of the next timer check, or [] if there is none."""
         if not self._timed_fsms or (wanted := self.next_wake()) is None:
             return []
         return [
@@ -75,9 +74,10 @@ class LeaderTimers:
         ]
 
     def on_tick(self, *, is_refused: bool) -> None:
-        """Append a command for a due timer or an unreachable peer.
+        """Append the command that an FSM requests for a due timer or an unreachable peer.
 
-        Do nothing while the leader rejects new entries or the previous such command is pending.
+        Do nothing if `is_refused` is set, which means that the leader is rejecting new entries.
+        Also do nothing until the previous such command has completed.
         """
         wanted = self.next_wake()
         if is_refused or not (self._pending_command is None or self._pending_command.done()):

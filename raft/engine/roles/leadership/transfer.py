@@ -172,8 +172,8 @@ class LeadershipTransfers:
             and index >= current.last_index
         ):
             current.phase = _Phase.SENDING_TIMEOUT_NOW
-            # Give up the read lease first, because the target may win the election before it
-            # responds.
+            # Disable lease reads before sending TimeoutNow, because the target may win the election
+            # before it responds.
             self._lease.give_up()
             try:
                 self._core.threads.spawn(

@@ -1,8 +1,8 @@
 """The leader's side of rolling upgrades. See `engine/fsm/versions.py` for the FSM's side.
 
-The leader appends no entry that needs a feature that a voter does not support, unless the
-replicated state already uses the feature. Non-voters are not considered: they pause until they are
-upgraded, and block no other server.
+The leader appends an entry only if every voter supports the features that the entry needs, or if
+the replicated state already uses those features. Non-voters are not considered. An outdated
+non-voter pauses until it is upgraded, and blocks no other server.
 
 The version of the user's state machine is raised as soon as all voters support it. The version of
 `raft.shared` is raised only on first use, so that an upgrade of the library alone can be rolled
@@ -24,7 +24,8 @@ from raft.messages import RPCHeader
 from raft.sessions import OPERATION_PREFIX
 from raft.types import LogType, ServerID
 
-# The start index of a new cluster's first leader, which follows the bootstrap configuration entry.
+# The index of the first entry that a new cluster's first leader appends. Index 1 holds the
+# bootstrap configuration.
 _FIRST_LEADER_START_INDEX = 2
 _UPGRADE_ADVICE = "upgrade it to the version that the other servers run, or remove it"
 
@@ -45,9 +46,9 @@ class Upgrades:
         self._peers = peers
         self._timers = timers
         self._dispatch = dispatch
-        self._appended_versions = (
-            Versions()
-        )  # versions this leader has appended since the last restore
+        # The feature versions required by the entries that this leader has appended since the last
+        # user restore.
+        self._appended_versions = Versions()
 
     def begin(self) -> None:
         """Start a new cluster at the newest FSM version, since no entry uses an older one."""
@@ -69,10 +70,13 @@ class Upgrades:
     # ---- commands ----
 
     def admit_command(self, sender: RPCHeader, extensions: bytes, command: bytes) -> str:
-        """Return the reason to reject a command that a voter could not apply, or "" to accept it.
+        """Check that every voter can apply a command. Return "" if so, or the reason to reject it.
 
-        Accepting may append a version entry, so the caller must append the command next. If neither
-        this server nor the sender uses `raft.shared`, every command is treated as user data.
+        When it accepts a command, this method may append an entry that raises a feature version.
+        The caller must therefore append the command next.
+
+        If neither this server nor the sender uses `raft.shared`, every command is treated as user
+        data.
         """
         appended, program = self._appended_versions, self._core.features
         has_parts = program.shared_fsm is not None or any(sender.versions[:1])
@@ -90,7 +94,8 @@ class Upgrades:
             if self._core.required_shared_version < shared <= program.supported.shared:
                 self._core.required_shared_version = shared
             return reason
-        # Every leader records that `raft.shared` is in use, because logs written by 0.0.3 do not.
+        # Each leader appends an entry that marks `raft.shared` as in use, because a log written by
+        # release 0.0.3 has no such entry.
         if shared > appended.shared:
             self._append_version_entry(Versions(shared=shared if shared > used.shared else 1))
         self._appended_versions = self._appended_versions.join(needed)
@@ -131,14 +136,18 @@ class Upgrades:
     # ---- restores ----
 
     def plan_restore(self) -> tuple[Callable[[], str], Callable[[], None]]:
-        """Return two callbacks for a user restore. Call this once new commands are being rejected.
+        """Return two callbacks that keep feature versions consistent across `Raft.restore`.
 
-        The first runs on the FSM thread after the backup is loaded, and names a voter that could
-        not load it, if any. The second appends the entries that must directly follow the backup.
+        Call this only once the leader is rejecting new commands.
+
+        The first callback runs on the FSM thread after the backup is loaded. It returns a message
+        that names a voter that would be unable to load the backup, or "" if there is none. The
+        second callback appends the entries that must directly follow the backup.
         """
         core, parts = self._core, self._core.features.shared_fsm
         voters = [said for said in self._voter_headers().values() if said]
-        # Read the backlog before the token. It only shrinks, so the token stays an upper bound.
+        # Count the unapplied entries before reading the highest fencing token. That count can only
+        # shrink, so the computed token remains an upper bound.
         unapplied = core.raft_log.last_index() - core.state.applied_index
         token = 0 if parts is None else parts.highest_token(max(0, unapplied))
 

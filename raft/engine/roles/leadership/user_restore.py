@@ -1,13 +1,15 @@
 """User restore: replaces the state of the whole cluster with a snapshot that the user supplies.
 
-The snapshot gets the leader's term and an unused index beyond both the leader's log and the
-snapshot's original index. It behaves like an appended but uncommitted entry: it may be lost with
-its leader, and it is marked as uncommitted until the commit index reaches it. A no-op entry after
-the snapshot commits it, so the caller's future completes once a majority has installed it.
+The snapshot gets the leader's term, and an unused index beyond both the leader's log and the
+snapshot's original index. It then behaves like an entry that is appended but not committed. It may
+be lost with its leader, and it is marked as uncommitted until the commit index reaches it. A no-op
+entry after the snapshot commits it, so the caller's future completes once a majority has installed
+the snapshot.
 
 The snapshot's source may be slow or hang, so the leader accepts commands until the whole snapshot
-is stored. A snapshot store needs the index before the data, so the index leaves a gap for the
-commands that arrive in the meantime.
+is stored. A snapshot store needs to know the index before it receives the data. The leader
+therefore picks an index far enough ahead to leave room for the commands that arrive in the
+meantime.
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ E = TypeVar("E", bound=Exception)
 
 # The cap on a supplied snapshot's index, so that the log has room to grow after it.
 _MAX_SOURCE_INDEX = MAX_INDEX // 2
-# The number of log indexes reserved for entries appended while the snapshot is being copied. This
-# lasts 14 minutes at 20,000 entries per second.
+# The number of log indexes reserved for entries that are appended while the snapshot is being
+# copied. At 20,000 entries per second, they last 14 minutes.
 _RESERVED_INDEXES = 1 << 24
 
 
@@ -57,15 +59,18 @@ class _Restore:
     is_stored: bool = False  # True once the snapshot is fully stored; commands are then rejected
     # Appends the entries that must directly follow the restored snapshot.
     append_followup_entries: Callable[[], None] = lambda: None
-    trial: TrialRestore | None = None  # set while the leader's FSM is test-loading the snapshot
+    # Set while the leader's FSM is loading the snapshot to check that it is usable.
+    trial: TrialRestore | None = None
 
 
 class UserRestores:
-    """Runs a leader's user restores, one at a time. Main thread only, unless a method says so.
+    """Runs the `Raft.restore` requests of a leader, one at a time.
 
-    The leader rejects new entries from the time the snapshot is stored until the log has been
-    replaced. At the start of that period, the `give_way` callback fails the leader's pending
-    requests, or returns an error if the restore cannot proceed.
+    The leader rejects new entries from the time the snapshot is stored until the snapshot has
+    replaced the log. At the start of that period, the `abort_pending` callback fails the leader's
+    pending requests. The callback returns an error if the restore cannot proceed.
+
+    Main thread only, unless a method says otherwise.
     """
 
     def __init__(
@@ -162,9 +167,10 @@ class UserRestores:
         return error
 
     def on_snapshot_stored(self, message: RestoreStored) -> bool:
-        """Handle the end of the copy: test-load the snapshot into the FSM, or fail the restore.
+        """Load the stored snapshot into the leader's FSM, to check that it is usable.
 
-        Return False if the message does not belong to the current restore.
+        Fail the restore instead if the snapshot could not be stored, or is no longer valid. Return
+        False if the message does not belong to the current restore.
         """
         current, core, meta = self._current, self._core, message.meta
         if current is None or message.restore is not current:
@@ -211,10 +217,14 @@ class UserRestores:
         )
 
     def _fail_restore(self, restore: _Restore, error: RaftError) -> None:
-        """Fail a restore that had no effect, or force a step-down if the outcome is unknown."""
+        """Fail a restore that had no effect.
+
+        After a `StorageFailedError` the outcome is unknown, so make the leader step down instead.
+        """
         if isinstance(error, StorageFailedError):
-            # The snapshot may still be on disk. If more entries of this term were appended, a
-            # restart would treat the snapshot as their successor.
+            # The snapshot may still be on disk, so the leader must append no more entries in this
+            # term. After a restart, the snapshot would appear to follow those entries and would
+            # replace them.
             self._core.inbox.post(TailWriteFailed(error))
             return
         self._current = None
@@ -222,7 +232,7 @@ class UserRestores:
         self._core.logger.warning("user restore failed error=%s", error)
 
     def _on_test_load_done(self, restore: _Restore, error: RaftError | None) -> None:
-        """Report the snapshot's test load to the main thread. Runs on the FSM thread."""
+        """Tell the main thread whether the FSM could load the snapshot. Runs on the FSM thread."""
         if error is not None:
             error = self._remove_failed_snapshot(restore.meta, error)
         self._core.inbox.post(
@@ -230,10 +240,11 @@ class UserRestores:
         )
 
     def _finish_test_load(self, restore: _Restore, error: RaftError | None) -> None:
-        """Replace the log if the leader's FSM has loaded the snapshot, or else fail the restore.
+        """Discard the log in favor of the user's snapshot, if the leader's FSM could load it.
 
-        Nothing is adopted or replicated before this point. A bad backup therefore only causes an
-        error for the caller, and no server loses its state.
+        If loading failed with `error`, fail the restore instead. Until this point the log is
+        unchanged, and the snapshot has not been sent to any peer. A bad backup therefore only
+        causes an error for the caller, and no server loses its state.
         """
         current, core = self._current, self._core
         if current is None or restore is not current or current.trial is None:
@@ -241,8 +252,8 @@ class UserRestores:
         meta, trial, current.trial = current.meta, current.trial, None
         last = meta.last
         if error is not None:
-            # With a failed FSM, the rollback did not reach an intact state, so the restore marker
-            # must stay.
+            # Clear the "restore in progress" marker only if the FSM has returned to its earlier
+            # state. If the FSM has failed, its state is not intact and the marker must stay.
             if core.fsm.restores.failure is None:
                 core.disk.submit("restore ended", lambda: mark_restore_finished(core.stable, last))
             self._fail_restore(current, error)
