@@ -148,14 +148,15 @@ def open_backup(path: PathOrFile) -> Iterator[tuple[SnapshotMeta, SnapshotReader
                 or archive.getinfo(_META_FILE).compress_type not in _SAFE_COMPRESSION_TYPES
             ):
                 raise SnapshotCorruptError(  # a few compressed bytes could expand to terabytes
-                    f"{name} is compressed: unpack it, and pack it with `zip -0`"
+                    f"{name} is compressed, but a backup must be uncompressed: unpack it, and"
+                    " repack it with `zip -0`"
                 )
             with archive.open(
                 _META_FILE
             ) as packed:  # limit the read: compressed metadata could be huge
                 meta, crc = decode_metadata(packed.read(MAX_METADATA_BYTES))
             if crc is None:
-                raise SnapshotCorruptError(f"{name} is not complete")
+                raise SnapshotCorruptError(f"{name} is not complete: its metadata has no checksum")
             meta = with_checksum(meta, crc)
             with archive.open(_STATE_FILE) as content:
                 checked = CheckedReader(content, meta)

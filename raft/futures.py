@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 _log = get_logger(__name__)
 
-# The values of `_comparable_state` that `concurrent.futures.Future` uses before and after
+# The values of `_state` that `concurrent.futures.Future` uses before and after
 # completion.
 _RUNNING, _FINISHED = "RUNNING", "FINISHED"
 # Timeouts are capped at this many seconds, because some platforms reject much longer waits.
@@ -369,7 +369,10 @@ class SnapshotFuture(Future[str]):
         self.result()
         opener, self._opener = self._opener, None
         if opener is None:
-            raise SnapshotError("no snapshot available: it has already been opened")
+            raise SnapshotError(
+                "no snapshot available: it has already been opened, and open() can be called only"
+                " once"
+            )
         return opener()
 
     def set_opener(self, opener: Callable[[], tuple[SnapshotMeta, SnapshotReader]]) -> None:

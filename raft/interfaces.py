@@ -311,8 +311,8 @@ def take_fsm_snapshot(fsm: FSM) -> FSMSnapshot:
         return _BytesSnapshot(snapshot)
     if not (hasattr(snapshot, "persist") and hasattr(snapshot, "release")):
         raise TypeError(
-            f"FSM.snapshot returned {type(snapshot).__name__}: return bytes, or an object with the"
-            " methods persist and release"
+            f"FSM.snapshot returned {type(snapshot).__name__}: it must return bytes, or an object"
+            " with the methods persist and release"
         )
     return snapshot
 

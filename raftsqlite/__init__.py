@@ -8,8 +8,9 @@ import raft.errors  # noqa: F401 - loads the `raft` package for the check below
 
 if not hasattr(sys.modules["raft"], "Raft"):
     raise ImportError(
-        "another package installs the import name raft, too, and has replaced this library's files:"
-        " pip uninstall raft, then pip install --force-reinstall . in a clone of raft-threads"
+        "another package that is also imported as `raft` has overwritten this library's files."
+        " Run `pip uninstall raft`, then run `pip install --force-reinstall .` in a clone of"
+        " raft-threads"
     )
 
 from raftsqlite.store import SQLiteStore

@@ -312,7 +312,9 @@ class Database:
                 # Closing would make SQLite delete the write-ahead log of whichever database is now
                 # at this path.
                 _log.error(
-                    "store files were removed, skipping close path=%s cause=%s", self.path, exc
+                    "store files were removed, so the database is left open path=%s cause=%s",
+                    self.path,
+                    exc,
                 )
                 return
             self._file_check.forget_wal()

@@ -64,7 +64,7 @@ class HighWaterMark:
         except OSError as exc:
             raise StoreError(
                 f"cannot read {self._path}, the high-water mark of {self._store_path}: {exc}."
-                " Let this process read and write the file"
+                " Check that this process has permission to read and write the file"
             ) from exc
         _check_not_behind(self._store_path, position, marked)
         self.advance(position)
@@ -76,10 +76,10 @@ class HighWaterMark:
         """
         if position == StorePosition() and not os.path.exists(self._path):
             raise StoreError(
-                f"{self._store_path} is empty and {self._path} is missing, so this is a copy of an"
-                f" open store without its write-ahead log {self._store_path}-wal, which held all"
-                " the data. Use backup() to copy an open store, or copy all files of a stopped one."
-                " If the store never held data, remove it; otherwise"
+                f"{self._store_path} is empty and {self._path} is missing. The store was probably"
+                f" copied while open, without its write-ahead log {self._store_path}-wal, which"
+                " held all the data. Use backup() to copy an open store, or copy all files of a"
+                " stopped one. If the store never held data, remove it; otherwise"
                 f" {REBUILD_ADVICE}"
             )
 

@@ -109,4 +109,6 @@ class DiskReserve:
         except FileNotFoundError:
             pass
         except OSError as exc:
-            _log.warning("cannot delete reserve file path=%s cause=%s", self._path, exc)
+            _log.warning(
+                "cannot delete the file that reserves disk space path=%s cause=%s", self._path, exc
+            )

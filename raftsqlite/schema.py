@@ -251,7 +251,10 @@ def _validate_store(connection: sqlite3.Connection, path: str, min_version: int 
     except sqlite3.OperationalError as exc:
         if exc.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT:
             raise
-        raise StoreError(f"cannot open {path}: reading its schema exceeded the step limit") from exc
+        raise StoreError(
+            f"cannot open {path}: reading its schema exceeded the step limit for SQLite queries,"
+            " so the file may be corrupt"
+        ) from exc
     finally:
         connection.set_progress_handler(None, 0)
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _MAX_VALUE_BYTES)
@@ -268,7 +271,7 @@ def _check_version(connection: sqlite3.Connection, path: str, min_version: int) 
     (application,) = connection.execute("PRAGMA application_id").fetchone()
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     if application != APPLICATION_ID:
-        raise StoreError(f"{path} is an SQLite database, but not a store of this library")
+        raise StoreError(f"{path} is an SQLite database, but not a store created by this library")
     _reject_newer_version(version, path)
     if version < min_version:
         raise StoreError(
@@ -337,8 +340,8 @@ def _check_access(path: str) -> None:
     for name in (path, path + "-wal"):
         if os.path.exists(name) and not os.access(name, os.R_OK | os.W_OK):
             raise StoreError(
-                f"this process may not read and write {name}: make the node's user the owner of"
-                " the directory, or check whether the file system is mounted read-only"
+                f"this process lacks permission to read and write {name}: make the node's user the"
+                " owner of the directory, or check whether the file system is mounted read-only"
             )
 
 
@@ -361,8 +364,8 @@ def _check_header(path: str) -> None:
 def _reject_newer_version(version: int, path: str) -> None:
     if version > len(MIGRATIONS):
         raise StoreVersionError(
-            f"{path} has version {version}, this library knows up to {len(MIGRATIONS)}: upgrade"
-            " the library; nothing was changed"
+            f"{path} has version {version}, but this library only supports versions up to"
+            f" {len(MIGRATIONS)}: upgrade the library; nothing was changed"
         )
 
 

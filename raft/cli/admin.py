@@ -176,7 +176,8 @@ def add(client: RaftClient, options: argparse.Namespace) -> CommandResult:
         return CommandResult(f"{options.id} has a vote", data | {"suffrage": "voter"})
     if client.get_configuration().has_vote(options.id):
         raise RaftError(
-            f"{options.id} has a vote already: to remove it, run `raft demote {options.id}`"
+            f"{options.id} is already a voter. To make it a non-voter, run `raft demote"
+            f" {options.id}`"
         )
     client.add_nonvoter(options.id, options.address, timeout=_MEMBERSHIP_CHANGE_TIMEOUT)
     text = f"{options.id} was added as a non-voter"
@@ -229,7 +230,9 @@ def replace(client: RaftClient, options: argparse.Namespace) -> CommandResult:
         raise RaftError(f"{old} is not a voter, so it cannot be replaced. See `raft add --help`")
     old_server = members.server(old)
     if old_server is not None and old_server.address == options.address:
-        raise RaftError(f"{old} is at {old_server.address}: remove it first, then add {new}")
+        raise RaftError(
+            f"{old} already uses the address {old_server.address}: remove it first, then add {new}"
+        )
     if members.server(new) != Server(new, options.address):
         check_id_unused(client, new, options.address)
         _print_progress(options, f"{new} is catching up before it becomes a voter")
@@ -256,8 +259,8 @@ def move(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     ):
         raise RaftError(
             f"{server_id} still answers at {server.address}. Stop it there, and start it at"
-            f" {address}: never run two servers with one id or copies of one data directory. If"
-            " both addresses lead to the same server, add --yes"
+            f" {address}. Never run two servers with the same id or with copies of the same"
+            " data directory. If both addresses lead to the same server, add --yes"
         )
     has_vote = server.suffrage is ServerSuffrage.VOTER
     change = client.add_voter if has_vote else client.add_nonvoter
@@ -331,12 +334,17 @@ def parse_setting(text: str) -> tuple[str, float]:
     kinds = {each.name: int if each.type == "int" else float for each in fields(ReloadableConfig)}
     name, _, value = text.partition("=")
     if name not in kinds or not value:
-        raise argparse.ArgumentTypeError(f"{text}: give name=value, with one of {', '.join(kinds)}")
+        raise argparse.ArgumentTypeError(
+            f"invalid setting {text!r}: expected name=value, where name is one of"
+            f" {', '.join(kinds)}"
+        )
     try:
         return name, kinds[name](value)
     except ValueError:
         wanted = "a whole number" if kinds[name] is int else "seconds"
-        raise argparse.ArgumentTypeError(f"{text}: {name} takes {wanted}") from None
+        raise argparse.ArgumentTypeError(
+            f"invalid setting {text!r}: {name} takes {wanted}"
+        ) from None
 
 
 def config(client: RaftClient, options: argparse.Namespace) -> CommandResult:
@@ -344,7 +352,9 @@ def config(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     changes, refusals = dict(options.settings), {}
     for name, value in options.settings:
         if str(value) != str(changes[name]):  # compare as strings, because NaN != NaN
-            raise UsageError(f"{name} is given as {value} and as {changes[name]}: keep one")
+            raise UsageError(
+                f"conflicting values for {name}: {value} and {changes[name]}. Specify only one"
+            )
     if options.action == "get" and changes:
         raise RaftError("`raft config get` takes no settings: use `raft config set`")
     if options.action == "set-all":

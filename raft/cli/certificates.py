@@ -58,7 +58,9 @@ class Authority:
     def create(cls, folder: Path, name: str, days: int) -> Authority:
         """Create a CA in `folder`. Raises `InvalidConfigError` if one already exists there."""
         if (folder / f"{_AUTHORITY}.key").exists():
-            raise InvalidConfigError(f"{folder} has an authority already: use another folder")
+            raise InvalidConfigError(
+                f"{folder} already contains a certificate authority: use another directory"
+            )
         make_directories(folder)
         key = ec.generate_private_key(ec.SECP256R1())
         # Make the subject unique: OpenSSL looks up a CA by name, and both the old and the new CA
@@ -217,7 +219,9 @@ def _read_key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(_read_owned_file(path), None)
     except FileNotFoundError as exc:
-        raise InvalidConfigError(f"{path} does not exist: run `create` first") from exc
+        raise InvalidConfigError(
+            f"{path} does not exist: run `create` first to set up the certificate authority"
+        ) from exc
     except (ValueError, TypeError) as exc:
         raise InvalidConfigError(f"{path} does not hold a private key: {exc}") from exc
     if not isinstance(key, ec.EllipticCurvePrivateKey):

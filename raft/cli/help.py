@@ -83,7 +83,10 @@ def show(words: list[str], commands: Mapping[str, str]) -> str:
     if typed in commands:
         return _show_command(typed.partition(" ")[0], commands[typed], pages)
     if not pages:
-        raise RaftError("the manual is not installed: it is in docs/ of the sources")
+        raise RaftError(
+            "the manual is not installed. You can read it in the docs/ directory of the"
+            " source distribution"
+        )
     if not wanted:
         names = ", ".join(name for name in commands if " " not in name)
         return "\n".join(
@@ -100,7 +103,9 @@ def show(words: list[str], commands: Mapping[str, str]) -> str:
     if found := _find_sections(rf"(?<!\w){pattern}(?!\w)", pages) or _find_sections(pattern, pages):
         return "\n\n".join(found)
     if there := [topic for topic, text in pages.items() if wanted.lower() in text.lower()]:
-        raise RaftError(f"no heading matches {wanted!r}; it appears in: {', '.join(there)}")
+        raise RaftError(
+            f"no heading matches {wanted!r}, but these manual pages mention it: {', '.join(there)}"
+        )
     raise RaftError(f"the manual does not mention {wanted!r}. Its pages are {', '.join(pages)}")
 
 

@@ -59,7 +59,7 @@ def read_bolt(data: bytes) -> dict[bytes, dict[bytes, bytes]]:
             if fields[0] == _MAGIC and fields[-1] == _fnv1a_64(data[offset + 16 : offset + 72]):
                 metas.append(fields)
     if not metas:
-        raise StoreError("it is not a bbolt file, or its beginning is damaged")
+        raise StoreError("the file is not a bbolt file, or its header is damaged")
     newest = max(metas, key=lambda fields: fields[8])
     tree = _BoltTree(data, page_size=newest[2])
     return {
@@ -119,9 +119,7 @@ class _BoltTree:
     def _consume_budget(self, size: int) -> None:
         self._read_budget -= size
         if self._read_budget < 0:
-            raise ValueError(
-                "its pages refer to the same bytes repeatedly, or past the end of the file"
-            )
+            raise ValueError("the bbolt file's pages overlap or extend past the end of the file")
 
 
 def _read_terms(keys: Mapping[bytes, bytes], order: Any) -> tuple[int, int]:
@@ -209,7 +207,7 @@ def _decode_wal_entry(data: bytes) -> Log:
             value |= (byte & 0x7F) << shift
             if byte < 0x80:
                 return value
-        raise ValueError("a number has more than 64 bits")
+        raise ValueError("an encoded integer is longer than 64 bits")
 
     def piece() -> bytes:
         nonlocal place
@@ -250,7 +248,9 @@ def read_go_server(source: Path) -> GoServerState:
             ) as error:
                 raise StoreError(f"{path} cannot be read, it may be damaged: {error}") from error
     if not found:
-        raise StoreError(f"{source} has no files of bbolt or raft-wal: give the Go server's folder")
+        raise StoreError(
+            f"{source} contains no bbolt or raft-wal files: specify the Go server's data directory"
+        )
     term, vote_term = max((each.term, each.vote_term) for each in found)
     newest = max((each.logs for each in found), key=_last_term_and_index)
     return GoServerState(newest, term, vote_term)
@@ -288,7 +288,7 @@ def import_go_server(source: Path, folder: Path) -> None:
     """
     is_new = not folder.exists()
     if not is_new and any(each.name != "lost+found" for each in folder.iterdir()):
-        raise StoreError(f"{folder} is not empty: give a new folder")
+        raise StoreError(f"{folder} is not empty: specify a new or empty directory")
     found = read_go_server(source)
     for log in found.logs:
         configuration_of(log)  # raises for configuration entries of old protocol versions
@@ -316,8 +316,9 @@ def _write_data_directory(folder: Path, source: Path, found: GoServerState) -> N
         logs = _entries_after_last_gap(found.logs, covered)
         if found.term and not logs and not covered:
             raise StoreError(
-                f"{source} has term {found.term}, but neither entries nor snapshots: its log is in"
-                " another folder. Copy all files of the Go server into one"
+                f"{source} has term {found.term}, but neither entries nor snapshots, so the"
+                " log must be stored elsewhere. Copy all of the Go server's files into one"
+                " directory"
             )
         for begin in range(0, len(logs), _WRITE_BATCH_SIZE):
             store.store_logs(logs[begin : begin + _WRITE_BATCH_SIZE])
@@ -339,8 +340,8 @@ def _entries_after_last_gap(logs: list[Log], covered: int) -> list[Log]:
             first = place
     if logs and logs[first].index > covered + 1:
         raise StoreError(
-            f"the log begins at entry {logs[first].index}, and the snapshots end at {covered}: copy"
-            " the snapshots of the Go server, too"
+            f"entries are missing: the log begins at entry {logs[first].index}, but the"
+            f" snapshots end at {covered}. Copy the Go server's snapshots as well as its log"
         )
     return logs[first:]
 

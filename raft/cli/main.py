@@ -423,7 +423,9 @@ def _import_go(options: argparse.Namespace) -> CommandResult:
     try:
         from raft.cli.import_hashicorp import import_go_server  # needs an optional dependency
     except ImportError as error:
-        raise RaftError(f"{error}: pip install 'raft-threads[hashicorp]'") from None
+        raise RaftError(
+            f"{error}. Install the missing dependency with: pip install 'raft-threads[hashicorp]'"
+        ) from None
     import_go_server(options.source, options.folder)
     found = inspect_data_directory(options.folder)
     return CommandResult(describe(found), found)
@@ -445,8 +447,8 @@ def _build_node(name: str) -> object:
         if isinstance(error, RaftError):
             raise
         raise RaftError(
-            f"{name} has raised {type(error).__name__}: {error}. Run this as the service"
-            " runs: in its working directory, as its user, and with its environment variables"
+            f"{name} raised {type(error).__name__}: {error}. Run this command with the same"
+            " working directory, user and environment variables as the service"
         ) from error
 
 

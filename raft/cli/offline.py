@@ -94,7 +94,9 @@ def _open_read_only(folder: Path) -> Iterator[tuple[SQLiteStore, SQLiteStore | S
     Raises `StoreError` if the directory has no store, or if a running node has locked it.
     """
     if not (folder / "raft.db").exists():
-        raise StoreError(f"{folder} has no raft.db: give the folder that open_node was given")
+        raise StoreError(
+            f"{folder} has no raft.db: specify the data directory that was passed to open_node()"
+        )
     try:
         with (
             SQLiteStore(folder / "raft.db", read_only=True) as store,
@@ -108,7 +110,9 @@ def _open_read_only(folder: Path) -> Iterator[tuple[SQLiteStore, SQLiteStore | S
         ) from error
     except StoreError as error:
         if "disk I/O error" in str(error) and os.statvfs(folder).f_bavail < _MIN_FREE_BLOCKS:
-            raise StoreError(f"the disk of {folder} is full: make room, and try again") from error
+            raise StoreError(
+                f"the disk that holds {folder} is full: free some space and try again"
+            ) from error
         raise
 
 
@@ -251,28 +255,29 @@ def _check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> Non
     last_resort = "If no leader is elected even then, stop the other servers and run this again"
     if later := heard.voters_newer_than(report["members_since"]):
         details = describe_missed_changes(own, stopped.address, *later)
-        raise RaftError(f"{own} is out of date, and is not recovered. {details} {last_resort}")
+        raise RaftError(f"{own} is out of date, so it was not recovered. {details} {last_resort}")
     voters = [each["id"] for each in report["members"] if each["suffrage"] == "voter"]
     living = [name for name in voters if name in heard.voters]
     start = f"Start its service: `raft doctor` says what else is wrong. {last_resort}"
     if living and len({own, *living} & set(voters)) > len(voters) // 2:
         raise RaftError(
-            f"no majority is lost: {', '.join(living)} of {', '.join(voters)} answer, and {own} is"
-            f" here. {start}"
+            f"recovery is not needed: {own} forms a majority of the voters"
+            f" ({', '.join(voters)}) with the servers that are responding"
+            f" ({', '.join(living)}). {start}"
         )
     if heard.with_leader:
         raise RaftError(
-            f"no majority is lost: {heard.with_leader[0]} knows a leader, and {own} is here."
-            f" {start}"
+            f"recovery of {own} is not needed: {heard.with_leader[0]} reports that the cluster"
+            f" has a leader. {start}"
         )
     for name, address in heard.foreign:
         # Only trust addresses in MEMBERS: an unrelated server may have reused an old address.
         if stopped.members.get(name) == address:
             raise RaftError(
-                f"{name} at {address} belongs to another cluster. If it was recovered, give"
-                f" {_describe_storage(stopped)} another name, start this service, and run `raft add"
-                f" {own}"
-                f" {stopped.address}` there. If not, stop it or correct MEMBERS, and run this again"
+                f"{name} at {address} belongs to another cluster. If {name} was recovered,"
+                f" rename {_describe_storage(stopped)}, start this service, and run `raft add"
+                f" {own} {stopped.address}` on {name}. Otherwise, stop {name} or correct"
+                " MEMBERS, and run this command again"
             )
 
 
@@ -300,7 +305,9 @@ def recover_node(make_node: Callable[[], object], *, confirmed: bool) -> Command
         if not outcomes:  # an error after the interception comes from the factory's cleanup
             raise
     if not outcomes:
-        raise RaftError("the function has built no node: it must call raft.Raft or open_node")
+        raise RaftError(
+            "the factory function did not create a node: it must call raft.Raft or open_node"
+        )
     if isinstance(outcomes[0], Exception):
         raise outcomes[0]
     return outcomes[0]

@@ -49,7 +49,7 @@ def open_destination(name: str) -> Iterator[str | BinaryIO]:
     try:
         if file.isatty():
             raise RaftError(
-                "cannot write a backup to a terminal: give a file, or add `| gzip > FILE`"
+                "cannot write a backup to a terminal: specify a file name, or add `| gzip > FILE`"
             )
         yield file
         if stat.S_ISREG(os.fstat(descriptor).st_mode):
@@ -71,7 +71,10 @@ def open_source(name: str) -> Iterator[str | BinaryIO]:
     with ExitStack() as opened:
         file = opened.enter_context(open(name if descriptor is None else os.dup(descriptor), "rb"))
         if file.isatty():
-            raise RaftError("cannot read a backup from a terminal: give a file, or a pipe")
+            raise RaftError(
+                "cannot read a backup from a terminal: specify a file name, or pipe the"
+                " backup to this command"
+            )
         start = file.read(len(_ZIP_MAGIC))
         if start != _ZIP_MAGIC:
             raise RaftError(
@@ -118,4 +121,4 @@ def _resolve_descriptor(name: str, standard: int) -> int | None:
         # A non-inheritable descriptor was opened by this process, like the socket to the node.
         if os.get_inheritable(descriptor):
             return descriptor
-    raise RaftError(f"{name} is not open: redirect it in the shell, or give a file")
+    raise RaftError(f"{name} is not open: redirect it in the shell, or specify a file name")

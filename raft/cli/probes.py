@@ -50,7 +50,8 @@ def _listen(address: str) -> socket.socket:
         except OSError as error:
             if error.errno != errno.EADDRINUSE or deadline.is_over():
                 raise InvalidConfigError(
-                    f"RAFT_HEALTH: cannot listen at {address}: {error}. Give a free address"
+                    f"RAFT_HEALTH: cannot listen at {address}: {error}. Choose an address that"
+                    " is not in use"
                 ) from error
         threading.Event().wait(_RETRY_DELAY)
 

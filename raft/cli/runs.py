@@ -62,12 +62,17 @@ def work(options: argparse.Namespace) -> CommandResult:
         except Empty:
             pass
     systemd.notify("STOPPING=1")
-    _log.info("stopping, waiting for running steps to finish seconds=%g", options.patience)
+    _log.info(
+        "stopping; waiting for running steps to finish before the shutdown timeout: seconds=%g",
+        options.patience,
+    )
     has_ended = worker.stop(options.patience)
     if worker.failure is not None:
-        raise RaftError(f"the worker has ended: {worker.failure}")
+        raise RaftError(f"the worker stopped because of an error: {worker.failure}")
     if not has_ended:
-        _log.warning("steps still running at the shutdown timeout, other workers will rerun them")
+        _log.warning(
+            "shutdown timed out while steps were still running; other workers will rerun them"
+        )
     return CommandResult("", None, EXIT_OK if has_ended else EXIT_FAILED)
 
 
@@ -81,7 +86,8 @@ def _import_durable_functions(names: Sequence[str]) -> SharedConnection:
             named += [getattr(found, attribute)] if attribute else []
         except (ImportError, AttributeError, RaftError) as error:
             raise RaftError(
-                f"{module} cannot be imported: {error}. Give MODULE:NAME, as in shop.app:shared"
+                f"{module} cannot be imported: {error}. Expected MODULE:NAME, for example"
+                " shop.app:shared"
             ) from error
     if wrong := [type(each).__name__ for each in named if not isinstance(each, Shared)]:
         raise RaftError(f"NAME in MODULE:NAME must be an instance of Shared, not {wrong[0]}")
@@ -90,9 +96,15 @@ def _import_durable_functions(names: Sequence[str]) -> SharedConnection:
         for each in [each._parts for each in named] or connections_with_functions()
     }
     if not places:
-        raise RaftError("no durable function was found: give the modules with @shared.durable")
+        raise RaftError(
+            "no durable function was found: specify the modules that define your"
+            " @shared.durable functions"
+        )
     if len(places) > 1:
-        raise UsageError("the functions use different nodes: select one Shared with MODULE:NAME")
+        raise UsageError(
+            "the durable functions are registered on different nodes: use MODULE:NAME to"
+            " select one Shared instance"
+        )
     ((place, parts),) = places.items()
     if not place:
         try:
@@ -140,8 +152,9 @@ def run(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     if options.repeat and not found.repeat(options.after):
         info = found.look()
         raise RaftError(
-            f"run {found.number} is {info.state}{info.why and ': '}{info.why}. Only a run that has"
-            " failed, or waits for a retry or for other code, can be repeated"
+            f"run {found.number} is {info.state}{info.why and ': '}{info.why}. A run can be"
+            " repeated only if it has failed, or is waiting for a retry or for a worker with"
+            " matching code"
         )
     info = found.look()
     data = {each.name: getattr(info, each.name) for each in fields(info)}

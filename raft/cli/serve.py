@@ -87,7 +87,9 @@ def web(client: RaftClient, options: argparse.Namespace) -> CommandResult:
 
         from raft.contrib.web import MAX_REQUEST_BYTES, make_page
     except ImportError as error:
-        raise RaftError(f"{error}: pip install 'raft-threads[web]'") from None
+        raise RaftError(
+            f"{error}. Install the missing dependency with: pip install 'raft-threads[web]'"
+        ) from None
     raise_open_file_limit()
     try:
         server = waitress.create_server(
@@ -104,7 +106,8 @@ def web(client: RaftClient, options: argparse.Namespace) -> CommandResult:
         ) from None
     except (OSError, ValueError) as error:
         raise RaftError(
-            f"cannot listen at {options.listen}: {error}. Give a free address: --listen HOST:PORT"
+            f"cannot listen at {options.listen}: {error}. Choose another address with --listen"
+            " HOST:PORT"
         ) from error
     url = f"http://{options.listen}"
     print(json.dumps({"url": url}) if options.json else url, flush=True)
@@ -149,7 +152,7 @@ def serve(options: argparse.Namespace) -> CommandResult:
                 pass
         systemd.notify("STOPPING=1")
         if node.failure is not None:
-            raise RaftError(f"the node has ended: {node.failure}")
+            raise RaftError(f"the node stopped because of an error: {node.failure}")
     return CommandResult("")
 
 
@@ -209,7 +212,9 @@ def _check_listen(address: str) -> str:
             return address
     except ValueError:
         pass
-    raise RaftError(f"cannot listen at {address}: give --listen HOST:PORT, as in 127.0.0.1:8080")
+    raise RaftError(
+        f"cannot listen at {address}: --listen must be HOST:PORT, for example 127.0.0.1:8080"
+    )
 
 
 def _limit_malloc_arenas() -> None:
@@ -240,7 +245,8 @@ def _default_node() -> Raft:
     if any(os.environ.get(name, "").strip() for name in _CLUSTER_ENV_VARS):
         return make_node()
     _log.info(
-        "one node for development; `raft help install` sets up a cluster folder=%s",
+        "starting a single development node (to set up a cluster, see `raft help install`)"
+        " folder=%s",
         _DEV_DATA_DIRECTORY,
     )
     logging.getLogger("raft").setLevel(logging.WARNING)  # hide election logs during development
@@ -248,7 +254,9 @@ def _default_node() -> Raft:
     try:
         return open_dev_node(_DEV_DATA_DIRECTORY, SharedMachine())
     except StoreLockedError:
-        raise RaftError("`raft serve` runs in this folder already: use it, or stop it") from None
+        raise RaftError(
+            "`raft serve` is already running in this directory: use that server, or stop it first"
+        ) from None
 
 
 def _load_node(name: str) -> Raft:
@@ -269,5 +277,8 @@ def import_node_factory(name: str) -> Callable[[], object]:
     try:
         make = getattr(importlib.import_module(module), attribute or "make_node")
     except (ImportError, AttributeError, ValueError) as error:
-        raise RaftError(f"{name} cannot be imported, give MODULE:NAME: {error}") from error
+        raise RaftError(
+            f"{name} cannot be imported: {error}. Expected MODULE:NAME, for example"
+            " shop.app:make_node"
+        ) from error
     return make if callable(make) else lambda: make

@@ -272,7 +272,9 @@ class Cache:
         After a timeout, calls fail immediately for `_TIMEOUT_BACKOFF` seconds.
         """
         state = self._node_state
-        error: Exception = EnqueueTimeoutError("cache call skipped: the node timed out recently")
+        error: Exception = EnqueueTimeoutError(
+            "cache call skipped because a recent request to the node timed out"
+        )
         if THREADS.monotonic() >= state.backoff_until:
             try:
                 return call()
@@ -407,7 +409,10 @@ class _DefaultCodec:
         if data.startswith(_PICKLE_TAG):
             return pickle.loads(load_value(data[len(_PICKLE_TAG) :]))
         if data.startswith(_SERIALIZER_TAG) and not data.startswith(_VERBATIM_TAG):
-            raise ValueError("the value was written by a serializer, but this cache has none")
+            raise ValueError(
+                "cannot decode the cached value: it was written by a serializer, but this"
+                " cache has no serializer configured"
+            )
         return load_value(data)
 
 
@@ -427,7 +432,9 @@ class _SerializerCodec:
         if data.startswith(_VERBATIM_TAG):
             if self._reads_plain:
                 return stored
-            raise ValueError("the value was stored without this cache's serializer")
+            raise ValueError(
+                "cannot decode the cached value: it was stored without this cache's serializer"
+            )
         try:
             return self._serializer.loads(stored)
         except Exception:

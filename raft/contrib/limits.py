@@ -88,9 +88,9 @@ class RaftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         if limit > _MAX_MOVING_WINDOW_HITS:
             raise InvalidConfigError(
-                f"a limit of {limit:,} is too high for a moving window, which stores every hit:"
-                " the maximum is"
-                f" {_MAX_MOVING_WINDOW_HITS:,}. Use the strategy sliding-window-counter"
+                f"a limit of {limit:,} is too high for the moving-window strategy (the maximum"
+                f" is {_MAX_MOVING_WINDOW_HITS:,}). Use the sliding-window-counter strategy"
+                " instead"
             )
         command = HitMovingWindow(_NAMESPACE, _moving_window_key(key), limit, float(expiry), amount)
         return not self._parts.apply(command)

@@ -80,7 +80,9 @@ def unpack_entries(packed: bytes) -> list[Log]:
     verified.
     """
     if len(packed) < _BATCH_HEADER.size:
-        raise ProtocolError(f"{len(packed)} bytes are too few for the header of an entry batch")
+        raise ProtocolError(
+            f"entry batch is truncated: {len(packed)} bytes are too few for the header"
+        )
     first, count = _BATCH_HEADER.unpack_from(packed)
     if count > MAX_BATCH_ENTRIES:
         raise ProtocolError(
@@ -91,7 +93,9 @@ def unpack_entries(packed: bytes) -> list[Log]:
     try:
         numbers = columns.unpack_from(packed, _BATCH_HEADER.size)
     except struct.error:
-        raise ProtocolError(f"{len(packed)} bytes are too few for {count} entries") from None
+        raise ProtocolError(
+            f"entry batch is truncated: {len(packed)} bytes are too few for {count} entries"
+        ) from None
     terms, types = numbers[:count], numbers[count : 2 * count]
     ends = numbers[2 * count : 4 * count]
     times, checksums = numbers[4 * count : 5 * count], numbers[5 * count :]

@@ -32,7 +32,7 @@ class SettingsUpdater:
         config = self._config
         if unknown := changes.keys() - set(ReloadableConfig.__slots__):
             names = ", ".join(sorted(unknown))
-            raise InvalidConfigError(f"{names} cannot change while a node runs")
+            raise InvalidConfigError(f"{names} cannot be changed while the node is running")
         if not self._lock.acquire(may_wait, _LOCK_TIMEOUT if may_wait else -1):
             raise DeadlockError(
                 "another settings change is still in progress: try again. In a signal handler,"

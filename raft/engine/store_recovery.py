@@ -136,7 +136,9 @@ def _end_log_before(core: Core, corrupt_index: int) -> None:
     core.corruption.record_former_end(EntryID(term, last.index))
     core.raft_log.cut_off_at_corruption(corrupt_index)
     core.logger.error(
-        "log is damaged, waiting for a leader's entries first=%d last=%d", corrupt_index, last.index
+        "log is damaged, waiting for a leader to resend the entries first=%d last=%d",
+        corrupt_index,
+        last.index,
     )
 
 

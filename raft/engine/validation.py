@@ -58,12 +58,14 @@ def check_request(own_term: int, request: Request) -> None:
 
 def _check_entries(request: AppendEntriesRequest) -> None:
     if request.prev_log_index == NO_INDEX and request.prev_log_term != NO_TERM:
-        raise RemoteError("prev_log_index is 0, but prev_log_term is not")
+        raise RemoteError("prev_log_term must be 0 when prev_log_index is 0")
     expected = request.prev_log_index
     for log in request.entries:
         expected += 1
         if log.index != expected:
-            raise RemoteError(f"entries are not in order: {log.index} instead of {expected}")
+            raise RemoteError(
+                f"entries are not in order: expected index {expected}, got {log.index}"
+            )
         if not NO_TERM < log.term <= request.term:
             raise RemoteError(
                 f"entry {log.index} has invalid term {log.term} for a request in term"

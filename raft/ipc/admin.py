@@ -72,7 +72,7 @@ def encode_result(answer: Any) -> bytes:
     try:
         return pack_answer(answer)
     except ValueError as error:
-        lost = AnswerLostError(f"the answer cannot be sent to another process: {error}")
+        lost = AnswerLostError(f"the result cannot be sent to another process: {error}")
         return pack_answer(Raised(lost))
 
 
@@ -332,7 +332,9 @@ class AdminService:
         try:
             method, *arguments = decode_result(question)
             if method not in self._methods:
-                raise NotAppliedError(f"this server does not know {method!r}: upgrade it")
+                raise NotAppliedError(
+                    f"this server does not support the admin request {method!r}: upgrade the server"
+                )
             errand.complete(self._methods[method](*arguments))
         except Exception as error:  # noqa: BLE001 - returned to the client
             errand.complete(Raised(error))

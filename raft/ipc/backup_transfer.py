@@ -97,8 +97,9 @@ class BackupTransfers:
                 self._drop(number)
         if not self._slots.acquire(blocking=False):
             raise NotAppliedError(
-                f"{_MAX_TRANSFERS} backups and restores are in progress on this node: try again"
-                " when one has finished, or stop the programs that started them"
+                "too many backups and restores are in progress on this node (the limit is"
+                f" {_MAX_TRANSFERS}): try again when one has finished, or stop the programs"
+                " that started them"
             )
         try:
             meta, content = begin()

@@ -142,7 +142,9 @@ class ClientBatcher:
             self._queries.track(future)
         else:
             self._core.fsm.queries.submit(question, future)
-        return future, partial(future.fail, ResultTimeoutError("no answer in time"))
+        return future, partial(
+            future.fail, ResultTimeoutError("timed out waiting for the query result")
+        )
 
     def send(self) -> float | None:
         """Send the batched commands, and request a read index for the batched queries.

@@ -40,8 +40,8 @@ class ClientFutureHost:
     def check_may_wait(self) -> None:
         if self.pid != os.getpid():
             raise ForkedProcessError(
-                f"this request was sent by process {self.pid}, and only that process gets its"
-                " answer: wait for the result before you fork"
+                "cannot wait for this request in a forked process, because it was sent by"
+                f" process {self.pid}. Wait for the result before you fork"
             )
 
 
@@ -68,7 +68,7 @@ def complete_from_reply(
     try:
         outcome = decode_result(packed)
     except (ProtocolError, ValueError, TypeError) as unreadable:
-        outcome = Raised(AnswerLostError(f"the answer cannot be read: {unreadable}"))
+        outcome = Raised(AnswerLostError(f"cannot decode the node's response: {unreadable}"))
     if isinstance(outcome, Raised):
         future.fail(outcome.error)
     else:

@@ -119,7 +119,7 @@ class ClientConnection:
         try:
             self._dialed.result(None if left is None else left + _TIMEOUT_GRACE)
         except ResultTimeoutError:
-            raise NotServedError("it does not answer") from None
+            raise NotServedError("the node is not responding") from None
         if not self.is_connected():
             raise NotServedError(self._close_reason)
 
@@ -127,8 +127,8 @@ class ClientConnection:
         while self._is_full():
             if not self._capacity_waiters.wait(self._is_full, deadline):
                 raise EnqueueTimeoutError(
-                    f"{MAX_IN_FLIGHT_REQUESTS} requests from this client are pending: the node is"
-                    " busy"
+                    f"the node is busy: {MAX_IN_FLIGHT_REQUESTS} requests from this client are"
+                    " pending"
                 )
 
     def _enqueue(
@@ -154,7 +154,7 @@ class ClientConnection:
             return future.result(_TIMEOUT_GRACE)
         except ResultTimeoutError:
             if self._withdraw(number):
-                raise NotServedError("it does not answer") from None
+                raise NotServedError("the node is not responding") from None
             raise
 
     def _withdraw(self, number: int) -> bool:
@@ -277,7 +277,7 @@ class ClientConnection:
                         future, decode_result(data or b"")
                     )  # data is None if oversized
                 except ProtocolError as error:
-                    future.fail(AnswerLostError(f"the answer cannot be read: {error}"))
+                    future.fail(AnswerLostError(f"cannot decode the node's response: {error}"))
         except (OSError, RaftError, ValueError, TypeError):
             pass  # closing the connection below fails all pending requests
         finally:

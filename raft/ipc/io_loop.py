@@ -91,12 +91,12 @@ class IOLoop:
         self._new_clients.append(client)
         self._wake()
         if self._is_closed:  # the I/O thread may have exited without seeing this client
-            raise ConnectionLostError("closed on this side")
+            raise ConnectionLostError("the connection was closed by the local endpoint")
 
     def send_to(self, client: Client, *, is_alone: bool = False) -> None:
         """Send a client's pending responses, directly or through the I/O thread.
 
-        `is_only_voter` means that no other response is expected soon, so batching would gain
+        `is_alone` means that no other response is expected soon, so batching would gain
         nothing.
         """
         # A signal handler that raises on this thread could leave the I/O lock held.

@@ -71,26 +71,26 @@ class Address:
         if self.path:
             if len(os.fsencode(self.path)) > _MAX_SOCKET_PATH_BYTES:
                 raise InvalidConfigError(
-                    f"the path of a socket has at most {_MAX_SOCKET_PATH_BYTES} bytes: {self.path}"
-                    " is"
-                    " longer. Set RAFT_SOCKET to a shorter one"
+                    f"the socket path {self.path} is too long (the maximum is"
+                    f" {_MAX_SOCKET_PATH_BYTES} bytes). Set RAFT_SOCKET to a shorter path"
                 )
             return
         if not address.startswith(_TCP):
             raise InvalidConfigError(
-                f"{address!r} is not an address of an endpoint: give a whole path, as in"
-                " unix:///run/app/raft.sock, or tcp://10.0.0.1:7100"
+                f"{address!r} is not a valid endpoint address: expected an absolute socket"
+                " path such as unix:///run/app/raft.sock, or a TCP address such as"
+                " tcp://10.0.0.1:7100"
             )
         if "," in address:
             raise InvalidConfigError(
-                f"{address!r} has several addresses: give one that leads to all nodes, such as that"
-                " of a load balancer"
+                f"{address!r} has several addresses, but only one is allowed. To reach several"
+                " nodes, use the address of a load balancer"
             )
         try:
             self._target = split_address(address.removeprefix(_TCP))
         except ValueError as error:
             raise InvalidConfigError(
-                f"{address!r} is not the address of an endpoint: {error}"
+                f"{address!r} is not a valid endpoint address: {error}"
             ) from None
         if (tls is None) == (secret is None) or (tls is not None and not self._authorized):
             raise InvalidConfigError(
@@ -181,7 +181,9 @@ def _remove_stale_socket(path: str) -> None:
         probe.setblocking(False)
         code = probe.connect_ex(path)
     if code != errno.ECONNREFUSED and (code != errno.EACCES or _is_bound(path)):
-        raise InvalidConfigError(f"{path} is in use: another process serves a node there")
+        raise InvalidConfigError(
+            f"{path} is in use: another process is already listening on this socket"
+        )
     os.unlink(path)
 
 
@@ -216,7 +218,7 @@ def handshake(stream: SocketStream, deadline: Deadline, greeting: bytes = GREETI
     """Authenticate both sides and check the protocol version. Raise if the handshake fails."""
     proven = stream.secure(deadline.remaining())
     if proven is not None and not proven:
-        raise WrongServerError(f"the certificate of {stream.peer} names no server")
+        raise WrongServerError(f"the certificate of {stream.peer} does not contain a server id")
     stream.send(greeting, deadline.remaining())
     received = bytearray(len(GREETING))
     rest = memoryview(received)
@@ -226,7 +228,7 @@ def handshake(stream: SocketStream, deadline: Deadline, greeting: bytes = GREETI
             raise ProtocolError(f"{stream.peer} closed the connection during the handshake")
         rest = rest[count:]
     if received == FULL_GREETING:
-        raise RaftError("the endpoint has too many clients: close those that are not used")
+        raise RaftError("the endpoint has too many clients: close any unused clients and try again")
     if received != GREETING:
         raise ProtocolError(f"{stream.peer} does not speak version {VERSION} of this protocol")
 

@@ -58,7 +58,9 @@ class Submissions:
     def withdraw(self, future: IndexFuture[Any]) -> None:
         """Fail a request that is still queued here. Do nothing if the node has accepted it."""
         if any(each.future is future for each in self._waiting):
-            future.fail(EnqueueTimeoutError("the request was withdrawn before the node took it"))
+            future.fail(
+                EnqueueTimeoutError("the request was cancelled before the node accepted it")
+            )
 
     def flush(self) -> float | None:
         """Submit waiting requests; return the seconds until the next attempt, if any are left."""

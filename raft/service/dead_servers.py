@@ -44,9 +44,15 @@ def remove_dead_server(node: Raft, after: float) -> ServerID:
             return ""
         node.remove_server(server_id, timeout=_REMOVAL_TIMEOUT).result(_REMOVAL_TIMEOUT)
     except RaftError as error:
-        _log.warning("dead server not removed peer=%s error=%s", server_id, describe_error(error))
+        _log.warning(
+            "failed to remove dead server peer=%s error=%s", server_id, describe_error(error)
+        )
         return ""
-    _log.warning("removed dead server after its timeout seconds=%g peer=%s", after, server_id)
+    _log.warning(
+        "removed dead server because it was unreachable for too long: seconds=%g peer=%s",
+        after,
+        server_id,
+    )
     return server_id
 
 

@@ -24,13 +24,14 @@ def read_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
         name, _, address = map(str.strip, each.partition("="))
         if name in members:
             raise InvalidConfigError(
-                f"MEMBERS has {name} twice, at {members[name]} and at {address}: give each server"
-                " a name of its own, and list it once"
+                f"MEMBERS lists {name} twice, at {members[name]} and at {address}: list each"
+                " server once, under a unique name"
             )
         members[name] = address
     if own not in members or not all(members.values()):
         raise InvalidConfigError(
-            f"MEMBERS is {listed!r}: give NAME=HOST:PORT,NAME=HOST:PORT, and HOST, {own!r}, in it"
+            f"MEMBERS is {listed!r}, but must have the form NAME=HOST:PORT,NAME=HOST:PORT and"
+            f" include this server's name (HOST is {own!r})"
         )
     return members
 
@@ -71,8 +72,9 @@ def read_credentials(environment: Mapping[str, str], address: str) -> Credential
         )
     if tls and not names:
         raise InvalidConfigError(
-            f"set RAFT_AUTHORIZE to the ids that the other side of {address} may have in its"
-            " certificate, as in n1,n2,n3 for a client and web,worker for a node"
+            f"RAFT_AUTHORIZE is required to use TLS on {address}: set it to the certificate"
+            " ids to accept. On a node, list the clients (such as web,worker); on a client,"
+            " list the nodes (such as n1,n2,n3)"
         )
     return Credentials(secret=secret, tls=tls, authorize=names)
 
@@ -82,7 +84,10 @@ def _read_secret_or_tls(
 ) -> tuple[list[bytes] | None, MutualTLS | None]:
     secret_file, tls = (environment.get(name, "").strip() for name in ("SECRET_FILE", "RAFT_TLS"))
     if secret_file and tls:
-        raise InvalidConfigError("SECRET_FILE and RAFT_TLS are both set: keep one, on all servers")
+        raise InvalidConfigError(
+            "SECRET_FILE and RAFT_TLS are both set: set only one of them, and use the same"
+            " one on all servers"
+        )
     return (
         _read_secrets(secret_file) if secret_file else None,
         _read_certificates(Path(tls)) if tls else None,
@@ -105,7 +110,8 @@ def prepare_metrics(
         from raft.prometheus import PrometheusSink
     except ImportError as error:
         raise InvalidConfigError(
-            f"RAFT_METRICS is set: {error}: pip install 'raft-threads[prometheus]'"
+            f"RAFT_METRICS is set, but the Prometheus client cannot be imported: {error}."
+            " Install it with: pip install 'raft-threads[prometheus]'"
         ) from None
     sink, (host, port) = PrometheusSink(own), split_address(address)
 
@@ -114,7 +120,8 @@ def prepare_metrics(
             start_http_server(port, addr=host, registry=sink.registry)
         except OSError as error:
             raise InvalidConfigError(
-                f"RAFT_METRICS: cannot listen at {address}: {error}. Give a free address"
+                f"RAFT_METRICS: cannot listen at {address}: {error}. Choose an address that is"
+                " not in use"
             ) from error
 
     return Config(local_id=own, metrics=sink), serve
@@ -137,7 +144,8 @@ def _read_certificates(folder: Path) -> MutualTLS:
     files = folder / "server.crt", folder / "server.key", folder / "authority.crt"
     if missing := [path.name for path in files if not path.exists()]:
         raise InvalidConfigError(
-            f"RAFT_TLS is {folder}, which lacks {', '.join(missing)}: see `raft help transports`"
+            f"the RAFT_TLS directory {folder} is missing {', '.join(missing)}: see `raft help"
+            " transports`"
         )
     revoked = folder / "revoked.crl"
     return MutualTLS.from_files(*files, revoked=revoked if os.path.lexists(revoked) else None)
@@ -151,7 +159,7 @@ def read_address(environment: Mapping[str, str], name: str) -> str:
             return address
     except ValueError:
         pass
-    raise InvalidConfigError(f"{name} is {address!r}: give HOST:PORT, as in 0.0.0.0:7000")
+    raise InvalidConfigError(f"{name} must be HOST:PORT, for example 0.0.0.0:7000, not {address!r}")
 
 
 def _split(listed: str) -> list[str]:

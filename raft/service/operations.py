@@ -48,8 +48,9 @@ def check_id_unused(client: RaftClient, server_id: str, address: str) -> None:
     present = live_address(client, server_id)
     if present not in ("", address):
         raise RaftError(
-            f"{server_id} answers at {present}, so a server at {address} needs another id. If"
-            f" {server_id} is to move there, say `raft move {server_id} {address}`"
+            f"{server_id} is already running at {present}, so the server at {address} needs"
+            f" another id. To change the address of {server_id} instead, run `raft move"
+            f" {server_id} {address}`"
         )
 
 
@@ -88,7 +89,8 @@ def check_remaining_quorum(members: Configuration, peers: Mapping[str, Peer], le
     voters = [server.id for server in members.voters() if server.id != leaver]
     if not voters and members.has_vote(leaver):
         raise InvalidConfigurationError(
-            f"{leaver} is the only voter, and a cluster needs one: `raft add` another server first"
+            f"{leaver} is the only voter, and a cluster needs at least one. Add another voter"
+            " with `raft add` first"
         )
     missing = [
         server_id
@@ -97,6 +99,7 @@ def check_remaining_quorum(members: Configuration, peers: Mapping[str, Peer], le
     ]
     if missing and len(voters) - len(missing) <= len(voters) // 2:
         raise NotAppliedError(
-            f"without {leaver} no command would work, because {', '.join(missing)} of"
-            f" {', '.join(voters)} cannot count toward a quorum. Fix or remove those first"
+            f"without {leaver} no command would work, because {', '.join(missing)} cannot"
+            f" count toward a quorum of the remaining voters ({', '.join(voters)}). Fix or"
+            " remove the unavailable servers first"
         )

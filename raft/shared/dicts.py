@@ -106,7 +106,9 @@ class SharedDict:
         if result[0]:
             return result[1]
         _, current, version, expires_in = result
-        error = VersionError(f"{key!r} has version {version} now, not {if_version}")
+        error = VersionError(
+            f"version conflict: {key!r} has version {version} now, not {if_version}"
+        )
         error.entry = Entry(unpack(key, current), version, expires_in) if version else None
         raise error
 

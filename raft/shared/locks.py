@@ -145,8 +145,8 @@ class Lock:
         """Raise `LockTakenError` if the caller would wait forever for a lock that it holds."""
         if self._wait is None and self._would_self_deadlock():
             raise LockTakenError(
-                f"the caller already holds {self.part} and would wait for itself. If another thread"
-                " will release the lock, pass wait=SECONDS"
+                f"the caller already holds {self.part} and would wait for itself forever. If"
+                " another thread will release the lock, pass wait=SECONDS"
             )
 
     def _would_self_deadlock(self) -> bool:
@@ -191,7 +191,7 @@ class Lock:
         use = self._latest_block_in(_scope_of(caller)) or self._current_block()
         if use is None:
             if error is None:
-                raise LockLostError(f"{self.part} was not taken")
+                raise LockLostError(f"{self.part} is not held: it was not acquired by this caller")
             return None
         self._open_blocks.remove(use)
         who, hold, _ = use
@@ -252,15 +252,16 @@ class Lock:
             return
         hold = self._current_lease()
         if hold is None:
-            raise LockLostError(f"{self.part} was not taken")
+            raise LockLostError(f"{self.part} is not held: it was not acquired by this caller")
         if hold.is_released():
             raise LockLostError(f"{self.part} was released: another owner may hold it now")
         raise self._lost_error()
 
     def _lost_error(self) -> LockLostError:
         return LockLostError(
-            f"{self.part} may have another owner: it was not renewed for {self.ttl:g} s because"
-            " this process or its node stalled, or it was acquired by a parent process"
+            f"{self.part} may have another owner now. Either its lease was not renewed for"
+            f" {self.ttl:g} s because this process or its node stalled, or the lock was acquired"
+            " by a parent process before a fork"
         )
 
 

@@ -98,7 +98,9 @@ class Work:
         if self._is_done:
             raise LeaseLostError("the item was already removed by an earlier call of done()")
         if self._is_put_back:
-            raise LeaseLostError("the item was put back: another worker may have taken it")
+            raise LeaseLostError(
+                "the item was put back in the queue: another worker may have taken it"
+            )
         is_removed = self._parts.apply(DeleteKeys(hold.part, [hold.key], hold.token))
         hold.mark_released()
         if not is_removed:
@@ -121,7 +123,9 @@ class Work:
                 self._parts.apply(SetTTL(hold.part, hold.key, hold.token, delay))
             except (RaftError, TimeoutError) as error:
                 _log.warning(
-                    "failed to requeue item, it returns when its lease expires cause=%s", error
+                    "failed to requeue item, it will be redelivered when its lease expires"
+                    " cause=%s",
+                    error,
                 )
 
     def __enter__(self) -> Work:
@@ -131,7 +135,10 @@ class Work:
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         if error is None:
             if self._lease.is_inherited():
-                raise LeaseLostError("this block began before a fork: the parent has the item")
+                raise LeaseLostError(
+                    "this `with` block began before a fork, so the queue item belongs to the"
+                    " parent process"
+                )
             self.done()
         elif self.tries == 1:
             self._release()
@@ -148,7 +155,7 @@ class RateLimit:
         if type(most) is not int or not 0 < most <= 100_000:
             raise InvalidConfigError(f"a rate limit must allow 1 to 100,000 hits, not {most!r}")
         if name is None:
-            raise ValueError("the name of a rate limit is None: give it a string")
+            raise ValueError("the name of a rate limit must be a string, not None")
         self._parts = parts
         self._name, self._max_hits, self._period = name, most, check_seconds("per", per)
         # The name may contain untrusted input, so it may have to be hashed. The key includes the

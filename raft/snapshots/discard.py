@@ -38,7 +38,10 @@ class DiscardSnapshotStore:
 
     def open(self, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
         """Raise `SnapshotError`, because no snapshots are kept."""
-        raise SnapshotError(f"snapshot {snapshot_id} was discarded: open is not supported")
+        raise SnapshotError(
+            f"cannot open snapshot {snapshot_id}: it was discarded, because this store keeps no"
+            " snapshots"
+        )
 
     def settle(self, snapshot_id: str) -> None:
         """Do nothing, because no snapshots are kept."""

@@ -414,7 +414,9 @@ class FileSnapshotSink:
             return
         if self._error is not None:
             self.cancel()
-            raise SnapshotError(f"snapshot {self._meta.id} is incomplete") from self._error
+            raise SnapshotError(
+                f"snapshot {self._meta.id} is incomplete because an earlier write failed"
+            ) from self._error
         try:
             with self._record_errors():
                 self._finish()

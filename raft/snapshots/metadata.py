@@ -109,8 +109,8 @@ def _read_meta(fields: dict[str, Any]) -> SnapshotMeta:
     version = _read_number(fields, "Version")
     if version > SNAPSHOT_VERSION:  # check first: the other fields of a newer version are unknown
         raise SnapshotVersionError(
-            f"snapshot {fields.get('id')} has version {version}, this library knows up to"
-            f" {SNAPSHOT_VERSION}: upgrade the library; nothing was changed"
+            f"snapshot {fields.get('id')} has version {version}, but this library only supports"
+            f" versions up to {SNAPSHOT_VERSION}: upgrade the library; nothing was changed"
         )
     index = _read_number(fields, "Index")
     if version == _LEGACY_VERSION:
@@ -163,7 +163,7 @@ def _read_crc(value: object) -> int | None:
         raise TypeError("CRC is not a string")
     crc = base64.b64decode(value)
     if len(crc) != 8:
-        raise ValueError("CRC does not have 8 bytes")
+        raise ValueError("CRC must be 8 bytes long")
     return int.from_bytes(crc, "big")
 
 

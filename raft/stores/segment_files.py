@@ -148,12 +148,18 @@ class SegmentFiles:
                 self._record_newest(0)
             return ()
         if int(version) > _VERSION:
-            raise StoreVersionError(f"{self._folder} was written by a newer version: upgrade")
+            raise StoreVersionError(
+                f"{self._folder} was written by a newer version of this library: upgrade the"
+                " library"
+            )
         self.key = bytes.fromhex(key.decode())
         # Reject a periodic key, such as all zeros, because it could match at many offsets of a
         # file.
         if len(self.key) != KEY_BYTES or self.key in (2 * self.key)[1:-1]:
-            raise StoreError(f"{self._folder} has an invalid frame key. {_REBUILD_ADVICE}")
+            raise StoreError(
+                f"the log in {self._folder} cannot be read: the stored key that identifies its"
+                f" frames is invalid. {_REBUILD_ADVICE}"
+            )
         if migrating:
             for segment in found:
                 os.unlink(segment.path)

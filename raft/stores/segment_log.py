@@ -94,7 +94,7 @@ class SegmentLog:
         self._runtime = runtime
         self._fork_guard = ForkGuard(f"the SegmentLog of {self.folder}")
         self._lock = runtime.lock()  # held for the whole duration of a write
-        # The fields below change under the lock. Readers access `_comparable_state` and
+        # The fields below change under the lock. Readers access `_state` and
         # `_unwritable_reason` without it.
         self._files = SegmentFiles(self.folder, stable, runtime.random_bytes(KEY_BYTES))
         self._state = _LogState()
@@ -266,7 +266,7 @@ class SegmentLog:
             raise StoreReadOnlyError(f"{self.folder} was opened for reading only")
         if self._unwritable_reason:
             raise StoreError(
-                f"{self.folder} rejects writes until reopen(): {self._unwritable_reason}"
+                f"{self.folder} rejects writes until reopen() is called: {self._unwritable_reason}"
             )
         # Cleared on success; an interrupted write has an unknown outcome.
         self._unwritable_reason = _INTERRUPTED
@@ -353,7 +353,11 @@ class SegmentLog:
             try:
                 self._confirm_last_write()
             except StoreError as error:  # no entry is lost if the confirmation frame is missing
-                _log.warning("cannot confirm the last write path=%s cause=%s", self.folder, error)
+                _log.warning(
+                    "failed to mark the last log write as complete while closing path=%s cause=%s",
+                    self.folder,
+                    error,
+                )
             self._files.close()
             self._unwritable_reason = _CLOSED
 

@@ -109,7 +109,9 @@ class MutualTLS:
         ):
             context = getattr(self, side)
             if not isinstance(context, ssl.SSLContext) or context.protocol == wrong_protocol:
-                raise InvalidConfigError(f"{side} must be an ssl.SSLContext for the {side}'s side")
+                raise InvalidConfigError(
+                    f"{side} must be an ssl.SSLContext created for {side}-side connections"
+                )
             if context.verify_mode is not ssl.CERT_REQUIRED:
                 raise InvalidConfigError(
                     f"the {side} context does not require a certificate, so any peer could connect:"
@@ -117,8 +119,8 @@ class MutualTLS:
                 )
             if context.check_hostname:
                 raise InvalidConfigError(
-                    f"the {side} context checks host names, but certificates name server ids:"
-                    " set check_hostname = False"
+                    f"the {side} context checks host names, but Raft certificates contain server"
+                    " ids instead: set check_hostname = False"
                 )
             if context.minimum_version < ssl.TLSVersion.TLSv1_2:
                 raise InvalidConfigError(
@@ -197,7 +199,9 @@ class MutualTLS:
                 context.load_verify_locations(authority)
             except OSError as exc:
                 reason = diagnose_pem_file(authority, "CERTIFICATE") or describe_ssl_error(exc)
-                raise InvalidConfigError(f"authority {authority} cannot be used: {reason}") from exc
+                raise InvalidConfigError(
+                    f"certificate authority {authority} cannot be used: {reason}"
+                ) from exc
             if revoked is not None:
                 context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
                 trusted = context.cert_store_stats()["x509"]

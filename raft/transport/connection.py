@@ -283,7 +283,9 @@ class Connection:
         # header.
         magic = self._read_exactly(len(_MAGIC), deadline, drop=False)
         if magic.startswith(_TLS_HANDSHAKE):
-            raise ProtocolError(f"{self.stream.peer} begins with TLS, which this side does not use")
+            raise ProtocolError(
+                f"{self.stream.peer} begins with TLS, but this side is not configured for TLS"
+            )
         if magic == SECRET_MAGIC:
             raise ProtocolError(f"{self.stream.peer} uses a secret, and this side does not")
         if magic != _MAGIC:

@@ -108,8 +108,8 @@ def check_authenticated_id(
     if proven is not None and claimed not in proven:
         named = sanitize_for_log(", ".join(sorted(proven)[:_MAX_IDS_IN_ERROR])) or "none"
         raise WrongServerError(
-            f"the certificate of {peer} does not name server {claimed or '(no id given)'}:"
-            f" it names {named}. Give that server the certificate of its own id"
+            f"the certificate of {peer} does not name server {claimed or '(no id given)'}: it"
+            f" names {named}. Install a certificate issued for that server's id"
         )
 
 
@@ -117,9 +117,9 @@ def check_same_cluster(ours: str | None, theirs: str | None, peer: str) -> None:
     """Raise `ClusterMismatchError` if both sides have a cluster id and the ids differ."""
     if ours and theirs and ours != theirs:
         raise ClusterMismatchError(
-            f"{peer} belongs to cluster {theirs}, this server to {ours}. Correct its address. Only"
-            " if it should move to this cluster and its data is no longer needed, restart it with"
-            " an empty data directory"
+            f"{peer} belongs to cluster {theirs}, but this server belongs to {ours}. Correct the"
+            " peer's address. To move the peer to this cluster instead, restart it with an empty"
+            " data directory, but only if its data is no longer needed"
         )
 
 

@@ -152,7 +152,7 @@ def encode_request(request: Request) -> bytes:
         return b"\x02" + _pack(fields)
     if isinstance(request, TimeoutNowRequest):
         return b"\x03" + _pack(fields)
-    raise ProtocolError(f"hashicorp/raft has no {type(request).__name__}")
+    raise ProtocolError(f"the hashicorp/raft protocol does not support {type(request).__name__}")
 
 
 def encode_response(response: Response) -> bytes:
@@ -172,7 +172,9 @@ def encode_response(response: Response) -> bytes:
     elif isinstance(response, InstallSnapshotResponse):
         fields |= {"Term": response.term, "Success": response.success}
     elif not isinstance(response, TimeoutNowResponse):
-        raise ProtocolError(f"hashicorp/raft has no {type(response).__name__}")
+        raise ProtocolError(
+            f"the hashicorp/raft protocol does not support {type(response).__name__}"
+        )
     return b"\xa0" + _pack(fields)
 
 
@@ -244,7 +246,7 @@ def _nanoseconds(value: Any) -> int:
             return (seconds - _GO_EPOCH_OFFSET) * _NANOS_PER_SECOND + rest if seconds else 0
         if len(value) in (4, 8, 12):
             return int(Timestamp.from_bytes(value).to_unix_nano())
-    raise ProtocolError("AppendedAt is not a time")
+    raise ProtocolError("the entry's AppendedAt field is not a valid timestamp")
 
 
 def unpack_entry(data: bytes) -> Log:

@@ -151,7 +151,7 @@ class _SharedReader:
         pieces = []
         while size > 0:
             if self._exchange.is_done:
-                raise TransportError("the sender of the snapshot has given up")
+                raise TransportError("the sender aborted the snapshot transfer")
             self._exchange.record_progress()
             try:
                 piece = self._reader.read(size)

@@ -349,7 +349,8 @@ class NetworkTransport(Calls):
         # The provider is user code; fall back to the address given.
         except Exception as exc:  # noqa: BLE001
             logger.warning(
-                "address provider failed, using the address given server=%s address=%s error=%s",
+                "address provider failed, falling back to the configured address server=%s"
+                " address=%s error=%s",
                 server_id,
                 address,
                 exc,

@@ -63,7 +63,9 @@ def send_snapshot(
         connection.send(CHUNK_FRAME, chunk, timeout)
         left -= len(chunk)
     if left:
-        raise SnapshotError(f"snapshot ended {left} bytes before its size of {request.size}")
+        raise SnapshotError(
+            f"snapshot ended {left} bytes short of its declared size of {request.size} bytes"
+        )
     connection.send(END_FRAME, b"", timeout)
     return _await_final_response(connection, timeout, runtime)
 

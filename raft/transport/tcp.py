@@ -95,7 +95,9 @@ class _Resolver:
     def _run(self, host: str, port: int, lookup: _Lookup) -> None:
         try:
             lookup.addresses = _getaddrinfo(host, port, 0)
-            error: Exception = PeerUnreachableError(f"the name {host} has no address")
+            error: Exception = PeerUnreachableError(
+                f"host name {host} did not resolve to any address"
+            )
         except (OSError, ValueError) as exc:
             error = exc
         self._finish(host, port, lookup, error)

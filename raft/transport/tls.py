@@ -136,7 +136,7 @@ class TLSStream(WrappedStream):
     def _try_receive(self, buffer: memoryview) -> int | None:
         if self._peer_expiry is not None and self._runtime.wall_time_ns() > self._peer_expiry * 1e9:
             raise ConnectionLostError(
-                f"the certificate of {self.peer} has expired since connecting"
+                f"the certificate of {self.peer} has expired since the connection was opened"
             )
         return super()._try_receive(buffer)
 
@@ -294,7 +294,10 @@ class TLSStreamLayer(TCPStreamLayer):
         try:
             return bool(authorize(server_id))
         except Exception:  # fail closed if the user's callback raises
-            logger.exception("authorize failed, refusing server=%s", server_id)
+            logger.exception(
+                "the authorize callback raised an exception, refusing the connection server=%s",
+                server_id,
+            )
             return False
 
 
@@ -405,6 +408,9 @@ class TLSTransport(NetworkTransport):
         """
         read = self._tls.contexts.read_again
         if read is None:
-            raise InvalidConfigError("the certificates were not read from files: use reload(...)")
+            raise InvalidConfigError(
+                "cannot reread the certificates, because they were not read from files: use"
+                " reload(...)"
+            )
         self.reload(read())
         self.close_streams()

@@ -81,9 +81,9 @@ def check_not_sparse(path: _Path, descriptor: int) -> None:
     os.lseek(descriptor, 0, os.SEEK_SET)
     if size - filled > max(_MAX_HOLE_BYTES, filled):
         raise StoreError(
-            f"{os.fspath(path)} is mostly holes ({size - filled:,} of {size:,} bytes), so this"
-            " sparse file was not read. If you trust it, copy it with `cp --sparse=never` to a file"
-            " system without compression"
+            f"refusing to read a sparse file: {os.fspath(path)} is mostly holes ({size - filled:,}"
+            f" of {size:,} bytes are unallocated). If you trust it, copy it with `cp"
+            " --sparse=never` to a file system without compression"
         )
 
 
@@ -197,20 +197,20 @@ def warn_if_insecure(directory: _Path, *files: _Path) -> None:
         if stat.S_ISDIR(status.st_mode):
             if not _has_trusted_owner(status):
                 _log.warning(
-                    "directory belongs to user %d, who can replace its files: change its owner to"
-                    " this process's user %d path=%s",
+                    "directory belongs to user %d, who can replace its files (change its owner to"
+                    " user %d, who runs this process) path=%s",
                     status.st_uid,
                     os.geteuid(),
                     path,
                 )
             elif status.st_mode & _OTHERS_MAY_WRITE:
                 _log.warning(
-                    "directory is world-writable, so others may replace its files: use a private"
-                    " one, such as ~/raft/n1, or chmod o-w path=%s",
+                    "directory is world-writable, so other users can replace its files (fix with"
+                    " chmod o-w, or use a private directory such as ~/raft/n1) path=%s",
                     path,
                 )
         elif status.st_mode & _OTHERS_MAY_READ:
-            _log.warning("others may read this data file: chmod 600 path=%s", path)
+            _log.warning("data file is readable by other users (fix with chmod 600) path=%s", path)
 
 
 def warn_if_secret_exposed(path: _Path, what: str) -> None:
@@ -221,7 +221,9 @@ def warn_if_secret_exposed(path: _Path, what: str) -> None:
     status = os.stat(path)
     is_mounted_by_root = status.st_uid == 0 != os.geteuid()
     if status.st_mode & (stat.S_IRWXO if is_mounted_by_root else stat.S_IRWXG | stat.S_IRWXO):
-        _log.warning("others may read the %s: chmod 600 path=%s", what, os.fspath(path))
+        _log.warning(
+            "the %s is readable by other users (fix with chmod 600) path=%s", what, os.fspath(path)
+        )
 
 
 def _has_trusted_owner(status: os.stat_result) -> bool:

@@ -84,7 +84,7 @@ def test_another_package_of_the_same_import_name_is_called_that(tmp_path):
         check=False,
     )
 
-    assert "pip uninstall raft, then pip install" in ran.stderr
+    assert "`pip uninstall raft`, then run `pip install" in ran.stderr
 
 
 def test_a_lack_of_threads_at_the_end_of_the_program_is_called_that():
@@ -94,7 +94,8 @@ from raft.runtime import no_thread_error
 
 def late():
     threading.main_thread().join()
-    print(no_thread_error("vote-n2", RuntimeError("can't create new thread at interpreter shutdown")))
+    cause = RuntimeError("can't create new thread at interpreter shutdown")
+    print(no_thread_error("vote-n2", cause))
 
 threading.Thread(target=late).start()
 print(no_thread_error("vote-n2", RuntimeError("can't start new thread")))

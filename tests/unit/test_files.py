@@ -74,14 +74,15 @@ def test_nobody_else_reads_what_a_node_keeps(tmp_path):
 
 def test_what_others_could_read_before_is_warned_of(tmp_path, caplog):
     with SQLiteStore(tmp_path / "raft.db"):
-        assert "others may" not in caplog.text
+        assert "other users" not in caplog.text
     os.chmod(tmp_path / "raft.db", 0o644)
     os.chmod(tmp_path / "raft.db.lock", 0o644)
 
     with SQLiteStore(tmp_path / "raft.db"):
         pass
 
-    assert f"others may read this data file: chmod 600 path={tmp_path}/raft.db" in caplog.text
+    warning = f"data file is readable by other users (fix with chmod 600) path={tmp_path}/raft.db"
+    assert warning in caplog.text
     assert mode(tmp_path / "raft.db.lock") == 0o600  # who reads it could lock it
 
 
@@ -293,4 +294,4 @@ def test_root_may_give_a_secret_to_our_group(monkeypatch, caplog, mode, is_warne
         patch.setattr(os, "stat", lambda _: os.stat_result((mode, 0, 0, 1, 0, 10001, 0, 0, 0, 0)))
         raft.util.files.warn_if_secret_exposed("secret", "secret")
 
-    assert ("others may read the secret" in caplog.text) == is_warned
+    assert ("the secret is readable by other users" in caplog.text) == is_warned

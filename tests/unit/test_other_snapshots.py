@@ -40,7 +40,7 @@ def test_discarded_snapshots_cannot_be_listed_or_opened():
 
     assert sink.id() == "discard"
     assert store.list() == []
-    with pytest.raises(SnapshotError, match="open is not supported"):
+    with pytest.raises(SnapshotError, match="this store keeps no snapshots"):
         store.open("discard")
     with pytest.raises(SnapshotError, match="unsupported snapshot version"):
         store.create(2, 10, 3, CONFIGURATION, 2)

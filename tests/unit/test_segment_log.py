@@ -597,5 +597,5 @@ def test_a_folder_that_holds_up_the_start_is_refused(log, crashed, stable, folde
     known = InmemStore()
     known.set(SEGMENT_LOG_KEY, b" ".join((version, b"00" * 16, sequence)))
     shutil.copytree(folder, tmp_path / "copy")
-    with pytest.raises(StoreError, match="has an invalid frame key"):
+    with pytest.raises(StoreError, match="key that identifies its frames is invalid"):
         SegmentLog(tmp_path / "copy", known)

@@ -83,8 +83,8 @@ def make_page(
     """
     if is_operator is None and len(token) < _MIN_TOKEN_LENGTH:
         raise InvalidConfigError(
-            f"the page can change the cluster: give a token of at least {_MIN_TOKEN_LENGTH}"
-            " characters, or is_operator=..."
+            "the admin page requires authentication because it can change the cluster: pass a"
+            f" token of at least {_MIN_TOKEN_LENGTH} characters, or an is_operator function"
         )
     app = Flask(__name__, static_folder=None)
     app.secret_key = _derive_signing_key(token or secrets.token_hex())

@@ -98,7 +98,7 @@ def _free_lock(client: RaftClient, form: Form) -> str:
     if not part.startswith(LOCK_PREFIXES):
         raise NotAppliedError(f"{part!r} is not a lock")
     if not SharedConnection(client, _COMMAND_TIMEOUT).apply(DeleteKeys(part, [key], token)):
-        raise NotAppliedError(f"that owner no longer holds {part}")
+        raise NotAppliedError(f"cannot release {part}: the selected owner no longer holds it")
     return f"Freed {part}. The previous owner will find out when it next renews its lease."
 
 

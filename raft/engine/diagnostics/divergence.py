@@ -58,7 +58,7 @@ class ReplicaComparer:
                 try:
                     self.compare(_COMPARE_TIMEOUT)
                 except (RaftError, TimeoutError) as error:
-                    core.logger.info("replicas were not compared error=%s", error)
+                    core.logger.info("failed to compare replicas error=%s", error)
 
     def compare(self, timeout: float | None) -> ReplicaComparison:
         """Request a digest from every server at the same index, and return which ones differ.

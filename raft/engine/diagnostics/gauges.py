@@ -126,7 +126,7 @@ class Gauges:
         try:
             stats = self._store.stats()
         except Exception as error:  # noqa: BLE001 - the store may fail or be closed already
-            self._core.logger.debug("store cannot be measured error=%s", error)
+            self._core.logger.debug("failed to read store statistics error=%s", error)
             return
         for key, name in _STORE_GAUGES.items():
             if key in stats:

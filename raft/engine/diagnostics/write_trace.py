@@ -48,6 +48,9 @@ def time_write(
             future.result()  # raises if the write failed
             return WriteTimes(logged, stored, committed, elapsed)
         if deadline.is_over():
-            raise ResultTimeoutError(f"a write takes longer than {timeout} s: see `raft doctor`")
+            raise ResultTimeoutError(
+                f"the test write did not complete within {timeout} s: run `raft doctor` to find"
+                " the cause"
+            )
         with suppress(ResultTimeoutError):
             future.exception(max(_MIN_POLL_INTERVAL, elapsed / _POLL_DIVISOR))

@@ -48,7 +48,7 @@ def mark_rolled_back(core: Core, reason: str, known_epoch: int = 0) -> None:
     core.write("older copy", begin_anew)
     core.advertise_incarnation(incarnation)
     core.logger.error(
-        "data directory is an older copy, so this server's vote does not count: %s."
-        " Run `raft doctor` for the next steps",
+        "data directory is an older copy of this server's data and may lack acknowledged writes,"
+        " so this server's vote does not count: %s. Run `raft doctor` for the next steps",
         reason,
     )

@@ -144,8 +144,8 @@ def record_halt(
         write(lambda: stable.set(HALT_KEY, b"%d" % error.index))
         return error
     again = FSMFailedError(
-        f"{error}. This node stopped at entry {error.index} before: the cause is probably the"
-        " entry itself, not this machine",
+        f"{error}. This node has already stopped at entry {error.index} once, so the cause is"
+        " probably the entry itself, not this machine",
         error.index,
     )
     again.__cause__ = error.__cause__

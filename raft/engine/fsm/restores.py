@@ -251,9 +251,9 @@ class RestoreManager:
         trial, reason = refused
         if error is not None:
             reason = RestoreFailedError(
-                f"{reason}; nor could the state before be restored here: {safe_repr(error)}."
-                " Nothing"
-                " was changed in the cluster, which needs another leader"
+                f"{reason}; this node also failed to restore its previous state:"
+                f" {safe_repr(error)}. Nothing was changed in the cluster, but another node must"
+                " take over as leader"
             )
         trial.on_done(reason)
 
@@ -267,7 +267,7 @@ def describe_fsm_failure(failure: BaseException) -> str:
 
 def _trial_error(error: BaseException) -> RestoreFailedError:
     refusal = RestoreFailedError(
-        f"the state machine cannot restore the snapshot given: {safe_repr(error)}. Nothing was"
+        f"the state machine cannot restore the supplied snapshot: {safe_repr(error)}. Nothing was"
         " changed"
     )
     refusal.__cause__ = error

@@ -51,8 +51,8 @@ class ResultDispatcher:
         self._emit(FailedCommandObservation(log.index, log.term, error, is_answered))
         if not is_answered and self._throttle.allow():
             self._logger.warning(
-                "command raised an exception, which is harmless if every server does the same"
-                " index=%d error=%s at=%s not_logged_before=%d",
+                "command raised an exception (harmless if it raises on every server) index=%d"
+                " error=%s at=%s not_logged_before=%d",
                 log.index,
                 safe_repr(error),
                 error_location(error),

@@ -52,7 +52,7 @@ class CountingReader:
     def read(self, size: int = -1, /) -> bytes:
         """Read up to `size` bytes, first blocking for as long as the rate limit requires."""
         if self._stopped.is_set():
-            raise SnapshotError("transfer was stopped")
+            raise SnapshotError("snapshot transfer was stopped")
         if self._rate:
             due = self._started_at + self._count / self._rate - _BURST_SECONDS
             wait = due - self._runtime.monotonic()

@@ -61,10 +61,13 @@ def _check_method(fsm: object, name: str, arguments: tuple[str, ...]) -> None:
     if not callable(method):
         raise TypeError(f"{kind} is not a state machine: it lacks the method {call}")
     if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
-        raise TypeError(f"{kind}.{name} is async, and nobody would await it: make it a plain `def`")
+        raise TypeError(
+            f"{kind}.{name} is async, but state machine methods are never awaited: make it a plain"
+            " `def`"
+        )
     if inspect.isgeneratorfunction(method):
         raise TypeError(
-            f"{kind}.{name} is a generator, and would do nothing: use return, not yield"
+            f"{kind}.{name} is a generator, so its body would never run: use return, not yield"
         )
     try:
         signature = inspect.signature(method)

@@ -264,8 +264,8 @@ def _find_versioned_fsm(machines: list[FSM]) -> VersionedFSM | None:
         version = getattr(each, "version", None)
         if type(version) is not int or not 0 <= version <= _MAX_VERSION:
             raise TypeError(
-                f"{type(each).__name__}.version is {version!r:.100}: a VersionedFSM needs a whole"
-                f" number from 0 to {_MAX_VERSION:,} there, as in `version = 1`"
+                f"{type(each).__name__}.version is {version!r:.100}, but a VersionedFSM needs a"
+                f" whole number from 0 to {_MAX_VERSION:,} as its version, as in `version = 1`"
             )
     return found[0] if found else None
 

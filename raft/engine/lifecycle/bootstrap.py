@@ -153,4 +153,6 @@ def _check_addresses(configuration: Configuration, check: Callable[[ServerAddres
         try:
             check(server.address)
         except ValueError as exc:
-            raise InvalidConfigurationError(f"the address of {server.id}: {exc}") from exc
+            raise InvalidConfigurationError(
+                f"the address of {server.id} is invalid: {exc}"
+            ) from exc

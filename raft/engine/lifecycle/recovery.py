@@ -141,9 +141,10 @@ class _Failures:
         first = f"{self._first!r} at {error_location(self._first)}"
         if strict:
             raise CantRecoverError(
-                f"{self._count} commands of the log raised an exception, the first {first}. Nothing"
-                " was changed. The state machine may lack what its program sets up after creating"
-                " the node: set it up in a script that calls recover_cluster (`raft help tutorial`)"
+                f"{self._count} commands of the log raised an exception; the first was {first}."
+                " Nothing was changed. If your application sets up the state machine further"
+                " after creating the node, do the same setup in a script that calls"
+                " recover_cluster (`raft help tutorial`)"
             )
         _log.warning(
             "commands raised during recovery; check that they also failed on the running node"
@@ -189,13 +190,15 @@ def _replay(
     last = machine.position
     if last == NO_ENTRY:
         raise CantRecoverError(
-            "no initial state to recover: there is a term, but neither an entry nor a snapshot"
+            "no initial state to recover: the stores contain a term, but no log entries and no"
+            " snapshot"
         )
     if newest > last:
         raise SnapshotError(
-            f"the snapshot of term {newest.term} at {newest.index} cannot be read, and the log ends"
-            f" before it, at {last.index}: the entries in between would be lost. Recover from"
-            " another server; if there is none, move that snapshot away to continue without it"
+            f"the snapshot of term {newest.term} at index {newest.index} cannot be read, and the"
+            f" log ends before it, at index {last.index}, so the entries in between would be lost."
+            " Recover from another server. If there is none, move that snapshot away to continue"
+            " without it"
         )
     return last, failures
 
@@ -204,7 +207,9 @@ def _clear_corruption_marker(stable: StableStore) -> None:
     """Clear the record that the log is corrupt, since no server can resend the lost entries."""
     upto = read_former_log_end(stable).index
     if upto:
-        _log.warning("recovered a damaged log that previously ended at index=%d", upto)
+        _log.warning(
+            "recovered from a damaged log, entries up to this index may be missing index=%d", upto
+        )
         stable.set(CORRUPTION_KEY, b"0")
 
 

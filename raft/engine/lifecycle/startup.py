@@ -127,7 +127,7 @@ def _load_log(core: Core, meta: SnapshotMeta | None) -> None:
     _reset_membership(core, meta)
     core.raft_log.reload()
     if core.raft_log.is_superseded_by_snapshot():
-        core.logger.warning("dropping log that the newest snapshot has replaced")
+        core.logger.warning("discarding the log because the newest snapshot supersedes it")
         core.raft_log.drop_all(core.raft_log.snapshot_boundary())
     _load_term(core)
     scan_configurations(core, core.raft_log.snapshot_boundary().index + 1)
@@ -284,19 +284,19 @@ def restore_newest(
     # Stores raise `RaftError` or `OSError`, so any other exception came from the FSM.
     if not isinstance(failures[0], (RaftError, OSError)):
         raise SnapshotError(
-            f"{problem}: the state machine's method restore raised {safe_repr(failures[0])}."
-            " Correct"
-            " it, or start the version of your program that wrote the snapshot. Delete nothing:"
-            " `raft inspect` says whether the snapshot is intact"
+            f"{problem}: the state machine's restore() raised {safe_repr(failures[0])}. Fix that"
+            " method, or run the application version that wrote the snapshot. Do not delete any"
+            " files: `raft inspect` shows whether the snapshot is intact"
         )
     if logs.first_index() == 1 and logs.last_index() >= listed[0].index:
         # The failed restore may have left the FSM partly restored, so the log can be replayed only
         # after a restart.
         raise SnapshotError(
-            f"{problem}: the log above shows why. The log of this node reaches back to its first"
-            " entry, so nothing is lost: move the directory of the snapshots away, and start again"
+            f"{problem}: see the earlier log messages for the cause. This node still has its"
+            " complete Raft log, so nothing is lost: move the snapshot directory away and restart"
+            " the node"
         )
     raise SnapshotError(
-        f"{problem}: the log above shows why. If you cannot fix that, rebuild this node from its"
-        " peers (`raft help backup`)"
+        f"{problem}: see the earlier log messages for the cause. If you cannot fix it, rebuild"
+        " this node from its peers (`raft help backup`)"
     )

@@ -125,7 +125,7 @@ class DiskWriter:
             if self._stopped:
                 # Wake the disk thread, which cannot exit while a thread is waiting here.
                 self._changed.notify_all()
-                write.error = StorageFailedError("not written: the node is shut down")
+                write.error = StorageFailedError("write skipped because the node is shut down")
                 return write
             self._busy = True
         self._perform(write)

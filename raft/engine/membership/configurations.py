@@ -45,8 +45,9 @@ def configuration_of(log: Log) -> Configuration | None:
         return None  # fast path for the common case, because comparing enums is slow
     if log.type in (LogType.ADD_PEER_DEPRECATED, LogType.REMOVE_PEER_DEPRECATED):
         raise UnsupportedProtocolError(
-            f"entry {log.index} lists peers as protocol versions below 3 did. Upgrade the"
-            " cluster that it comes from to version 3, and take a snapshot there first"
+            f"entry {log.index} is a membership change in the format of protocol versions below 3,"
+            " which is not supported. Upgrade the source cluster to protocol version 3, and take"
+            " a snapshot there first"
         )
     return decode_configuration(log.data) if log.type is LogType.CONFIGURATION else None
 

@@ -42,15 +42,15 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
     if core.incarnations.is_distrusted(sender):
         raise RemoteError(
             f"the log of {sender} conflicts with entries committed on {core.local_id}: rebuild the"
-            " server that the others contradict (`raft help backup`)"
+            " server that disagrees with the rest of the cluster (`raft help backup`)"
         )
     if request.term == core.state.term and sender == core.state.leader()[1]:
         return  # keep following the current leader, even if its removal has since been committed
     if not is_trusted_sender(core, sender or _voter_id_by_address(core, request.header.address)):
         raise RemoteError(
-            f"{sender or request.header.address} is not a voter that {core.local_id} knows, which"
-            f" follows non-members only after {LEADERLESS_TRUST_TIMEOUTS} heartbeat timeouts"
-            " without a leader"
+            f"{sender or request.header.address} is not a voter that {core.local_id} knows; a"
+            f" non-member is accepted as leader only after {LEADERLESS_TRUST_TIMEOUTS} heartbeat"
+            " timeouts without a leader"
         )
 
 
@@ -60,7 +60,7 @@ def receive_admin_request(core: Core, rpc: RPC, sender: ServerID) -> None:
     A voter can be trusted with such requests, because it could lead and carry them out itself.
     """
     if core.admin_request_handler is None:
-        raise NotAppliedError(f"{core.local_id} serves no clients")
+        raise NotAppliedError(f"{core.local_id} does not accept client requests")
     core.admin_request_handler(rpc, core.membership.latest.has_vote(sender))
 
 

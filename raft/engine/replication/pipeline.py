@@ -173,7 +173,7 @@ class _EmulatedPipeline:
             while not self._requests and not self._closed:
                 self._changed.wait(timeout)
             if self._closed:
-                raise TransportError("closed")
+                raise TransportError("the replication pipeline is closed")
             request = self._requests.popleft()
         server = self._server
         return self._context.transport.append_entries(server.id, server.address, request, timeout)

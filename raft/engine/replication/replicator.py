@@ -230,7 +230,10 @@ class PeerReplicator:
             while self._wait():
                 self._replicate_once()
         except SupersededError:
-            self._context.logger.debug("log has entries of a later term peer=%s", self._server.id)
+            self._context.logger.debug(
+                "stopping replication because the local log has entries from a later term peer=%s",
+                self._server.id,
+            )
         finally:
             self.stop()
             self._leave_pipeline()

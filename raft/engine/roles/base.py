@@ -224,7 +224,7 @@ class Role:
         """Apply a cluster-wide settings change. Only the current leader may send one."""
         core, sender = self.core, request.header.id
         if sender != core.state.leader()[1]:
-            raise NotLeaderError(f"{core.local_id} does not follow {sender}")
+            raise NotLeaderError(f"{core.local_id} does not recognize {sender} as the leader")
         core.settings.change(dict(request.settings), may_wait=False)
         rpc.respond(SettingsResponse(core.header))
 
@@ -240,8 +240,8 @@ class Role:
         version = request.header.protocol_version
         if version != PROTOCOL_VERSION:
             raise UnsupportedProtocolError(
-                f"unsupported protocol version {version}: only {PROTOCOL_VERSION} is spoken."
-                " Install the newer version of raft-threads on both"
+                f"unsupported protocol version {version}: this server supports only version"
+                f" {PROTOCOL_VERSION}. Install the newer version of raft-threads on both servers"
             )
         core = self.core
         check_request(core.state.term, request)
@@ -261,7 +261,11 @@ class Role:
             if core.pending_restore.meta is None:
                 core.fsm.notify_when_applied(message.index, future)
             else:
-                future.fail(RestoreInProgressError("a snapshot restored here is not committed yet"))
+                future.fail(
+                    RestoreInProgressError(
+                        "the snapshot restored on this node is not committed yet"
+                    )
+                )
 
     def on_snapshot_taken(self, message: SnapshotTaken) -> None:
         """Compact the log after this node has taken a snapshot."""

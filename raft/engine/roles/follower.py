@@ -116,7 +116,7 @@ class Follower(Role):
         core.set_leader("", "")
         if self._may_campaign():
             if self._is_sole_voter():
-                core.logger.info("the only voter, starting election")
+                core.logger.info("this node is the only voter, starting election")
             else:
                 core.logger.warning("heartbeat timeout reached, starting election")
             core.become(RaftState.CANDIDATE)

@@ -416,7 +416,7 @@ class Leader(Role):
         if core.config.shutdown_on_remove and not core.membership.latest.server(core.local_id):
             core.request_shutdown()
         self._step_down("it is no longer a voter")
-        core.logger.info("removed ourself, gave up leadership")
+        core.logger.info("this node is no longer a voter, gave up leadership")
 
     def on_leader_callback(self, message: LeaderCallback) -> None:
         """Run a callback that another thread has posted, unless it belongs to an earlier term."""

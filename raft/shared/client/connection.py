@@ -219,7 +219,7 @@ class SharedConnection:
         except FSMError:
             has_parts = False
         except ResultTimeoutError as error:
-            raise EnqueueTimeoutError(f"nothing was sent: {error}") from None
+            raise EnqueueTimeoutError(f"timed out before the request was sent: {error}") from None
         if not has_parts:
             raise InvalidConfigError(
                 "the node does not support shared primitives: wrap its state machine in"
@@ -298,10 +298,12 @@ class SharedConnection:
                 node.query(V1_PREFIX + dump_value(["result", 0]), self.timeout, is_consistent=False)
             except ValueError:
                 raise NotAppliedError(
-                    "the node of this host is too old for durable functions: upgrade it"
+                    "the Raft node on this host is too old for durable functions: upgrade it"
                 ) from None
             except ResultTimeoutError as error:
-                raise EnqueueTimeoutError(f"nothing was sent: {error}") from None
+                raise EnqueueTimeoutError(
+                    f"timed out before the request was sent: {error}"
+                ) from None
             _nodes_with_run_support.add(link)
         return node
 

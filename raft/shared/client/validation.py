@@ -79,8 +79,8 @@ def pack(value: Value) -> bytes:
         raise
     except RaftError as error:
         raise ValueError(
-            f"this {type(value).__name__} could not be read back: {error}. Dict keys must be"
-            " strings, bytes or numbers"
+            f"cannot store this {type(value).__name__}, because it could not be read back:"
+            f" {error}. Dict keys must be strings, bytes or numbers"
         ) from None
     return data
 

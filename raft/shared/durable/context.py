@@ -55,9 +55,8 @@ class ExecutionContext:
         function_name = alarm.partition(" ")[0]
         if self.is_step:
             raise StepError(
-                f"{function_name}() cannot be used inside a step, which would run again afterwards."
-                " Call"
-                " it between two steps; time.sleep() waits inside a step"
+                f"{function_name}() cannot be used inside a step, because the step would restart"
+                " after the wait. Call it between two steps, or use time.sleep() inside the step"
             )
         raise StepError(
             f"{function_name}() needs a worker, but the durable function was called directly: run"

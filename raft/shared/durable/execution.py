@@ -121,7 +121,9 @@ class Attempt(ExecutionContext):
             self.report_mismatch(f"the arguments of the run do not fit this code: {error}")
         if self.tries > self._function.tries:
             self.tries -= 1
-            raise StepError(f"the process ended during try {self.tries} of {self._function.tries}")
+            raise StepError(
+                f"the worker process ended during attempt {self.tries} of {self._function.tries}"
+            )
         self._confirm_ownership()
         return call
 
@@ -208,8 +210,8 @@ class Attempt(ExecutionContext):
     def _check_run_limits(self) -> None:
         if self._step_index >= MAX_STEPS or self._bytes > MAX_RUN_BYTES:
             raise StepError(
-                f"a run has at most {MAX_STEPS:,} steps, and {MAX_RUN_BYTES >> 20} MiB of results:"
-                " start another run for the remaining work"
+                f"this run is too large: a run may have at most {MAX_STEPS:,} steps and"
+                f" {MAX_RUN_BYTES >> 20} MiB of results. Start another run for the remaining work"
             )
 
     # ---- ownership, recording and reporting ----

@@ -68,8 +68,8 @@ def _check_cleanups(block: _TryFinally, code: CodeType, names: dict[str, Any]) -
             called = ast.unparse(call.func)
             raise StepError(
                 f"line {call.lineno}: this `finally` would call {called} each time that"
-                f" {code.co_name} begins to wait. Write step({called}, ...), which runs once at the"
-                " end; or use `with` for what is opened each time"
+                f" {code.co_name} is suspended to wait. Write step({called}, ...) to call it only"
+                " once, at the end. Use `with` for a resource that is reopened after each wait"
             )
 
 

@@ -242,8 +242,8 @@ def _check_id(id: object) -> str:
 def _check_plain_function(function: object) -> None:
     if not callable(function):
         raise TypeError(
-            f"shared.durable takes a function, not {function!r:.100}: give options by name, as in"
-            ' @shared.durable(name="sell")'
+            f"shared.durable takes a function, not {function!r:.100}: pass options as keyword"
+            ' arguments, as in @shared.durable(name="sell")'
         )
     kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
     if any(is_kind(function) for is_kind in kinds):

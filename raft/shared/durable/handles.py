@@ -192,8 +192,8 @@ class Run(Generic[T]):
             packed = self._poll_result(THREADS.elapsed() + (inf if seconds is None else seconds))
         if packed is None:
             raise ResultTimeoutError(
-                f"run {self.number} has not ended yet: `raft run {self.number}` says what it waits"
-                " for. Is a worker running?"
+                f"timed out: run {self.number} has not ended yet. Check that a worker is running,"
+                f" or use `raft run {self.number}` to see what the run is waiting for"
             )
         if not packed:
             raise self._not_found()

@@ -34,14 +34,15 @@ class Schedule:
             from cronsim import CronSim, CronSimError  # an optional dependency
         except ImportError as error:
             raise InvalidConfigError(
-                f"cron= needs a package: {error}: pip install 'raft-threads[cron]'"
+                f"cron= needs a package that is not installed ({error}). Run: pip install"
+                " 'raft-threads[cron]'"
             ) from None
         try:
             next(CronSim(self._cron, datetime.now(self.zone)))
         except (CronSimError, StopIteration, AttributeError) as error:
             raise InvalidConfigError(
-                f"cron is {self._cron!r}: {str(error) or 'it is never due'}. Give minute, hour,"
-                ' day, month and weekday, as in "30 2 * * mon-fri"'
+                f"invalid cron expression {self._cron!r}: {str(error) or 'it is never due'}."
+                ' Expected minute, hour, day, month and weekday, as in "30 2 * * mon-fri"'
             ) from None
 
     def previous_and_next(self, now: float) -> tuple[float, float]:
@@ -73,6 +74,6 @@ def find_zone(zone: str) -> ZoneInfo:
         return ZoneInfo(zone)
     except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
         raise InvalidConfigError(
-            f'there is no time zone {zone!r:.100}: give one like "Europe/Berlin". If the system has'
-            " no list of zones: pip install tzdata"
+            f'there is no time zone {zone!r:.100}: use a name such as "Europe/Berlin". If the'
+            " system has no time zone database, run: pip install tzdata"
         ) from None

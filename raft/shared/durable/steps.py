@@ -24,7 +24,8 @@ def _require_context(function_name: str) -> ExecutionContext:
     if (context := current_context.get()) is None:
         raise StepError(
             f"{function_name}() was called outside a durable function. Mark the function with"
-            " @shared.durable. Threads that it starts have no steps: start them inside a step"
+            " @shared.durable. Threads that a durable function starts cannot call"
+            f" {function_name}(): start them inside a step"
         )
     return context
 

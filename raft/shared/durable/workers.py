@@ -75,8 +75,8 @@ class Worker:
         self.functions = functions_for_node(parts)
         if not self.functions:
             raise InvalidConfigError(
-                "this process has no durable function yet: import the modules with"
-                " @shared.durable first"
+                "this process has no durable function yet: first import the modules that define"
+                " your @shared.durable functions"
             )
         self.failure: Exception | None = None
         """The permanent error that stopped the worker, if any, such as a closed connection."""
@@ -94,7 +94,7 @@ class Worker:
         # Thread id -> run number, or 0 while the thread is claiming a run.
         self._active_runs: dict[int, int] = {}
         _log.info(
-            "this process runs durable functions threads=%d functions=%s",
+            "started worker for durable functions threads=%d functions=%s",
             *(self._threads, ",".join(self.functions)),
         )
         start_thread("raft-worker-lives", self._heartbeat_loop)

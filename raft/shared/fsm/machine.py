@@ -245,12 +245,12 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         if not question.startswith(V1_PREFIX):
             if is_queryable(self.fsm):
                 return self.fsm.query(question)
-            raise FSMError("the state machine does not support queries: it has no method query")
+            raise FSMError("the state machine does not support queries: it has no query() method")
         name, *arguments = load_value(question[len(V1_PREFIX) :])
         if name in RUN_QUERIES:
             return RUN_QUERIES[name](self.run_queries, *arguments)
         if name not in KEY_QUERIES:
-            raise ValueError(f"this server does not know the question {name!r}: upgrade it")
+            raise ValueError(f"this server does not support the query {name!r}: upgrade the server")
         return KEY_QUERIES[name](self._key_queries, *arguments)
 
     def snapshot(self) -> FSMSnapshot:

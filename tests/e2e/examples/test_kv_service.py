@@ -210,7 +210,7 @@ def test_a_node_that_joins_gets_its_vote_when_it_has_the_log(service: Service) -
 def test_a_node_that_cannot_be_reached_gets_no_vote_and_stops_nobody(service: Service) -> None:
     for _ in range(2):  # asked again it is no member yet
         joining = service.change("/join", id="n2", raft="nowhere:1", http="10.0.0.2:80")
-        assert (joining.status_code, "it got no vote" in joining.json["error"]) == (503, True)
+        assert (joining.status_code, "was not promoted" in joining.json["error"]) == (503, True)
 
     assert service.machine.members() == {}  # nobody is sent to where nobody may be
     assert service.client.put("/kv/a", data="1").status_code == 200

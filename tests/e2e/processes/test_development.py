@@ -60,7 +60,7 @@ def test_programs_and_commands_find_the_node_and_its_data_stays(monkeypatch):
         assert "counter/visits: 1" in raft("status").stdout
         second = raft("serve")
         assert second.returncode == 1
-        assert "runs in this folder already" in second.stderr
+        assert "is already running in this directory" in second.stderr
     assert "For development, run `raft serve`" in raft("status").stderr
 
     with serving(monkeypatch) as shared:
@@ -90,7 +90,7 @@ def test_a_folder_too_deep_for_a_socket_gets_advice_and_no_data(folder, monkeypa
     (deep := folder / ("deep" * 30)).mkdir()
     monkeypatch.chdir(deep)
 
-    assert "Set RAFT_SOCKET to a shorter one" in raft("serve").stderr
+    assert "Set RAFT_SOCKET to a shorter path" in raft("serve").stderr
     assert list(deep.iterdir()) == []
 
 

@@ -94,8 +94,8 @@ def test_an_address_that_is_taken_gets_advice(monkeypatch):
     ("variables", "advice"),
     [
         ({"RAFT_CLIENTS": "127.0.0.1:7100"}, "set SECRET_FILE or RAFT_TLS"),
-        ({"RAFT_CLIENTS": "7100"}, "RAFT_CLIENTS is '7100': give HOST:PORT"),
-        ({"RAFT_HEALTH": "yes"}, "RAFT_HEALTH is 'yes': give HOST:PORT"),
+        ({"RAFT_CLIENTS": "7100"}, "RAFT_CLIENTS must be HOST:PORT"),
+        ({"RAFT_HEALTH": "yes"}, "RAFT_HEALTH must be HOST:PORT"),
     ],
 )
 def test_wrong_variables_start_nothing(start, tmp_path, variables, advice):
@@ -131,7 +131,7 @@ def test_programs_and_commands_use_the_port_by_their_environment(
 
 
 def test_a_list_of_nodes_gets_advice():
-    with pytest.raises(InvalidConfigError, match="give one that leads to all nodes"):
+    with pytest.raises(InvalidConfigError, match="but only one is allowed"):
         RaftClient("tcp://127.0.0.1:1,127.0.0.1:2", secret=b"s" * 32)
 
 
@@ -149,7 +149,7 @@ def test_the_port_admits_named_certificates_and_reloads_its_list(start, tmp_path
             return True
         return False
 
-    with pytest.raises(InvalidConfigError, match="set RAFT_AUTHORIZE"):
+    with pytest.raises(InvalidConfigError, match="RAFT_AUTHORIZE is required"):
         monkeypatch.setenv("RAFT_TLS", str(web)) or connect(f"tcp://{port}")
     monkeypatch.setenv("RAFT_AUTHORIZE", "n1")
     assert is_admitted(web, PATIENCE)

@@ -194,7 +194,7 @@ def test_a_server_comes_in_without_a_vote(cluster: Cluster, operator: Operator) 
     assert server == new.server(ServerSuffrage.NONVOTER)
     operator.run("add", new.id, new.address)
     operator.run("add", "--nonvoter", new.id, new.address, status=EXIT_FAILED)
-    assert f"{new.id} has a vote already" in operator.errors
+    assert f"{new.id} is already a voter" in operator.errors
 
 
 def test_a_replacement_goes_on_where_an_interrupted_one_has_ended(
@@ -271,7 +271,7 @@ def test_the_last_majority_cannot_be_removed(cluster: Cluster, operator: Operato
     operator.run("remove", healthy.id)
     for command in ("remove", "demote"):
         operator.run(command, leader.id, status=EXIT_FAILED)
-        assert f"{leader.id} is the only voter, and a cluster needs one" in operator.errors
+        assert f"{leader.id} is the only voter, and a cluster needs at least one" in operator.errors
 
 
 def test_a_mistyped_id_gets_the_same_answer_from_each_command(operator: Operator) -> None:
@@ -439,7 +439,7 @@ def test_a_server_that_answers_is_not_replaced_by_another_of_its_id(
 
     for taken in (healthy, leader):
         operator.run("add", taken.id, "clone:1", status=EXIT_FAILED)
-        assert f"{taken.id} answers at {taken.address}" in operator.errors
+        assert f"{taken.id} is already running at {taken.address}" in operator.errors
     assert leader.node.get_configuration().result().server(healthy.id) == healthy.server()
     with RaftClient(operator.address) as client:
         admin.check_id_unused(client, lost.id, "another:1")
@@ -572,7 +572,7 @@ def test_a_setting_without_a_value_is_told_how_to_give_one(
 ) -> None:
     with pytest.raises(SystemExit):
         main(["config", "set", "election_timeout"])
-    assert "election_timeout: give name=value, with one of " in capsys.readouterr().err
+    assert "'election_timeout': expected name=value, where " in capsys.readouterr().err
 
 
 def test_the_version_is_told(capsys: pytest.CaptureFixture[str]) -> None:
@@ -623,7 +623,7 @@ def test_what_is_typed_and_would_not_be_used_is_an_error(
     other = "--socket", "unix:///other.sock"
 
     for arguments, told in [
-        (["config", "set", "priority=1", "priority=2"], "priority is given as 1 and as 2"),
+        (["config", "set", "priority=1", "priority=2"], "values for priority: 1 and 2"),
         ([*other, "config", "set", "priority=1"], "give one --socket"),
         (["shared", "--free", "lock/a", "lock/b"], "lock/b was also given"),
         (["inspect", __file__, "--log"], "a backup has no log"),

@@ -160,7 +160,7 @@ def test_any_id_can_have_a_certificate(folder):
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        (["create", "{folder}"], "has an authority already: use another folder"),
+        (["create", "{folder}"], "already contains a certificate authority"),
         (["issue", "{folder}/no", "n1"], "run `create` first"),
         (["revoke", "{folder}", "n9"], "no certificate was issued for n9"),
         (["issue", "{folder}", "a\nb"], "cannot be printed"),

@@ -98,7 +98,7 @@ def empty_one(hosts: Hosts) -> str:
     hosts.stop("n3")
     shutil.rmtree(hosts.folder / "n3")
     hosts.start("n3")
-    return "n3 has lost its data"
+    return "n3 has lost some or all of its data"
 
 
 def set_one_back(hosts: Hosts) -> str:
@@ -108,7 +108,7 @@ def set_one_back(hosts: Hosts) -> str:
     hosts.stop("n3")
     hosts.put_back("n3")
     hosts.start("n3")
-    return "n3 has come back over an older copy"
+    return "n3 was started on an older copy"
 
 
 def set_one_back_to_when_it_was_alone(hosts: Hosts) -> str:
@@ -126,7 +126,7 @@ def set_one_back_to_when_it_was_alone(hosts: Hosts) -> str:
     hosts.stop("n1")
     hosts.put_back("n1")
     hosts.start("n1")
-    return "n1 has come back over an older copy"
+    return "n1 was started on an older copy"
 
 
 def _take_out(hosts: Hosts) -> dict[str, str]:
@@ -245,7 +245,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         made.write()
         for name in made.members:  # it is known by all, as after a second of any real cluster
             others = [node._core.incarnations for i, node in made.nodes.items() if i != name]
-            wait_for(lambda n=name, o=others: all(each.knows(n) for each in o), ANSWER)
+            wait_for(lambda n=name, o=others: all(each.has_record(n) for each in o), ANSWER)
         yield made
     finally:
         for machine in list(made.nodes):

@@ -47,7 +47,7 @@ def test_a_section_is_found_by_words_of_its_heading():
 
 
 @pytest.mark.parametrize(
-    ("words", "answer"), [("fsync", "it appears in: "), ("elephants", "Its pages are ")]
+    ("words", "answer"), [("fsync", "pages mention it: "), ("elephants", "Its pages are ")]
 )
 def test_what_no_heading_names_leads_on(words, answer):
     with pytest.raises(RaftError, match=answer):

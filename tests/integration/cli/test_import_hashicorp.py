@@ -98,10 +98,10 @@ def test_import_refuses_what_it_cannot_use(
     assert main(["import", str(source), str(tmp_path / "n1")]) == 1
 
     errors = capsys.readouterr().err.splitlines()
-    assert "full is not empty: give a new folder" in errors[0]
-    assert "has no files of bbolt or raft-wal" in errors[1]
-    assert "the log begins at entry 2, and the snapshots end at 0" in errors[2]
-    assert "it is not a bbolt file" in errors[3]
+    assert "full is not empty: specify a new or empty directory" in errors[0]
+    assert "contains no bbolt or raft-wal files" in errors[1]
+    assert "the log begins at entry 2, but the snapshots end at 0" in errors[2]
+    assert "the file is not a bbolt file" in errors[3]
     assert not (tmp_path / "n1").exists()
 
 
@@ -168,7 +168,7 @@ def test_a_bolt_file_that_unfolds_is_refused(tmp_path: Path, pages: list[bytes])
     meta = page(4, []) + fields + struct.pack("<Q", _fnv1a_64(fields))
     (tmp_path / "raft.db").write_bytes(b"".join(each.ljust(4096, b"\0") for each in [meta, *pages]))
 
-    with pytest.raises(StoreError, match="may be damaged: its pages refer to the same bytes"):
+    with pytest.raises(StoreError, match="may be damaged: the bbolt file's pages overlap"):
         read_go_server(tmp_path)
 
 
@@ -181,7 +181,7 @@ def test_a_wal_that_names_a_segment_twice_is_refused(tmp_path: Path) -> None:
 
 
 def test_an_endless_number_in_a_wal_is_refused() -> None:
-    with pytest.raises(ValueError, match="more than 64 bits"):
+    with pytest.raises(ValueError, match="longer than 64 bits"):
         _decode_wal_entry(b"\xff" * 1000)
 
 

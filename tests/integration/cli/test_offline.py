@@ -203,7 +203,7 @@ def test_inspect_refuses_the_folder_of_a_node_that_runs(
 
     running, wrong = capsys.readouterr().err.splitlines()
     assert running.startswith(f"raft: a running node is using {tmp_path / 'n1'}: stop its service")
-    assert "has no raft.db: give the folder that open_node was given" in wrong
+    assert "has no raft.db: specify the data directory" in wrong
 
 
 @in_segments
@@ -242,7 +242,7 @@ def test_nothing_is_recovered_beside_a_majority_that_lives(
     with start(stopped, "n2", members):
         assert main(["recover", app, "--yes"]) == 1  # these two are a majority
 
-    assert "no majority is lost: n2 of n1, n2, n3 answer" in capsys.readouterr().err
+    assert "(n1, n2, n3) with the servers that are responding (n2)" in capsys.readouterr().err
     assert contents(stopped / "n1") == before
 
 
@@ -317,7 +317,7 @@ def test_nothing_is_recovered_while_a_server_knows_a_leader(
 
     assert main(["recover", app, "--yes"]) == 1
 
-    assert "no majority is lost: n2 knows a leader" in capsys.readouterr().err
+    assert "n2 reports that the cluster has a leader" in capsys.readouterr().err
 
 
 def test_a_lone_server_at_a_new_address_says_how_the_cluster_learns_it(
@@ -358,7 +358,7 @@ def test_recover_needs_the_environment_of_the_service(
     assert main(["recover", app.replace("make_node", "make_other")]) == 1
 
     (said,) = capsys.readouterr().err.splitlines()
-    assert "program:make_other has raised KeyError: 'HOST'. Run this as the service runs" in said
+    assert "program:make_other raised KeyError: 'HOST'. Run this command with the same" in said
 
 
 def test_recover_is_for_a_service_that_was_stopped(

@@ -171,5 +171,5 @@ def test_neither_a_terminal_nor_a_file_of_the_command_itself_is_used(
         assert main([command, terminal]) == main([command, f"/dev/fd/{own.fileno()}"]) == 1
 
     at_terminal, not_open = capsys.readouterr().err.splitlines()
-    assert "a terminal: give a file" in at_terminal
+    assert "a terminal: specify a file name" in at_terminal
     assert "is not open" in not_open

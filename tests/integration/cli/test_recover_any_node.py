@@ -149,7 +149,9 @@ def test_a_state_machine_that_is_not_set_up_yet_loses_no_writes(recover, tmp_pat
 
     assert recover(OWNS_ITS_NODE, "--yes") == 1
 
-    assert "1 commands of the log raised an exception, the first Attr" in capsys.readouterr().err
+    assert (
+        "1 commands of the log raised an exception; the first was Attr" in capsys.readouterr().err
+    )
     assert inspect_data_directory(tmp_path) == before
 
 

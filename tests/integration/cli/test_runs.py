@@ -85,7 +85,7 @@ def test_an_operator_sees_why_a_run_is_not_further_and_cancels_it(shared, raft):
     assert [raft("run", run.number, "--cancel")[0] for _ in "ab"] == [0, 0]
     (found,) = json.loads(raft("runs", "--failed", "--json")[1])["runs"]
     assert (found["number"], found["why"]) == (run.number, "the run was cancelled")
-    assert "For an id" in raft("run", "order 17")[2]
+    assert "To look up an id" in raft("run", "order 17")[2]
 
 
 def test_an_operator_sees_the_traceback_and_repeats_a_run(shared, raft):

@@ -132,7 +132,7 @@ def test_a_content_that_was_compressed_is_not_unpacked(backup: Path) -> None:
         for name, content in files.items():
             archive.writestr(name, content)
 
-    with pytest.raises(SnapshotError, match="compressed: unpack it, and pack it with `zip -0`"):
+    with pytest.raises(SnapshotError, match=r"is compressed, .*repack it with `zip -0`"):
         open_backup(backup).__enter__()
 
 

@@ -53,7 +53,7 @@ def test_only_some_copies_are_open_at_a_time(client: RaftClient, tmp_path: Path)
         client.restore_backup(f"{tmp_path}/backup")
     client._request_once("open_state")
 
-    with pytest.raises(NotAppliedError, match="2 backups and restores are in progress"):
+    with pytest.raises(NotAppliedError, match=r"too many backups and restores .* is 2"):
         client.save_backup(f"{tmp_path}/backup")
     client._request_once("read_state", number, 0)
     assert client.save_backup(f"{tmp_path}/backup") > 0

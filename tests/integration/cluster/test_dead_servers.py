@@ -68,4 +68,4 @@ def test_a_removal_that_fails_is_said_and_tried_again(
 
         assert remove_dead_server(leader.node, AFTER) == ""
 
-    assert "dead server not removed" in caplog.text
+    assert "failed to remove dead server" in caplog.text

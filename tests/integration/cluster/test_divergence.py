@@ -166,7 +166,7 @@ def test_a_digest_that_is_a_text_is_reported_once(caplog: pytest.LogCaptureFixtu
 
         assert [each.silent for each in found] == [("n1",)] * 2
         assert node.explain() == []
-    assert caplog.text.count("`digest` of its state machine returned str, not bytes") == 1
+    assert caplog.text.count("`digest` returned str, not bytes") == 1
 
 
 def test_what_digest_raises_silences_only_that_server(caplog: pytest.LogCaptureFixture) -> None:

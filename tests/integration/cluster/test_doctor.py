@@ -116,7 +116,7 @@ def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
     assert says(leader, "stopped").endswith("Nothing listens there: start its service.")
     assert says(leader, "misspelt.*(not known|resolution)").endswith("or correct the address.")
     assert says(leader, "m1 .*belongs to cluster").endswith(
-        "restart it with an empty data directory."
+        "but only if its data is no longer needed."
     )
     assert says(leader, "mistaken.*was expected").endswith("Correct the address.")
     assert f"run `raft remove {empty}`" in says(leader, f"{empty} has lost")
@@ -175,7 +175,7 @@ def test_another_protocol_version(doctor: Doctor) -> None:
 
         said = says(other.node, "unsupported protocol version 4")
 
-        assert said.endswith("Install the newer version of raft-threads on both.")
+        assert said.endswith("Install the newer version of raft-threads on both servers.")
         assert doctor(other.node)[0] == EXIT_NO_LEADER
 
 
@@ -285,7 +285,7 @@ def test_a_state_machine_whose_snapshots_fail(doctor: Doctor) -> None:
     with Cluster(1, make_fsm=TextFSM) as cluster:
         leader = cluster.leader()
         leader.node.call(b"x", ANSWER)
-        with pytest.raises(SnapshotError, match="returned str: return bytes, or an object"):
+        with pytest.raises(SnapshotError, match="returned str: it must return bytes, or an"):
             leader.node.snapshot().result(ANSWER)
 
         status, said = doctor(leader.node)
@@ -322,7 +322,7 @@ def test_nodes_that_contradict_each_other() -> None:
     assert list(compare([view("n1"), view("n2")])) == []
     (split,) = compare([view("n1", 5, leader="n1"), view("n2", 4, leader="n2")])
     (link,) = compare([view("n1", peers=[silent]), view("n2")])
-    (clock,) = compare([view("n1", clock=60.2), view("n2")])
+    (clock,) = compare([view("n1", clock_offset=60.2), view("n2")])
     (clusters,) = compare([view("n1"), view("n2", cluster="d")])
     (timeouts,) = compare([view("n1", timeouts=(1.0, 1.0)), view("n2", timeouts=(0.2, 0.5))])
 

@@ -451,7 +451,7 @@ def test_a_file_that_a_process_left_behind_is_replaced(follower: Member, address
 
     with Endpoint(follower.node, address), RaftClient(address) as client:
         assert client.call(b"a", ANSWER) == 1
-        with pytest.raises(InvalidConfigError, match="another process serves a node there"):
+        with pytest.raises(InvalidConfigError, match="another process is already listening"):
             Endpoint(follower.node, address)
     assert not os.path.exists(path)
 
@@ -488,7 +488,7 @@ def test_a_dead_file_of_another_user_is_replaced() -> None:
             taken = listen_as_nobody(path)
         replaced = listen_as_nobody(path)
 
-    assert "another process serves a node there" in taken.stderr
+    assert "another process is already listening" in taken.stderr
     assert replaced.returncode == 0, replaced.stderr
 
 
@@ -510,7 +510,7 @@ def test_other_files_are_not_touched(follower: Member, address: str) -> None:
 
 @pytest.mark.parametrize("address", ["tcp://10.0.0.1", "tcp://[::1"])
 def test_a_port_is_needed(address: str) -> None:
-    with pytest.raises(InvalidConfigError, match="is not the address of an endpoint"):
+    with pytest.raises(InvalidConfigError, match="is not a valid endpoint address"):
         RaftClient(address, secret=bytes(32))
 
 
@@ -743,7 +743,7 @@ def test_who_finds_no_place_waits_no_longer_than_asked(
     client.call(b"a", ANSWER)
 
     with RaftClient(address) as late:
-        with pytest.raises(EnqueueTimeoutError, match="close those that are not used"):
+        with pytest.raises(EnqueueTimeoutError, match="close any unused clients"):
             late.query(b"a", 0.2)
         with pytest.raises(EnqueueTimeoutError):
             late.call(b"a", 0.2, operation_id="order")

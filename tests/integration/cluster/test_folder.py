@@ -168,7 +168,7 @@ def test_the_transport_is_where_the_others_look(tmp_path: Path, members: dict[st
     elsewhere = free_address()
     transport = TCPTransport(elsewhere)
 
-    with pytest.raises(InvalidConfigError, match=f"members has n1 at {members['n1']}, but its"):
+    with pytest.raises(InvalidConfigError, match=f"n1 is listed .* at {members['n1']}, but its"):
         open_node(tmp_path / "n1", RecordingFSM(), "n1", members, transport=transport)
 
     TCPTransport(elsewhere).close()  # the port is free again
@@ -176,7 +176,7 @@ def test_the_transport_is_where_the_others_look(tmp_path: Path, members: dict[st
 
 def test_members_have_an_address_each(tmp_path: Path) -> None:
     cases: tuple[tuple[Any, str], ...] = (
-        ({"n1": "127.0.0.1:7001", "n2": "127.0.0.1:7001"}, "n1 and n2 at the same 127.0.0.1:7001"),
+        ({"n1": "127.0.0.1:7001", "n2": "127.0.0.1:7001"}, "n1 and n2 have the same address"),
         ({"n1": 7001}, "the address of n1 must be a string, not int"),
         (["n1"], "members must map server ids to addresses, not"),
     )
@@ -186,7 +186,7 @@ def test_members_have_an_address_each(tmp_path: Path) -> None:
 
 
 def test_this_server_is_among_the_members(tmp_path: Path, members: dict[str, str]) -> None:
-    with pytest.raises(InvalidConfigError, match="members lacks 'n9'"):
+    with pytest.raises(InvalidConfigError, match=r"members must include .* 'n9'"):
         open_node(tmp_path / "n9", RecordingFSM(), "n9", members)
 
     assert not (tmp_path / "n9").exists()

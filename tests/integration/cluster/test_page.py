@@ -338,7 +338,7 @@ def test_strangers_see_whether_the_node_can_serve_and_no_more(
 
 def test_the_page_is_never_open_to_all(client: RaftClient) -> None:
     for token in ("", "short"):
-        with pytest.raises(InvalidConfigError, match="give a token of at least 16 characters"):
+        with pytest.raises(InvalidConfigError, match="pass a token of at least 16 characters"):
             make_page(client, token=token)
 
 

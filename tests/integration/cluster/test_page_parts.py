@@ -224,7 +224,7 @@ def test_a_lock_is_taken_from_the_owner_that_was_shown_and_from_no_other(
     assert re.match("Freed lock/report.* No locks are held", press(visitor, page, "Free"))
 
     with shared.lock("report", wait=0):
-        assert "that owner no longer holds lock/report" in press(visitor, page, "Free")
+        assert "lock/report: the selected owner no longer holds it" in press(visitor, page, "Free")
         assert "lock/report" in shared.sizes()["keys"]
     assert "'dict/prices' is not a lock" in press(visitor, page, "Free", id="dict/prices")
 

@@ -421,7 +421,7 @@ def test_tokens_rise_over_a_restore_and_close_the_way_back_only_if_they_must(ahe
         cluster.assert_same_state()
         before = backup(cluster.leader())
         for member in cluster.running():
-            member.fsm.fsm.items.version += ahead  # as by a leader whose clock was months ahead
+            member.fsm.fsm.keyspace.version += ahead  # as by a leader whose clock was months ahead
         last = token()
 
         restore(cluster, before)

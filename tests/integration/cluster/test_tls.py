@@ -123,7 +123,7 @@ def test_a_server_that_cannot_prove_its_id_gets_nothing(
     trio.wait_until_applied("n1", "n2", commands=[b"secret"])
     said = wait_for(lambda: trio.leader().explain(), what="a word about n3")
     assert said[0].startswith("n3 ")
-    assert said[0].endswith("Give that server the certificate of its own id.")
+    assert said[0].endswith("Install a certificate issued for that server's id.")
     assert trio.fsms["n3"].commands() == []
     assert trio.nodes["n3"].last_index() == 0
 

@@ -226,9 +226,9 @@ def test_writes_are_refused_while_the_state_machine_tries_a_snapshot() -> None:
         pytest.param({}, 1, "bytes instead of", id="too many bytes"),
         pytest.param({"version": -1}, 0, "unsupported snapshot version -1", id="no version"),
         pytest.param({"version": 2}, 0, "unsupported snapshot version 2", id="a later version"),
-        pytest.param({"index": -1}, 0, "no snapshot can end at", id="no index"),
-        pytest.param({"index": 2**62}, 0, "no snapshot can end at", id="an index nobody believes"),
-        pytest.param({"index": 2**64}, 0, "no snapshot can end at", id="an index of 65 bits"),
+        pytest.param({"index": -1}, 0, "is out of range", id="no index"),
+        pytest.param({"index": 2**62}, 0, "is out of range", id="an index nobody believes"),
+        pytest.param({"index": 2**64}, 0, "is out of range", id="an index of 65 bits"),
     ],
 )
 def test_a_snapshot_that_is_not_as_it_says_changes_nothing(

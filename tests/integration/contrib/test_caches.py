@@ -186,7 +186,7 @@ def test_a_node_is_asked_again_after_a_while(address: str, monkeypatch: pytest.M
     cache.set("a", 1)
     known = cache_base._node_states[address, cache_base.DEFAULT_CALL_TIMEOUT]
     known.backoff_until = time.monotonic() + 60.0
-    with pytest.raises(TimeoutError, match="timed out recently"):
+    with pytest.raises(TimeoutError, match="recent request to the node timed out"):
         cache.get("a")
 
     known.backoff_until = time.monotonic()

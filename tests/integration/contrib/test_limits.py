@@ -79,5 +79,5 @@ def test_what_visitors_type_may_be_long(storage: RaftStorage) -> None:
 
 
 def test_a_moving_window_of_too_many_hits_is_refused(storage: RaftStorage) -> None:
-    with pytest.raises(InvalidConfigError, match="Use the strategy sliding-window-counter"):
+    with pytest.raises(InvalidConfigError, match="Use the sliding-window-counter strategy"):
         MovingWindowRateLimiter(storage).hit(parse("100001 per hour"))

@@ -25,7 +25,7 @@ def address(tmp_path) -> Iterator[str]:
 
 @pytest.mark.parametrize("malformed", ["/run/raft.sock", "unix://raft.sock", "tcp://localhost"])
 def test_a_malformed_address_is_refused_at_once(malformed):
-    with pytest.raises(InvalidConfigError, match="address of an endpoint"):
+    with pytest.raises(InvalidConfigError, match="not a valid endpoint address"):
         Shared(malformed)
 
 

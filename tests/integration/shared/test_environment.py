@@ -45,7 +45,7 @@ def test_a_name_twice_in_members_is_refused(tmp_path: Path, last: str) -> None:
     """It was meant to be n3. A cluster of two would form, which survives no failure."""
     members = f"n1=127.0.0.1:7001,n2=127.0.0.1:7002,{last}"
 
-    with pytest.raises(InvalidConfigError, match="MEMBERS has n2 twice, at "):
+    with pytest.raises(InvalidConfigError, match="MEMBERS lists n2 twice, at "):
         make_node({"HOST": "n1", "MEMBERS": members, "FOLDER": f"{tmp_path}/n1"})
 
     assert list(tmp_path.iterdir()) == []
@@ -138,9 +138,9 @@ def test_a_node_does_not_run_without_the_metrics_that_were_wanted(n2: dict[str, 
     ("variables", "told"),
     [
         ({"RAFT_TLS": "tls", "SECRET_FILE": "secret"}, "are both set"),
-        ({"RAFT_TLS": "nowhere"}, "lacks server.crt, server.key, authority.crt"),
-        ({"RAFT_LISTEN": "7000"}, "RAFT_LISTEN is '7000': give HOST:PORT"),
-        ({"RAFT_METRICS": ":9100"}, "RAFT_METRICS is ':9100': give HOST:PORT"),
+        ({"RAFT_TLS": "nowhere"}, "is missing server.crt, server.key, authority.crt"),
+        ({"RAFT_LISTEN": "7000"}, "RAFT_LISTEN must be HOST:PORT"),
+        ({"RAFT_METRICS": ":9100"}, "RAFT_METRICS must be HOST:PORT"),
     ],
 )
 def test_a_variable_that_cannot_be_used_is_named(

@@ -190,7 +190,7 @@ def test_an_answer_may_come_before_or_after_the_question_and_the_first_counts(sh
 
 
 def test_a_result_that_is_late_is_a_504_in_a_view(shared):
-    with pytest.raises(TimeoutError, match="Is a worker running") as caught:
+    with pytest.raises(TimeoutError, match="that a worker is running") as caught:
         shared.durable(lambda: 1, name="late").start().result(0)
 
     assert answer_to(caught.value).status == 504
@@ -259,7 +259,7 @@ def test_an_id_counts_once_for_its_function_and_its_arguments(shared):
         sell.using(id=17).start({"a": 1, "b": 2}, 901)
     with pytest.raises(RunNotFoundError, match="no run with the id '18'"):
         sell.run(18)
-    with pytest.raises(RunNotFoundError, match="For an id"):
+    with pytest.raises(RunNotFoundError, match="To look up an id"):
         shared.run("order 17")
 
 
@@ -379,7 +379,7 @@ def test_a_function_that_kills_its_workers_ends(shared):
         shared._parts.apply_run_command(ClaimRun(number, None))
         shared._parts.apply_run_command(RemoveWorker(number))
 
-    with shared.work(), pytest.raises(RunFailedError, match="process ended during try 2 of 2"):
+    with shared.work(), pytest.raises(RunFailedError, match="ended during attempt 2 of 2"):
         run.result(ANSWER)
 
 
@@ -507,7 +507,7 @@ def in_thread(call):
     [
         (step_key, "outside a step"),
         (lambda: [step(int), step_key()], "outside a step"),
-        (lambda: step(sleep, 1), r"time\.sleep\(\) waits inside a step"),
+        (lambda: step(sleep, 1), r"use time\.sleep\(\) inside the step"),
         (lambda: step(lambda: 1), "has no name"),
         (lambda: step(abs(1)), r"write step\(charge, order\)"),
         (lambda: step(object), "result of object cannot be recorded.*id of an object"),
@@ -590,7 +590,7 @@ async def fetch():
     [
         (lambda: 1, {}, "has no name"),
         (fetch, {}, "plain def"),
-        ("sell", {}, "give options by name"),
+        ("sell", {}, "pass options as keyword arguments"),
         (step_key, {"tries": 0}, "tries must be a whole number from 1"),
         (step_key, {"cron": "61 * * * *"}, "Bad minute.*30 2"),
         (step_key, {"cron": "0 0 30 2 *"}, "30 2"),

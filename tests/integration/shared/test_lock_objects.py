@@ -46,7 +46,7 @@ def test_the_as_object_never_shows_a_later_owner(shared):
 
 def test_a_semaphore_of_one_has_a_higher_token_than_the_lock_it_waited_for(shared, monkeypatch):
     semaphore, tokens = shared.semaphore("report", 1), []
-    take = semaphore._load_rows
+    take = semaphore._acquire_slot
 
     def let_a_lock_go_first(part, *rest):
         if part == "lock/report":
@@ -54,7 +54,7 @@ def test_a_semaphore_of_one_has_a_higher_token_than_the_lock_it_waited_for(share
                 tokens.append(lock.token)
         return take(part, *rest)
 
-    monkeypatch.setattr(semaphore, "_load_rows", let_a_lock_go_first)
+    monkeypatch.setattr(semaphore, "_acquire_slot", let_a_lock_go_first)
 
     with semaphore:
         assert semaphore.token > tokens[0]
@@ -219,7 +219,7 @@ def test_a_thread_that_hands_over_every_slot_waits_without_a_limit(shared, monke
 
 def test_check_outside_a_block_does_not_blame_a_renewal(shared):
     lock = shared.lock("report")
-    with pytest.raises(LockLostError, match="was not taken"):
+    with pytest.raises(LockLostError, match="was not acquired"):
         lock.check()
     with lock as held:
         pass

@@ -298,6 +298,9 @@ def test_a_secret_that_others_may_read_is_warned_of(
     files = {"SECRET_FILE": str(secret), "FOLDER": f"{tmp_path}/n1"}
 
     with make_node({"HOST": "n1", "MEMBERS": f"n1={free_address()}", **files}):
-        is_warned = f"others may read the secret: chmod 600 path={secret}" in caplog.text
+        is_warned = (
+            f"the secret is readable by other users (fix with chmod 600) path={secret}"
+            in caplog.text
+        )
 
     assert is_warned == (mode != 0o600)

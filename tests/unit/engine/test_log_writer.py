@@ -392,7 +392,7 @@ def test_a_guest_that_comes_when_the_disk_is_stopped_writes_nothing(runtime, dis
 
     write = disk.write_inline("a", noting(notes, "a"))
 
-    assert (str(write.error), notes) == ("not written: the node is shut down", [])
+    assert (str(write.error), notes) == ("write skipped because the node is shut down", [])
 
 
 def test_stopping_lets_go_of_guests_that_wait(runtime, disk, notes):

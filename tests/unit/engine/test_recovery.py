@@ -382,7 +382,9 @@ def test_a_snapshot_whose_metadata_was_spoiled_is_missed(tmp_path):
     (path,) = (tmp_path / "snapshots").glob("2-9-*/meta.json")
     path.write_bytes(path.read_bytes().replace(b'"Index":9', b'"Index":8'))
 
-    with pytest.raises(SnapshotError, match=r"term 2 at 9 cannot be read.*move that snapshot away"):
+    with pytest.raises(
+        SnapshotError, match=r"term 2 at index 9 cannot be read.*move that snapshot"
+    ):
         site.recover(snapshots=snapshots)
 
     path.parent.rename(tmp_path / "spoiled")

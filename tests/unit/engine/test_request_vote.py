@@ -75,7 +75,8 @@ def test_a_slow_write_of_a_vote_is_warned_of(caplog):
     node.runtime.advance(0.06)
 
     (warning,) = [r.getMessage() for r in caplog.records if r.levelname == "WARNING"]
-    assert "slow disk: storing term and vote took seconds=0.050" in warning
+    assert warning.startswith("slow disk: ")
+    assert "seconds=0.050" in warning
 
 
 def test_a_vote_is_durable_before_it_is_given():

@@ -337,7 +337,7 @@ def test_a_snapshot_that_was_not_listed_at_first_is_kept(store, runtime, monkeyp
     ("logs", "told"),
     [
         ([], "none of 1 snapshots"),
-        (entries(1, terms=(1,) * 4), "reaches back to its first entry, so nothing is lost"),
+        (entries(1, terms=(1,) * 4), "still has its complete Raft log, so nothing is lost"),
     ],
 )
 def test_a_node_does_not_start_when_no_snapshot_can_be_read(store, runtime, logs, told):
@@ -360,7 +360,7 @@ def test_a_state_machine_that_cannot_read_its_snapshots_costs_no_data(store, run
     shelf = Shelf(runtime)
     shelf.add(3)
 
-    with pytest.raises(SnapshotError, match=r"restore raised KeyError\('limit'\).*Delete nothing"):
+    with pytest.raises(SnapshotError, match=r"raised KeyError\('limit'\).*Do not delete"):
         started(store, shelf, runtime, fsm=Later())
 
 
@@ -425,7 +425,7 @@ def test_a_log_with_peer_entries_of_an_old_protocol_refuses_to_start(
     data = encode_peers(MEMBERS)
     store.store_logs([Log(1, 1, kind, data).sealed(), *entries(2, terms=(1, 1, 1))])
 
-    with pytest.raises(UnsupportedProtocolError, match="entry 1 lists peers"):
+    with pytest.raises(UnsupportedProtocolError, match="entry 1 is a membership change"):
         started(store, snapshots, runtime)
 
     take_snapshot(snapshots, 3, 1)

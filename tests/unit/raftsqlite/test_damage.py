@@ -170,7 +170,7 @@ def test_a_mark_that_cannot_be_read_is_an_error_that_says_so(store, path):
     mark_of(path).unlink()
     mark_of(path).mkdir()
 
-    with pytest.raises(StoreError, match=r"cannot read .*raft\.db\.mark.*Let this process"):
+    with pytest.raises(StoreError, match=r"cannot read .*raft\.db\.mark.*has permission"):
         SQLiteStore(path)
 
     mark_of(path).rmdir()

@@ -189,7 +189,7 @@ def newer_snapshot(folder):
 def test_a_newer_database_is_refused_and_stays_as_it_is(newer_database):
     before = contents(newer_database)
 
-    with pytest.raises(StoreVersionError, match="version 4, this library knows up to 3: upgrade"):
+    with pytest.raises(StoreVersionError, match=r"version 4, but .* versions up to 3: upgrade"):
         SQLiteStore(newer_database / "raft.db")
 
     assert contents(newer_database) == before

@@ -53,7 +53,7 @@ def _is_told_of(path, name):
     user, group = _somebody_else()
     os.setgid(group)
     os.setuid(user)
-    with pytest.raises(StoreError, match=f"may not read .*{name.name}: make the node's user"):
+    with pytest.raises(StoreError, match=f"lacks permission .*{name.name}: make the node's user"):
         SQLiteStore(path)
     return 0
 

@@ -288,11 +288,11 @@ def test_a_file_that_is_no_store_is_refused(path):
     path.unlink()
     with closing(sqlite3.connect(path)) as connection:
         sqlite_utils.Database(connection)["dogs"].insert({"name": "Cleo"})
-    with pytest.raises(StoreError, match="not a store of this library"):
+    with pytest.raises(StoreError, match="not a store created by this library"):
         SQLiteStore(path)
 
     path.write_bytes(b"")
-    with pytest.raises(StoreError, match="not a store of this library"):
+    with pytest.raises(StoreError, match="not a store created by this library"):
         SQLiteStore(path)
 
 

@@ -188,7 +188,7 @@ def test_an_authorization_that_raises_lets_nobody_in(make, inbox, caplog):
 
     with pytest.raises(TransportError):
         call(make("a"), b)
-    assert "authorize failed, refusing server=a" in caplog.text
+    assert "refusing the connection server=a" in caplog.text
 
 
 @pytest.mark.parametrize("authorize", ["n1", b"n1", 7])
@@ -722,7 +722,7 @@ def test_a_private_key_that_others_can_read_is_warned_of(authority, caplog):
     key.chmod(0o640)
     MutualTLS.from_files(certificate, key, authority.file)
 
-    assert f"others may read the private key: chmod 600 path={key}" in caplog.text
+    assert f"private key is readable by other users (fix with chmod 600) path={key}" in caplog.text
 
 
 # ---- reloading ----

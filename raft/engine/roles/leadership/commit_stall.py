@@ -120,8 +120,9 @@ class CommitStallDetector:
             f" {awaited} does not get to {', '.join(lacking)}"
         )
         core.logger.error(
-            "commit stalled, stepping down reason=%s stalls=%d others_have_seconds=%.1f"
-            " (does the network lose large packets? see commit_stall_timeout)",
+            "commit stalled, stepping down and pausing so that another server can be elected"
+            " (check whether the network drops large packets; see commit_stall_timeout) reason=%s"
+            " stalls=%d others_have_seconds=%.1f",
             reason,
             core.elections.commit_stalls,
             pause,

@@ -247,7 +247,7 @@ class MembershipChanges:
         self._peers.set_configuration(configuration)
         for server_id in [i for i in self._catching_up if configuration.server(i) is None]:
             self._catching_up.pop(server_id).message.fail(
-                CatchUpError(f"{server_id} was removed while it caught up")
+                CatchUpError(f"{server_id} was removed while it was catching up")
             )
         core.logger.info(
             "updating configuration command=%s server=%s servers=%s",
@@ -266,7 +266,10 @@ class MembershipChanges:
             return
         entering = replace(message, kind=ChangeKind.ADD_NONVOTER, future=IndexFuture())
         if not self._append_configuration(entering):
-            message.fail(entering.future.error(0) or CatchUpError("refused"))
+            message.fail(
+                entering.future.error(0)
+                or CatchUpError("the leader refused to add the server as a non-voter")
+            )
             return
         now = self._core.runtime.monotonic()
         goal = self._core.raft_log.last_index()
@@ -314,7 +317,7 @@ class MembershipChanges:
         last_error = self._peers.last_error(server_id) or "none"
         entry.message.fail(
             CatchUpError(
-                f"{server_id} {reason} (last error: {last_error}): it got no vote, and stays as a"
-                " non-voter. Fix the cause and add it again, or remove it"
+                f"{server_id} {reason} (last error: {last_error}), so it was not promoted and"
+                " stays as a non-voter. Fix the cause and add the server again, or remove it"
             )
         )

@@ -164,8 +164,8 @@ class Peers:
             server_id, _DISRUPTIVE_PEER_TIMEOUTS * core.config.heartbeat_timeout
         ):
             core.logger.warning(
-                "non-voter repeatedly deposed the leader, ignoring its newer terms for"
-                " seconds=%.1f peer=%s",
+                "non-voter repeatedly forced the leader to step down, temporarily ignoring its"
+                " higher terms seconds=%.1f peer=%s",
                 pause,
                 server_id,
             )

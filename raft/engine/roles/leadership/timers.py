@@ -104,7 +104,9 @@ class LeaderTimers:
                 check_type("what absence() returns", command, bytes)
             except Exception:
                 self._farewell_fsms.remove(machine)
-                self._core.logger.exception("%s.absence failed", type(machine).__name__)
+                self._core.logger.exception(
+                    "%s.absence() raised an exception", type(machine).__name__
+                )
                 break
             if command:
                 return command

@@ -104,14 +104,15 @@ class UserRestores:
         index = message.meta.index
         if not 0 <= index < MAX_INDEX:
             # Other servers would reject such an index, so the restore could never commit.
-            raise SnapshotError(f"no snapshot can end at index {index}")
+            raise SnapshotError(f"snapshot index {index} is out of range")
         if core.pending_restore.meta is not None:
-            raise RestoreInProgressError("the snapshot restored before is not committed yet")
+            raise RestoreInProgressError("the previously restored snapshot is not committed yet")
         members = core.membership
         if not members.is_stable():
             raise RestoreInProgressError(
-                f"cannot restore now: the configuration at {members.latest_index} is not committed"
-                f" yet, only that at {members.committed_index}. Try again"
+                f"cannot restore now: the configuration change at index {members.latest_index} is"
+                " not committed yet (the last committed configuration is at index"
+                f" {members.committed_index}). Try again"
             )
 
     def begin(self, message: UserRestore) -> None:
