@@ -259,14 +259,14 @@ def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
 
     The node is configured by these environment variables:
 
-        HOST: the name of this server.
-        MEMBERS: all servers, as in n1=10.0.0.1:7000,n2=10.0.0.2:7000.
-        SECRET_FILE: a file with the cluster's secret, needed on more than one machine. While the
-            secret is rotated, name two files, as in old,new.
-        RAFT_TLS: a directory with certificates, as an alternative to SECRET_FILE.
-        FOLDER: the data directory, `data/<HOST>` by default.
-        RAFT_LISTEN: the address to bind, if it differs from the address that peers dial.
-        RAFT_METRICS: the address at which to serve Prometheus metrics.
+    - `HOST`: the name of this server.
+    - `MEMBERS`: all servers, as in n1=10.0.0.1:7000,n2=10.0.0.2:7000.
+    - `SECRET_FILE`: a file with the cluster's secret, needed on more than one machine. While the
+      secret is rotated, name two files, as in old,new.
+    - `RAFT_TLS`: a directory with certificates, as an alternative to SECRET_FILE.
+    - `FOLDER`: the data directory, `data/<HOST>` by default.
+    - `RAFT_LISTEN`: the address to bind, if it differs from the address that peers dial.
+    - `RAFT_METRICS`: the address at which to serve Prometheus metrics.
     """
     name = environment.get("HOST", "").strip()
     members = read_members(environment.get("MEMBERS", ""), name)
