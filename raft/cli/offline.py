@@ -44,6 +44,7 @@ _COLUMNS = "index", "term", "type", "appended_at", "data", "extensions"
 # Matches where a spreadsheet would see the start of a formula. In many locales, spreadsheets also
 # split cells at semicolons.
 _FORMULA_START = re.compile(r'(^|;)(?=[ "]*[-+=@])')
+_RUN_A_SCRIPT = "run a script that calls recover_cluster (see `raft help tutorial`)"
 
 
 def inspect_data_directory(folder: Path) -> dict[str, Any]:
@@ -325,13 +326,22 @@ def _inspect_storage(storage: Path | Stores) -> dict[str, Any]:
     )
 
 
-@contextmanager
-def _open_writable(storage: Path | Stores) -> Iterator[Stores]:
-    if isinstance(storage, Stores):
-        yield storage
-        return
-    with SQLiteStore(storage / "raft.db") as store, closing(open_log_store(storage, store)) as logs:
-        yield Stores(logs, store, FileSnapshotStore(storage))
+def _recover_directory(stopped: NodeArguments, own: Server) -> None:
+    """Recover the data directory of `open_node`, with `own` as the only member."""
+    folder = stopped.storage
+    if isinstance(folder, Stores):
+        # Such a program often completes its state machine after `Raft(...)` returns. That code has
+        # not run, so a replay of the log could silently give another state.
+        raise RaftError(
+            "--yes recovers only nodes of open_node, and this one is built from Raft(...). Nothing"
+            f" was changed. To recover it, {_RUN_A_SCRIPT}"
+        )
+    validate_config(stopped.config)
+    check_fsm(stopped.fsm)
+    check_offline_bootstrap(Configuration([own]), own.id)
+    with SQLiteStore(folder / "raft.db") as store, closing(open_log_store(folder, store)) as logs:
+        stores = Stores(logs, store, FileSnapshotStore(folder))
+        recover_stores(stopped.config, stopped.fsm, stores, Configuration([own]))
 
 
 def recover(stopped: NodeArguments, *, confirmed: bool) -> CommandResult:
@@ -347,6 +357,8 @@ def recover(stopped: NodeArguments, *, confirmed: bool) -> CommandResult:
         raise RaftError(f"{_describe_storage(stopped)} is empty: there is nothing to recover")
     _check_quorum_lost(stopped, report)
     if not confirmed:
+        is_hand_built = isinstance(stopped.storage, Stores)
+        action = _RUN_A_SCRIPT if is_hand_built else "run this command again with --yes"
         text = (
             f"{own.id} has everything up to entry {report['last_index']} of term"
             f" {report['last_term']}. Its cluster has {len(others)} other members:"
@@ -355,19 +367,11 @@ def recover(stopped: NodeArguments, *, confirmed: bool) -> CommandResult:
             "Recover only if a majority of members is permanently lost. Otherwise restart them.\n"
             "1. Stop all servers that are left, and run this command on each.\n"
             "2. Choose the one with the highest term, and among those the highest entry.\n"
-            "3. There, run this command again with --yes. It makes a new cluster of that server"
-            " alone.\n"
+            f"3. There, {action}. It makes a new cluster of that server alone.\n"
             "Entries stored only on the lost servers will be lost. Nothing was changed yet."
         )
         return CommandResult(text, {"id": own.id, "recovered": False, **report})
-    validate_config(stopped.config)
-    check_fsm(stopped.fsm)
-    check_offline_bootstrap(Configuration([own]), own.id)
-    with _open_writable(stopped.storage) as stores:
-        # An application that builds its own node often finishes initializing its state machine
-        # after `Raft(...)` returns. The interception has skipped that code.
-        strict = isinstance(stopped.storage, Stores)
-        recover_stores(stopped.config, stopped.fsm, stores, Configuration([own]), strict=strict)
+    _recover_directory(stopped, own)
     report = _inspect_storage(stopped.storage)
     if has_corruption(report) or report["members"] != [_server_to_dict(own)]:
         raise RaftError(f"recovery failed and left this state:\n{describe(report)}")

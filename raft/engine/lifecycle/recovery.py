@@ -60,8 +60,6 @@ def recover(
     snapshots: SnapshotStore,
     configuration: Configuration,
     cluster_id: str | None,
-    *,
-    strict: bool = False,
 ) -> None:
     """Replace the log with a snapshot of the entire state, and set a new cluster configuration.
 
@@ -73,7 +71,7 @@ def recover(
     )
     usable = usable_snapshots(snapshots.list(), logs, read_replacing_snapshot(stable))
     last, failures = _replay(log, logs, machine, usable, newest_snapshot_end(usable, snapshots))
-    failures.report(strict=strict)
+    failures.report()
     replaced = read_replacing_snapshot(stable)
     if replaced > last:
         _log.warning(
@@ -134,18 +132,11 @@ class _Failures:
                 self._count += 1
                 self._first = result.error if self._first is None else self._first
 
-    def report(self, *, strict: bool) -> None:
-        """Log a warning if any command has raised, or raise `CantRecoverError` if `strict`."""
+    def report(self) -> None:
+        """Log a warning if any command has raised."""
         if self._first is None:
             return
         first = f"{self._first!r} at {error_location(self._first)}"
-        if strict:
-            raise CantRecoverError(
-                f"{self._count} commands of the log raised an exception; the first was {first}."
-                " Nothing was changed. If your application sets up the state machine further"
-                " after creating the node, do the same setup in a script that calls"
-                " recover_cluster (`raft help tutorial`)"
-            )
         _log.warning(
             "commands raised during recovery; check that they also failed on the running node"
             " count=%d first=%s",

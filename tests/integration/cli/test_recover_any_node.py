@@ -104,16 +104,13 @@ def test_without_yes_it_reports_and_changes_nothing(recover, program, tmp_path, 
 
 
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
-def test_with_yes_the_survivor_leads_alone_and_keeps_its_data(recover, program, tmp_path, address):
-    assert recover(program, "--yes") == 0
+def test_with_yes_it_changes_nothing_and_names_recover_cluster(recover, program, tmp_path, capsys):
+    before = inspect_data_directory(tmp_path)
 
-    fsm, snapshots = RecordingFSM(), FileSnapshotStore(tmp_path)
-    with (
-        SQLiteStore(tmp_path / "raft.db") as store,
-        Raft(Config("n1"), fsm, store, store, snapshots, TCPTransport(address)) as node,
-    ):
-        node.call(b"new", 20)
-    assert fsm.commands() == [b"kept", b"new"]
+    assert recover(program, "--yes") == 1
+
+    assert "run a script that calls recover_cluster" in capsys.readouterr().err
+    assert inspect_data_directory(tmp_path) == before
 
 
 def test_a_function_that_recovers_by_itself_is_stopped_first(recover, tmp_path, capsys):
@@ -129,30 +126,6 @@ def test_a_function_that_builds_no_node_is_reported(recover, capsys):
     assert recover("make_node = lambda: None") == 1
 
     assert "must call raft.Raft or open_node" in capsys.readouterr().err
-
-
-OWNS_ITS_NODE = """
-    class Machine(RecordingFSM):
-        def apply(self, log):
-            self.node.state()
-            return super().apply(log)
-
-    def make_node():
-        fsm = Machine()
-        fsm.node = Raft(config, fsm, *stores, TCPTransport(ADDRESS))
-        return fsm.node
-"""
-
-
-def test_a_state_machine_that_is_not_set_up_yet_loses_no_writes(recover, tmp_path, capsys):
-    before = inspect_data_directory(tmp_path)
-
-    assert recover(OWNS_ITS_NODE, "--yes") == 1
-
-    assert (
-        "1 commands of the log raised an exception; the first was Attr" in capsys.readouterr().err
-    )
-    assert inspect_data_directory(tmp_path) == before
 
 
 def test_a_recovery_script_is_warned_of_commands_that_raise(address, tmp_path, caplog):
