@@ -91,7 +91,7 @@ class Keyspace:
     def expire_keys(self) -> None:
         """Expire each lock, queue lease and key whose deadline the log clock has reached.
 
-        `SharedFSM.apply` calls this before and after every command, so all servers expire a key at
+        `SharedFSM.apply` calls this around each of its own commands, so all servers expire a key at
         the same log entry. In an idle cluster, `SharedFSM.wake` makes the leader append an entry
         for it.
         """
