@@ -456,7 +456,8 @@ def test_each_due_time_has_one_run_which_gets_it_with_its_zone(shared):
         until(lambda: any("schedules" in name for name in shared.sizes()["keys"]), ANSWER)
         for count in (1, 2):
             clock.tick(3600)
-            until(lambda count=count: len(times) >= count, ANSWER)
+            # A jump while the run executes would expire its lease, and repeat it.
+            until(lambda count=count: len(shared.runs(state="done")) == count, ANSWER)
 
     assert [each.isoformat() for each in times] == [
         "2040-01-01T10:00:00+09:00",
