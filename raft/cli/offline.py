@@ -1,6 +1,6 @@
 """`raft inspect` and `raft recover`: examine a stopped server, and recover from quorum loss.
 
-`inspect` reads a data directory created by `open_node`. `recover` also supports the stores of a
+`inspect` reads a data directory created by `open_node`. `recover` also reports on the stores of a
 node that the application builds with `Raft(...)`.
 """
 

@@ -56,7 +56,8 @@ def test_only_the_block_with_the_mark_cannot_be_read(tmp_path: Path) -> None:
         "import sys\n"
         "from raft.stores.segments import Segment\n"
         "segment = Segment(1, 1, sys.argv[1])\n"
-        "print(*(place for place, byte in enumerate(segment.rescue()) if not byte))\n"
+        "data = segment.read_skipping_errors()\n"
+        "print(*(place for place, byte in enumerate(data) if not byte))\n"
         "segment.read()\n"
     )
 

@@ -75,7 +75,7 @@ def test_a_slow_write_of_a_vote_is_warned_of(caplog):
     node.runtime.advance(0.06)
 
     (warning,) = [r.getMessage() for r in caplog.records if r.levelname == "WARNING"]
-    assert warning.startswith("slow disk: ")
+    assert " slow disk: " in warning
     assert "seconds=0.050" in warning
 
 
