@@ -44,9 +44,8 @@ _ZIP_NAME_OFFSET = 30  # byte offset of the first member's name in a zip archive
 _BLOCK_BYTES = 1 << 18  # bytes copied at a time
 # Compression methods for which reading n bytes decompresses no more than n bytes.
 _SAFE_COMPRESSION_TYPES = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
-_MAX_ZIP_DIRECTORY_BYTES = (
-    64 * 1024
-)  # maximum bytes of the zip central directory; a backup has two members
+# Maximum bytes of the zip central directory; a backup has two members.
+_MAX_ZIP_DIRECTORY_BYTES = 64 * 1024
 
 PathOrFile = str | os.PathLike[str] | BinaryIO
 """The location of a backup: a path, or an open binary file, which is left open."""

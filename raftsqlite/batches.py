@@ -138,9 +138,8 @@ def space_needed_to_pack(connection: sqlite3.Connection) -> int:
     return 2 * int(1.01 * (pages - free_pages) * size + 16 * count) + _MIGRATION_OVERHEAD_BYTES
 
 
-_MIGRATION_OVERHEAD_BYTES = (
-    1 << 20
-)  # bytes added to the migration's space estimate, for fixed overhead
+# Bytes added to the migration's space estimate, for fixed overhead.
+_MIGRATION_OVERHEAD_BYTES = 1 << 20
 
 
 def pack_log(connection: sqlite3.Connection) -> None:

@@ -68,9 +68,8 @@ class Database:
         self._unsafe_no_sync = unsafe_no_sync
         self.is_read_only = read_only
         self._fork_guard = ForkGuard(f"the SQLiteStore of {self.path}")
-        self._lock = (
-            threading.Lock()
-        )  # guards the connection, `high_water_mark` and all fields below
+        # Guards the connection, `high_water_mark` and all fields below.
+        self._lock = threading.Lock()
         # Notified when a backup finishes, and when running backups must abort.
         self._backups_changed = threading.Condition(self._lock)
         self._is_closed = False

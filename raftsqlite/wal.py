@@ -31,9 +31,8 @@ _CHECKSUMMED_HEADER_BYTES = 8  # leading bytes of a frame header that the frame'
 _MAGIC = 0x377F0682  # if the file sets the lowest bit, checksums use big-endian words
 _PAGE_SIZES = frozenset(1 << bits for bits in range(9, 17))
 _MASK = 0xFFFFFFFF
-_PREALLOCATE_STEP_BYTES = (
-    1 << 20
-)  # bytes of zeros that `preallocate_wal` appends per call; takes a few milliseconds
+# Bytes of zeros that `preallocate_wal` appends per call; takes a few milliseconds.
+_PREALLOCATE_STEP_BYTES = 1 << 20
 
 Checksum = tuple[int, int]
 

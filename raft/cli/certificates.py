@@ -39,9 +39,8 @@ except ImportError:
     sys.exit("this program needs the package cryptography: pip install 'raft-threads[tls]'")
 
 _PEM = serialization.Encoding.PEM
-_CLOCK_SKEW_ALLOWANCE = timedelta(
-    hours=1
-)  # backdate the start of validity by this much to allow for clock skew
+# Backdate the start of validity by this much to allow for clock skew.
+_CLOCK_SKEW_ALLOWANCE = timedelta(hours=1)
 _AUTHORITY, _REVOKED, _SERVERS, _ISSUED = "authority", "revoked.crl", "servers", "issued"
 
 

@@ -46,9 +46,7 @@ class StatsdSink:
         self._socket.setblocking(False)
 
     def set_gauge(self, name: str, value: float, labels: Labels = NO_LABELS) -> None:
-        """Send a gauge value. Negative values are sent as 0, because statsd reads a sign as a
-        delta.
-        """
+        """Send a gauge. A negative value is sent as 0, because statsd would read it as a delta."""
         self._send(name, max(value, 0.0), "g", labels)
 
     def incr_counter(self, name: str, value: float = 1.0, labels: Labels = NO_LABELS) -> None:

@@ -198,10 +198,11 @@ class AdminService:
             (self._methods | _FILE_METHODS) if has_files else _METHODS
         )
         self._forwarded: dict[bytes, _ForwardedRequest] = {}  # by request id, oldest first
+        # Id and term of the last leader known to accept admin requests.
         self._accepting_leader = (
             "",
             0,
-        )  # id and term of the last leader known to accept admin requests
+        )
         self._internals = internals_of(node)
         self._internals.admin_request_handler = self.handle_forwarded
 

@@ -190,9 +190,8 @@ class BackupTransfers:
         """Restore the cluster from a fully uploaded backup, and return the backup's last index."""
         if number not in self._transfers:
             self._require_leader()
-        copy = self._transfers.pop(
-            number, None
-        )  # so that no other thread closes the file mid-restore
+        # So that no other thread closes the file mid-restore.
+        copy = self._transfers.pop(number, None)
         if copy is None:
             raise SnapshotError(_UNKNOWN_TRANSFER_MESSAGE)
         try:

@@ -56,9 +56,8 @@ class ClientConnection:
         self._stream: SocketStream | None = None
         self._request_ids = count(1)
         self._pending: dict[int, Future[Any]] = {}
-        self._capacity_waiters = Waiters(
-            THREADS
-        )  # callers blocked by the limit on in-flight requests
+        # Callers blocked by the limit on in-flight requests.
+        self._capacity_waiters = Waiters(THREADS)
         self._unsent: dict[int, bytes] = {}  # the thread that pops a request sends or cancels it
         # Ids of the requests to send. A negated id asks the node to respond to that request now.
         self._outbox: CombiningQueue[int] = CombiningQueue(THREADS, self._send)

@@ -66,9 +66,8 @@ class IOLoop:
         self._after_reads = after_reads
         self._thread = LazyThread(name, self._run)
         self._selector = selectors.DefaultSelector()
-        self._wakeup_writer, self._wakeup_reader = (
-            socket.socketpair()
-        )  # wakes the I/O thread from select()
+        # Wakes the I/O thread from select().
+        self._wakeup_writer, self._wakeup_reader = socket.socketpair()
         self._selector.register(self._wakeup_reader, EVENT_READ)
         # The I/O lock. The I/O thread holds it at all times, except while it waits in select().
         self._io_lock = threading.Lock()

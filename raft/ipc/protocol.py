@@ -37,9 +37,8 @@ FULL_GREETING = b"raft serves all\n"
 
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _FRAME_HEADER = struct.Struct(">IQ")  # frame header: payload length, request id
-LARGE_PAYLOAD_BYTES = (
-    64 * 1024
-)  # bytes above which a payload is checked against the endpoint's memory limit
+# Bytes above which a payload is checked against the endpoint's memory limit.
+LARGE_PAYLOAD_BYTES = 64 * 1024
 _READ_BUFFER_BYTES = 32 * 1024  # bytes in each client connection's read buffer
 MAX_IN_FLIGHT_REQUESTS = 512  # in-flight requests per client; further requests wait in the client
 HANDSHAKE_TIMEOUT = 10.0  # seconds allowed for connecting and authenticating

@@ -43,8 +43,7 @@ class Queue:
         return self._parts.apply(Enqueue(self._namespace, pack(value)))
 
     def take(self, wait: float | None = None, is_over: Callable[[], bool] = lambda: False) -> Work:
-        """Lease the next item, for use in a `with` block. Raise `TimeoutError` after `wait`
-        seconds.
+        """Lease the next item for a `with` block. Raise `TimeoutError` after `wait` seconds.
 
         Another worker gets the item if its lease expires or this process dies. After the first
         exception in the block, the item is retried at once. Further retries back off exponentially,

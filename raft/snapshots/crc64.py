@@ -37,9 +37,8 @@ _FOLD = (306, 242, 54, 43, 40, 38, 37, 32, 30, 26, 20, 13, 0)
 _FOLD_HIGHEST = _FOLD[0]
 
 _MIN_FOLD_BITS = 2400  # message length in bits below which the byte loop is faster than folding
-_BLOCK_BYTES = (
-    1 << 18
-)  # bytes folded at a time; about ten integers of this size fit in the CPU cache
+# Bytes folded at a time; about ten integers of this size fit in the CPU cache.
+_BLOCK_BYTES = 1 << 18
 
 
 def _make_table() -> tuple[int, ...]:

@@ -23,10 +23,11 @@ DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 # macOS has neither `fdatasync` nor the `RWF_DSYNC` flag for synchronous writes.
 _sync = getattr(os, "fdatasync", sync)
 _DSYNC = getattr(os, "RWF_DSYNC", 0)
+# How gVisor and Linux before 4.7 reject RWF_DSYNC.
 _DSYNC_UNSUPPORTED_ERRNOS = (
     errno.EOPNOTSUPP,
     errno.ENOSYS,
-)  # how gVisor and Linux before 4.7 reject RWF_DSYNC
+)
 
 
 class Segment(NamedTuple):

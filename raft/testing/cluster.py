@@ -177,9 +177,8 @@ class Cluster:
         self.members: dict[ServerID, Member] = {}
         self._configure = configure
         self._make_fsm = make_fsm
-        self._blocked_links: set[tuple[ServerID, ServerID]] = (
-            set()
-        )  # blocked (source, target) pairs
+        # Blocked (source, target) pairs.
+        self._blocked_links: set[tuple[ServerID, ServerID]] = set()
         try:
             for _ in range(count):
                 self.add()

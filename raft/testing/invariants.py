@@ -63,16 +63,14 @@ class Invariants:
         self._votes: dict[tuple[ServerID, int], ServerID] = {}
         self._granted_votes: set[tuple[ServerID, int, ServerID]] = set()  # (voter, term, candidate)
         self._entries: dict[tuple[int, int], _ObservedEntry] = {}  # keyed by (index, term)
-        self._first_index_by_term: dict[int, int] = {
-            NO_TERM: NO_INDEX
-        }  # term -> first index observed
+        # Term -> first index observed.
+        self._first_index_by_term: dict[int, int] = {NO_TERM: NO_INDEX}
         self._committed: dict[int, _CommittedEntry] = {}
         self._max_applied_by_term: dict[int, int] = {}  # node's term -> highest index applied in it
         # Entries that a quorum stored during the term in which they were created.
         self._replicated: set[EntryID] = set()
-        self._terms_with_commit: set[int] = (
-            set()
-        )  # terms in which the leader committed an entry of its own
+        # Terms in which the leader committed an entry of its own.
+        self._terms_with_commit: set[int] = set()
         self._progress: dict[tuple[ServerID, int], tuple[int, int]] = {}
 
     def check(self) -> None:

@@ -10,9 +10,7 @@ from raft.types import SnapshotMeta
 
 
 class SnapshotStoreContract(Contract):
-    """Contract tests for the `SnapshotStore` interface. The store must retain at least one
-    snapshot.
-    """
+    """Contract tests for a `SnapshotStore` that retains at least one snapshot."""
 
     def test_a_snapshot_is_listed_once_it_is_closed(self, store: Any) -> None:
         assert list(store.list()) == []

@@ -189,9 +189,8 @@ class Connection:
         self._start = 0
         self._end = 0
         self._last_message_size = 0  # payload size of the most recently received frame
-        self.on_buffer_growth: Callable[[], None] = lambda: (
-            None
-        )  # called after the buffer is reallocated
+        # Called after the buffer is reallocated.
+        self.on_buffer_growth: Callable[[], None] = lambda: None
 
     def close(self) -> None:
         """Close the stream. Thread-safe and idempotent."""

@@ -13,10 +13,11 @@ _CRL_PATTERN = re.compile(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----
 _CERT_OR_CRL_PATTERN = re.compile(
     rb"-----BEGIN (CERTIFICATE|X509 CRL)-----(.*?)-----END \1-----", re.DOTALL
 )
+# ASN.1 UTCTime and GeneralizedTime, by tag.
 _ASN1_TIME_FORMATS = {
     0x17: "%y%m%d%H%M%SZ",
     0x18: "%Y%m%d%H%M%SZ",
-}  # ASN.1 UTCTime and GeneralizedTime, by tag
+}
 _DER_SEQUENCE_TAG = b"\x30"  # the first byte of a certificate or key in DER format
 
 _Path = str | os.PathLike[str]

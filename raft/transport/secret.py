@@ -33,11 +33,12 @@ from raft.types import ServerID
 MIN_SECRET_BYTES = 32  # minimum length in bytes; the handshake allows offline brute-force guessing
 
 _FILE_PREFIXES = (b"", codecs.BOM_UTF8)
+# Possible file endings; older releases dial with the untrimmed file.
 _FILE_SUFFIXES = (
     b"",
     b"\n",
     b"\r\n",
-)  # possible file endings; older releases dial with the untrimmed file
+)
 _MAGIC = SECRET_MAGIC
 _NONCE_BYTES = 32
 _TAG_BYTES = 8  # size of the tag that identifies which secret is in use

@@ -31,9 +31,8 @@ from raft.transport.connection import (
 )
 from raft.transport.stream import Stream
 
-CHUNK_SIZE = (
-    256 * 1024
-)  # snapshot chunk size in bytes: enough for full throughput, yet cheap to buffer
+# Snapshot chunk size in bytes: enough for full throughput, yet cheap to buffer.
+CHUNK_SIZE = 256 * 1024
 KEEPALIVE_INTERVAL = 1.0  # seconds between keepalives while a snapshot is being installed
 # Minimum seconds to wait for a keepalive. A shorter timeout could mistake a brief stall for a dead
 # peer.

@@ -49,9 +49,8 @@ from raft.types import ServerAddress, ServerID, sanitize_for_log
 logger = get_logger(__name__)
 
 _DAY = 86400.0  # seconds per day
-_EXPIRY_WARNING_PERIOD = (
-    14 * _DAY
-)  # start warning this many seconds before a certificate or CRL expires
+# Start warning this many seconds before a certificate or CRL expires.
+_EXPIRY_WARNING_PERIOD = 14 * _DAY
 _MAX_PENDING_TLS_BYTES = (
     4096  # maximum bytes of OpenSSL's own replies, such as key updates, left unsent
 )
@@ -399,8 +398,7 @@ class TLSTransport(NetworkTransport):
         self._tls.reload(ssl_context)
 
     def reload_files(self) -> None:
-        """Reload the certificates from their files, and close all connections so that they use
-        them.
+        """Reload the certificate files, and close all connections so that new ones use them.
 
         Raises:
             InvalidConfigError: for the same reasons as `reload`, or because the contexts were not

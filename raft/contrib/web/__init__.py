@@ -53,9 +53,8 @@ _log = get_logger(__name__)
 _MIN_TOKEN_LENGTH = 16  # minimum length of the login token, in characters
 _PUBLIC_ENDPOINTS = ("livez", "readyz")  # Flask endpoints that need no login
 _READ_ONLY_ENDPOINTS = ("show", "runs", "run", "locks")  # Flask endpoints that only read data
-_VIEW_URL_PATTERN = re.compile(
-    r"/(runs(/[0-9]+)?|locks)?(\?[!-~]*)?"
-)  # matches the URL of a read-only view
+# Matches the URL of a read-only view.
+_VIEW_URL_PATTERN = re.compile(r"/(runs(/[0-9]+)?|locks)?(\?[!-~]*)?")
 _SESSION_LIFETIME = timedelta(hours=12)  # a session cookie expires this long after it was last set
 MAX_REQUEST_BYTES = 64 * 1024  # maximum size of a request body, in bytes
 _REJECTION_LOG_INTERVAL = (

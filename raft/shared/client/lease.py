@@ -27,17 +27,17 @@ class HeldLease:
     """
 
     def __init__(self, parts: SharedConnection, part: str, ttl: float, lease: Lease) -> None:
-        """Track a lease returned by `SharedConnection.acquire_lease`. Renewal starts only when
-        `start_renewal` is called.
+        """Track a lease that `SharedConnection.acquire_lease` has returned.
+
+        The lease is not renewed until `start_renewal` is called.
         """
         self._parts = parts
         self.part = part
         self.ttl = ttl
         self._owner, self.token, self.key = lease.owner, lease.token, lease.key
         self.value, self.tries = lease.value, lease.tries
-        self.valid_until = (
-            lease.requested_at + _TTL_SAFETY_FACTOR * ttl
-        )  # the earliest possible expiry
+        # The earliest possible expiry.
+        self.valid_until = lease.requested_at + _TTL_SAFETY_FACTOR * ttl
         self.companion: HeldLease | None = None
         """A second lease that is acquired and released together with this one."""
         self.handover_timeout = 0.0
@@ -68,8 +68,9 @@ class HeldLease:
         self._pid = os.getpid()
 
     def start_renewal(self, on_lost: Callable[[], object]) -> None:
-        """Start a thread that renews the lease until its release, and calls `on_lost` if it is
-        lost.
+        """Start a thread that renews the lease until it is released.
+
+        The thread calls `on_lost` if the lease is lost.
         """
         start_thread("raft-shared-lock", partial(self._renew, on_lost))
 

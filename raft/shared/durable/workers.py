@@ -141,9 +141,7 @@ class Worker:
         self.stop()
 
     def _handle_cluster_error(self, error: Exception) -> None:
-        """Log a failed request and pause before the retry. Stop the worker if the error is
-        permanent.
-        """
+        """Log a failed request, and pause before the retry. A permanent error stops the worker."""
         if self._parts.is_permanent_error(error):
             if not self._stopping.is_set():
                 self.failure = error

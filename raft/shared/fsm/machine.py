@@ -85,9 +85,8 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             self._comparable_fsm = self.fsm
             self.digest = self._digest
         self._reset_state(Keyspace(LogClock(), 0))
-        self._enabled_prefixes: tuple[bytes, ...] = (
-            V1_PREFIX,
-        )  # command prefixes of the enabled versions
+        # Command prefixes of the enabled versions.
+        self._enabled_prefixes: tuple[bytes, ...] = (V1_PREFIX,)
 
     def _reset_state(self, keyspace: Keyspace) -> None:
         self.keyspace, self.runs = keyspace, RunCommandHandler(keyspace)

@@ -135,9 +135,8 @@ class RunStore:
         self.bytes = 0
         self.by_function: dict[str, FunctionIndex] = {}
         self.timers = IndexedHeap()  # deadlines of both runs and workers
-        self.runs_by_worker: defaultdict[int, set[int]] = defaultdict(
-            set
-        )  # run numbers by worker number
+        # Run numbers by worker number.
+        self.runs_by_worker: defaultdict[int, set[int]] = defaultdict(set)
 
     def put(self, run: RunRecord) -> None:
         """Insert or replace a run, and update the indexes."""

@@ -17,9 +17,8 @@ from raft.types import ServerID
 
 # A fault returns False if it could not be injected in the cluster's current state.
 Fault: TypeAlias = Callable[[], bool | None]
-WeightedFaults: TypeAlias = list[
-    tuple[int, Fault]
-]  # (weight, fault) pairs to choose from at random
+# (weight, fault) pairs to choose from at random.
+WeightedFaults: TypeAlias = list[tuple[int, Fault]]
 
 _STORM_SECONDS = 3.0
 _TIMER_SYNC_PAUSE = 0.8  # seconds; long enough for every election timer to expire

@@ -137,10 +137,11 @@ class MarkedFSM(RecordingFSM):
         try:
             mark, logs = unpack_state(b"".join(pieces))
         except (ValueError, RaftError):
+            # Worst case: the previous state is lost too.
             self._logs, self._is_state_current = (
                 [],
                 False,
-            )  # worst case: the previous state is lost too
+            )
             self.failed_restores += 1
             raise
         if mark == FATAL_MARK:

@@ -33,9 +33,8 @@ class UpgradeTrials(ClientTrials):
     ) -> None:
         """`repair` is a callback that undoes all faults and finishes any rolling upgrade."""
         super().__init__(cluster, operations, repair)
-        self._newest_version = self._scheduler.pick(
-            2
-        )  # version 0 does not implement `VersionedFSM`
+        # Version 0 does not implement `VersionedFSM`.
+        self._newest_version = self._scheduler.pick(2)
         self._is_deploying = False
         self._next_programs: dict[ServerID, Program] = {}  # overrides for each server's next start
         cluster.choose_program = self._choose_program

@@ -41,9 +41,8 @@ from raft.types import Log
 
 _NULL_HANDLER = logging.NullHandler()
 
-HistoryPosition = tuple[
-    bytes, int
-]  # a position in history: (mark of the user restore, last command index)
+# A position in history: (mark of the user restore, last command index).
+HistoryPosition = tuple[bytes, int]
 
 
 def simulate(
