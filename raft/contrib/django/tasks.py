@@ -59,19 +59,19 @@ class RaftBackend(BaseTaskBackend):
                 f"TASKS[{alias!r}] has unknown OPTIONS {sorted(unknown)}:"
                 f" the valid options are {sorted(_ALLOWED_OPTIONS)}"
             )
-        if not self.queue_stats:
+        if not self.queues:
             raise ImproperlyConfigured(
                 f"TASKS[{alias!r}]: QUEUES is empty. List every queue that workers should serve"
             )
         address = getattr(settings, "RAFT_SOCKET", None)
-        key = repr((alias, address, sorted(self.queue_stats), options))
+        key = repr((alias, address, sorted(self.queues), options))
         with _backend_cache_lock:  # Django creates one back end instance per thread
             if key not in _backend_cache:
                 shared, owner = Shared(address), "" if alias == "default" else f"{alias}/"
                 make = partial(shared.durable, _execute_task, **options)
                 _backend_cache[key] = (
                     shared,
-                    {q: make(name=f"django {owner}{q}") for q in self.queue_stats},
+                    {q: make(name=f"django {owner}{q}") for q in self.queues},
                 )
         self._shared, self._functions = _backend_cache[key]
 
