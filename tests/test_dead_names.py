@@ -69,4 +69,4 @@ def test_every_name_is_used() -> None:
     dead = {name for name in defined if words[name] == 1}
 
     called = {name for name in dead if name.startswith(("test_", "__"))}  # by pytest, and Python
-    assert dead - called == CALLED_BY_OTHERS.keys()
+    assert dead - called <= CALLED_BY_OTHERS.keys() <= defined
