@@ -140,7 +140,7 @@ def longest_snapshot_stall(machine: Machine, count: int) -> float:
     for number in range(count):
         machine.apply("set", "dict/d", {str(number): bytes(1_000_000)}, None, None)
     sink = _TimingSink()
-    take_fsm_snapshot(machine.table).persist(sink)  # type: ignore[arg-type]
+    take_fsm_snapshot(machine.table).persist(sink)  # type: ignore[arg-type]  # a partial sink
     return 1000 * sink.longest
 
 

@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 import raft  # noqa: E402 - of this checkout
-from raft.cli.help import CONTENTS  # noqa: E402
+from raft.cli.help import CONTENTS  # noqa: E402 - of this checkout
 
 NAVIGATION = CONTENTS | {
     "API": "site/api-node site/api-client site/api-errors site/api-shared site/api-functions",

@@ -312,33 +312,35 @@ class AdminService:
 
     def _serve(self, rpc: RPC, may_begin: bool) -> None:
         request, header = cast(ErrandRequest, rpc.command), self._internals.header
-        errand = self._forwarded.get(request.number)
-        if errand is None and may_begin and request.question:
+        forwarded = self._forwarded.get(request.number)
+        if forwarded is None and may_begin and request.question:
             new = _ForwardedRequest()
-            errand = self._forwarded.setdefault(request.number, new)
-            if errand is new:  # otherwise a concurrent duplicate has already started it
+            forwarded = self._forwarded.setdefault(request.number, new)
+            if forwarded is new:  # otherwise a concurrent duplicate has already started it
                 try:
                     start_daemon_thread(
-                        "raft-errand", self._execute_forwarded, errand, request.question
+                        "raft-errand", self._execute_forwarded, forwarded, request.question
                     )
                 except NotAppliedError as error:
-                    errand.complete(Raised(error))
-        if errand is None:
+                    forwarded.complete(Raised(error))
+        if forwarded is None:
             rpc.respond(ErrandResponse(header, may_begin and request.number == _PROBE_REQUEST_ID))
         else:
-            futures.wait([errand], _LONG_POLL_TIMEOUT)
-            rpc.respond(ErrandResponse(header, True, errand.result() if errand.done() else b""))
+            futures.wait([forwarded], _LONG_POLL_TIMEOUT)
+            rpc.respond(
+                ErrandResponse(header, True, forwarded.result() if forwarded.done() else b"")
+            )
 
-    def _execute_forwarded(self, errand: _ForwardedRequest, question: bytes) -> None:
+    def _execute_forwarded(self, forwarded: _ForwardedRequest, question: bytes) -> None:
         try:
             method, *arguments = decode_result(question)
             if method not in self._methods:
                 raise NotAppliedError(
                     f"this server does not support the admin request {method!r}: upgrade the server"
                 )
-            errand.complete(self._methods[method](*arguments))
+            forwarded.complete(self._methods[method](*arguments))
         except Exception as error:  # noqa: BLE001 - returned to the client
-            errand.complete(Raised(error))
+            forwarded.complete(Raised(error))
         over = [number for number, each in list(self._forwarded.items()) if each.done()]
         for number in over[:-_MAX_CACHED_RESULTS]:
             self._forwarded.pop(number, None)

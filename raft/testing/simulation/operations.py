@@ -306,9 +306,9 @@ class Operations(FaultGroup):
         victim = self._targets.random_server()
         if not victim.disk.content.logs or self._foreign_leader is not None:
             return False
-        self._foreign_leader = stranger = start_foreign_cluster(self._cluster)
+        self._foreign_leader = foreign = start_foreign_cluster(self._cluster)
         self._added_to_foreign_cluster[victim.id] = None
-        self._spawn(partial(self._add_to_foreign_cluster, stranger, victim))
+        self._spawn(partial(self._add_to_foreign_cluster, foreign, victim))
         return True
 
     def swap_addresses(self) -> bool:
@@ -325,22 +325,22 @@ class Operations(FaultGroup):
             self._scheduler.sleep(seconds)
         return True
 
-    def _add_to_foreign_cluster(self, stranger: SimServer, victim: SimServer) -> None:
+    def _add_to_foreign_cluster(self, foreign: SimServer, victim: SimServer) -> None:
         self._scheduler.sleep(1.0)  # wait for the second cluster to elect its leader
         self._call_node(
-            stranger, lambda node: node.add_nonvoter(victim.id, victim.address).result(4)
+            foreign, lambda node: node.add_nonvoter(victim.id, victim.address).result(4)
         )
 
 
 def start_foreign_cluster(cluster: SimCluster) -> SimServer:
     """Start a separate single-server cluster on the same network, with a much higher term."""
     other = SimCluster(cluster.scheduler, cluster.configure, "stranger", cluster.network)
-    stranger = other.add()
-    cluster.network.foreign_servers[stranger.id] = None
-    other.bootstrap([stranger], "another cluster")
-    stranger.disk.content.values[HARD_STATE_KEY] = encode_hard_state(_FOREIGN_CLUSTER_TERM, "", "")
-    stranger.start()
-    return stranger
+    foreign = other.add()
+    cluster.network.foreign_servers[foreign.id] = None
+    other.bootstrap([foreign], "another cluster")
+    foreign.disk.content.values[HARD_STATE_KEY] = encode_hard_state(_FOREIGN_CLUSTER_TERM, "", "")
+    foreign.start()
+    return foreign
 
 
 def reset_settings(server: SimServer) -> None:

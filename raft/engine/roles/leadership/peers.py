@@ -278,11 +278,11 @@ class Peers:
 
     def progress(self) -> dict[ServerID, TransferProgress]:
         """Return each peer's replication progress, omitting voters that have lost their data."""
-        strangers = self.voters.excluded
+        excluded = self.voters.excluded
         return {
             i: peer.transfer_progress()
             for i, peer in self._replicators.items()
-            if i not in strangers
+            if i not in excluded
         }
 
     def next_indexes(self) -> dict[ServerID, int]:
