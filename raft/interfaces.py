@@ -168,6 +168,14 @@ class FarewellFSM(ABC):
         """
         return b""
 
+    def holds_resources(self, session: bytes) -> bool:
+        """Return True if `farewell` would release something for this session.
+
+        While it would, the node keeps watching a process that has closed its connection, and
+        retries a `farewell` command that fails. Can be called from any thread, and must not block.
+        """
+        return False
+
 
 class VersionedFSM(ABC):
     """Base class for a state machine whose `apply` changes between releases of the application.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
+from collections.abc import Callable
 from itertools import count
 from typing import Any
 
@@ -21,6 +22,7 @@ from raft.errors import (
     describe_error,
 )
 from raft.futures import Future
+from raft.ipc.client_sessions import RESUME_SESSIONS, ClientSessions
 from raft.ipc.protocol import HANDSHAKE_TIMEOUT, MAX_IN_FLIGHT_REQUESTS, Address, frame, read_frames
 from raft.runtime import THREADS, Deadline, LazyThread, after_fork_in_child, can_run_signal_handlers
 from raft.transport.stream import SocketStream
@@ -50,8 +52,13 @@ class ClientConnection:
     reference to the `RaftClient`, so it can be garbage collected.
     """
 
-    def __init__(self, address: Address) -> None:
+    def __init__(
+        self, address: Address, sessions: ClientSessions, on_lost: Callable[[], None]
+    ) -> None:
+        """`on_lost` is called on the sender thread once an established connection has ended."""
         self._address = address
+        self._sessions = sessions
+        self._on_lost = on_lost
         self._pid = os.getpid()
         self._stream: SocketStream | None = None
         self._request_ids = count(1)
@@ -102,7 +109,7 @@ class ClientConnection:
         `NotAppliedError`, nothing was sent.
         """
         if not self.is_connected():
-            self._connect(deadline)
+            self.connect(deadline)
         self._wait_for_capacity(deadline)
         number, data = next(self._request_ids), dump_value([method, *arguments])
         try:
@@ -112,7 +119,8 @@ class ClientConnection:
                 self._schedule_send(-number)
             raise
 
-    def _connect(self, deadline: Deadline) -> None:
+    def connect(self, deadline: Deadline) -> None:
+        """Block until the connection is established, or raise `NotServedError`."""
         self._thread.start()
         left = deadline.remaining()
         try:
@@ -196,7 +204,7 @@ class ClientConnection:
         if self._pid != os.getpid():
             self._close_after_fork()  # a fork from C code may skip Python's at-fork hooks
         return self._successor.get("") or self._successor.setdefault(
-            "", ClientConnection(self._address)
+            "", ClientConnection(self._address, self._sessions, self._on_lost)
         )
 
     def is_usable(self) -> bool:
@@ -249,6 +257,9 @@ class ClientConnection:
             self._stream = self._address.dial(HANDSHAKE_TIMEOUT)
             after_fork_in_child(self._close_after_fork)
             threading.Thread(target=self._read, name="raft-client-read", daemon=True).start()
+            if names := self._sessions.names():
+                request = dump_value([RESUME_SESSIONS, *names])
+                self._stream.send(frame(next(self._request_ids), request), _SEND_STALL_TIMEOUT)
             self._dialed.respond(None)
             while self.is_open:
                 self._sender_wakeup.wait()
@@ -262,6 +273,8 @@ class ClientConnection:
                 )
         finally:
             self._shut_down()
+        if self._stream is not None:
+            self._on_lost()
 
     def _read(self) -> None:
         assert self._stream is not None

@@ -37,6 +37,9 @@ class Client(Protocol):
     stream: SocketStream
     """The connected stream, used only by the I/O loop from `add` until `connection_lost`."""
 
+    def pidfd(self) -> int:
+        """Return a descriptor that becomes readable when the client's process exits, or -1."""
+
     def data_received(self, data: memoryview) -> None:
         """Handle received bytes. An exception closes the connection."""
 
@@ -149,6 +152,11 @@ class IOLoop:
                 if key.data is None:
                     self._wakeup_reader.recv(1)
                     continue
+                if key.fileobj is not key.data.stream.sock:
+                    # The process has exited, but a forked child may keep its socket open.
+                    self._unwatch_process(key.data)
+                    key.data.close()
+                    continue
                 if events & EVENT_WRITE:
                     self._send(key.data)
                 if events & EVENT_READ:
@@ -156,6 +164,8 @@ class IOLoop:
             for client in drain(self._new_clients):
                 with suppress(ValueError):  # the socket is already closed
                     self._selector.register(client.stream.sock, EVENT_READ, client)
+                    if client.pidfd() >= 0:
+                        self._selector.register(client.pidfd(), EVENT_READ, client)
                 self._receive(client, piece)  # data may have arrived with the handshake
             seconds = self._after_reads()
             for client in dict.fromkeys(drain(self._ready)):
@@ -228,4 +238,9 @@ class IOLoop:
             self.stalled_writes.pop(client, None)
             with suppress(KeyError, ValueError):  # the socket may not be registered yet
                 self._selector.unregister(client.stream.sock)
+            self._unwatch_process(client)
             client.connection_lost(error)
+
+    def _unwatch_process(self, client: Client) -> None:
+        with suppress(KeyError, ValueError):  # there is no pidfd, or it is not registered
+            self._selector.unregister(client.pidfd())

@@ -29,22 +29,23 @@ class PeerProcess:
     """A handle on the peer process of a Unix socket, used to detect that it has exited."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self._pidfd = -1
+        self.pidfd = -1
+        """Becomes readable when the process exits. It is -1 if the exit cannot be observed."""
         if sock.family == socket.AF_UNIX and _HAS_PIDFD:
             with suppress(OSError):  # the kernel is too old, or the process has already exited
-                self._pidfd = _open_peer_pidfd(sock)
+                self.pidfd = _open_peer_pidfd(sock)
 
     def wait_for_exit(self, timeout: float) -> bool:
         """Return True if the process exits within `timeout` seconds, or already has.
 
-        This closes the pidfd, so call it only once. Returns False if there is no pidfd.
+        Returns False at once if there is no pidfd.
         """
-        descriptor, self._pidfd = self._pidfd, -1
-        if descriptor < 0:
-            return False
-        try:
-            return wait_for(descriptor, POLLIN, timeout) != 0
-        finally:
+        return self.pidfd >= 0 and wait_for(self.pidfd, POLLIN, timeout) != 0
+
+    def close(self) -> None:
+        """Close the pidfd."""
+        descriptor, self.pidfd = self.pidfd, -1
+        if descriptor >= 0:
             os.close(descriptor)
 
 

@@ -126,8 +126,8 @@ def begin_live(folder: str, errors: list[str]) -> dict[str, int]:
     shared = Shared(f"unix://{folder}/socket", timeout=TIMEOUT)
     shop = Shop(shared, ["log"], is_broken=True)
     shared.durable(lambda: None, name="tick", every=0.2)
-    # Open the session before threads race to do so. With 0.1.0, each would open its own, and the
-    # node would give up the worker only after its TTL instead of at the exit of the process.
+    # Open the session before threads race to do so. In a 0.1.0 client each would open its own, and
+    # a 0.1.0 node would give up the worker only after its TTL, not at the exit of the process.
     shared.counter("starts").add()
     shared.work()
     numbers = shop.begin_errors("public errors", errors) | shop.begin("log", 0.3)

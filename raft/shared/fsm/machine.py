@@ -225,6 +225,9 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         """Return the command that releases all leases of a client whose process has exited."""
         return encode(ReleaseLeases(session))
 
+    def holds_resources(self, session: bytes) -> bool:
+        return session in self.keyspace.leases_by_owner or bool(self.runs.workers_of(session))
+
     def absence(self, who: bytes) -> bytes:
         """Return the command that shortens the leases of workers that may have died.
 

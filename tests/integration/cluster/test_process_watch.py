@@ -8,7 +8,7 @@ import socket
 import struct
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from subprocess import PIPE
 from typing import Any
@@ -34,7 +34,8 @@ def test_a_process_is_watched_beside_a_thousand_others() -> None:
     ours, theirs = socket.socketpair()
     others = [os.dup(0) for _ in range(SELECTABLE)]
     try:
-        assert not PeerProcess(ours).wait_for_exit(0.0)
+        with closing(PeerProcess(ours)) as process:
+            assert not process.wait_for_exit(0.0)
     finally:
         for descriptor in others:
             os.close(descriptor)
@@ -81,9 +82,9 @@ def test_the_end_of_a_process_is_seen_without_pidfd_open(
         socket.create_server(f"{tmp_path}/s", family=socket.AF_UNIX) as listening,
         subprocess.Popen([sys.executable, "-c", code, f"{tmp_path}/s"], stdin=PIPE) as child,
         kind(fileno=listening.accept()[0].detach()) as sock,
+        closing(PeerProcess(sock)) as process,
     ):
-        process = PeerProcess(sock)
-        assert not PeerProcess(sock).wait_for_exit(0.0)
+        assert not process.wait_for_exit(0.0)
 
         child.kill()
 
