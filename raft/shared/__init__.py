@@ -161,8 +161,9 @@ class Shared:
         """Return a distributed lock for use in `with` or `async with`.
 
         Entering waits for up to `wait` seconds, or forever if `wait` is None. A background thread
-        renews the lease, and calls `on_lost` if the lock is lost. The lock is released immediately
-        if this process dies, and after `ttl` seconds if its host becomes unreachable.
+        renews the lease. If that fails, another thread calls `on_lost` shortly before the lease
+        expires. The lock is released immediately if this process dies, and after `ttl` seconds if
+        its host becomes unreachable.
         """
         return Lock(self._parts, name, most, ttl, wait, on_lost)
 

@@ -54,7 +54,7 @@ class Turn(Lock):
         """Sleep for `seconds` and return True, or return False early if the job must exit."""
         until = THREADS.monotonic() + seconds
         while not self.is_over() and (left := until - THREADS.monotonic()) > 0.0:
-            self.stopping.wait(min(left, self.ttl / 10))
+            self.stopping.wait(min(left, self.ttl / 10, self.until - THREADS.elapsed()))
         return not self.is_over()
 
 

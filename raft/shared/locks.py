@@ -6,8 +6,8 @@ cannot be notified, so the owner treats the lock as lost, by its own clock, slig
 cluster can grant it to anyone else.
 
 This module is the client side. The state machine grants a lock in `Keyspace.acquire_lease` and
-expires it in `Keyspace.expire_keys`, both in `raft/shared/fsm/keyspace.py`. The renewal thread is
-in `raft/shared/client/lease.py`.
+expires it in `Keyspace.expire_keys`, both in `raft/shared/fsm/keyspace.py`. The renewal threads
+are in `raft/shared/client/lease.py`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raft.errors import InvalidConfigError, NotAppliedError, RaftError
 from raft.runtime import THREADS
 from raft.shared.client import async_bridge
 from raft.shared.client.connection import SharedConnection
-from raft.shared.client.lease import HeldLease
+from raft.shared.client.lease import HeldLease, acquire_held_lease
 from raft.shared.client.validation import check_seconds, make_namespace
 
 # Seconds that a thread waits for a lock that it already holds, in case another thread releases it,
@@ -98,24 +98,47 @@ class Lock:
     def take(self, is_over: Callable[[], bool] = lambda: False) -> HeldLease:
         """Acquire the lock and return its lease. Raise `LockTakenError` after `wait` seconds."""
         deadline = THREADS.elapsed() + (inf if self._wait is None else self._wait)
-        hold = self._acquire_slot(self.part, deadline, is_over)
-        if self._legacy_namespace:
-            try:
-                hold.companion = self._acquire_slot(self._legacy_namespace, deadline, is_over)
-            except BaseException:
-                hold.release()
-                raise
-        return hold
-
-    def _acquire_slot(self, part: str, deadline: float, is_over: Callable[[], bool]) -> HeldLease:
         while True:
-            lease = self._parts.acquire_lease(part, self.ttl, self._slots, deadline, is_over)
-            if lease is None:
-                raise LockTakenError(f"could not acquire {part} within {self._wait or 0:g} s")
-            hold = HeldLease(self._parts, part, self.ttl, lease)
-            if hold.is_held():  # if the response arrived after the lease expired, acquire again
+            hold = self._acquire_slot(self.part, deadline, is_over)
+            if not self._legacy_namespace:
                 hold.start_renewal(self._on_lost)
                 return hold
+            if self._add_legacy_lease(hold, deadline, is_over):
+                return hold
+
+    def _acquire_slot(self, part: str, deadline: float, is_over: Callable[[], bool]) -> HeldLease:
+        hold = acquire_held_lease(self._parts, part, self.ttl, self._slots, deadline, is_over)
+        if hold is None:
+            raise LockTakenError(f"could not acquire {part} within {self._wait or 0:g} s")
+        return hold
+
+    def _add_legacy_lease(
+        self, hold: HeldLease, deadline: float, is_over: Callable[[], bool]
+    ) -> bool:
+        """Acquire the companion of `hold`. Release both and return False if `hold` was lost."""
+        # Empty until the caller has the lock. The first lease to be lost pops the callback.
+        callbacks: list[Callable[[], object]] = []
+
+        def report_loss() -> None:
+            try:
+                on_lost = callbacks.pop()
+            except IndexError:
+                return
+            on_lost()
+
+        try:
+            hold.start_renewal(report_loss)
+            hold.companion = self._acquire_slot(self._legacy_namespace, deadline, is_over)
+            hold.companion.start_renewal(report_loss)
+        except BaseException:
+            hold.release()
+            raise
+        if hold.is_held():
+            callbacks.append(self._on_lost)
+            if hold.is_held():  # otherwise the loss may have been reported before the append
+                return True
+        hold.release()
+        return False
 
     # ---- `with` blocks ----
 
@@ -239,7 +262,7 @@ class Lock:
     def until(self) -> float:
         """The earliest time at which the lock can expire, on the `THREADS.elapsed` clock."""
         hold = self._current_lease()
-        return hold.valid_until if hold else 0.0
+        return min(hold.valid_until, (hold.companion or hold).valid_until) if hold else 0.0
 
     def is_held(self) -> bool:
         """Return True if the lock is certainly still held."""

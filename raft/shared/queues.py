@@ -10,7 +10,7 @@ from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS
 from raft.shared.client.connection import SharedConnection
-from raft.shared.client.lease import HeldLease
+from raft.shared.client.lease import HeldLease, acquire_held_lease
 from raft.shared.client.validation import (
     Value,
     check_delay,
@@ -20,7 +20,7 @@ from raft.shared.client.validation import (
     sanitize_key,
     unpack,
 )
-from raft.shared.fsm.commands import DeleteKeys, Enqueue, HitMovingWindow, SetTTL
+from raft.shared.fsm.commands import DeleteKeys, Enqueue, HitMovingWindow
 
 _log = get_logger(__name__)
 
@@ -50,14 +50,14 @@ class Queue:
         so that a bad item does not block the queue.
         """
         deadline = THREADS.elapsed() + (inf if wait is None else wait)
-        lease = self._parts.acquire_lease(self._namespace, self._lease_ttl, 0, deadline, is_over)
-        if lease is None:
+        hold = acquire_held_lease(
+            self._parts, self._namespace, self._lease_ttl, 0, deadline, is_over
+        )
+        if hold is None:
             raise TimeoutError(
                 f"no item became available in {self._namespace} within {wait or 0:g} s"
             )
-        return Work(
-            self._parts, HeldLease(self._parts, self._namespace, self._lease_ttl or inf, lease)
-        )
+        return Work(self._parts, hold)
 
     def __len__(self) -> int:
         """Return the number of items in the queue, including those that are currently leased."""
@@ -88,6 +88,10 @@ class Work:
         self.value = unpack(hold.part, hold.value)
         self.tries = int(hold.tries)
 
+    def is_held(self) -> bool:
+        """Return True if no other worker can have this item yet. Never waits for the node."""
+        return self._lease.is_held()
+
     def done(self) -> None:
         """Remove the item from the queue. Raise `LeaseLostError` if the lease is no longer held.
 
@@ -117,9 +121,9 @@ class Work:
         hold = self._lease
         if delay <= 0.0:
             hold.release()
-        elif hold.mark_released():
+        else:
             try:
-                self._parts.apply(SetTTL(hold.part, hold.key, hold.token, delay))
+                hold.release_after(delay)
             except (RaftError, TimeoutError) as error:
                 _log.warning(
                     "failed to requeue item, it will be redelivered when its lease expires"

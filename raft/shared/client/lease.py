@@ -1,23 +1,60 @@
-"""Client-side tracking and renewal of a lease on a lock slot or a queue item."""
+"""Client-side tracking and renewal of a lease on a lock slot or a queue item.
+
+The holder counts a lease from the moment at which it sent the last successful request, on its own
+clock and with a margin. So it gives the lease up before the cluster can grant it to anyone else.
+The thread that reports the loss never waits for the node.
+"""
 
 from __future__ import annotations
 
 import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from math import inf
 
+from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, start_thread
 from raft.shared.client.connection import Lease, SharedConnection
-from raft.shared.fsm.commands import SetTTL
+from raft.shared.fsm.commands import ReleaseLeases, SetTTL
 
 _log = get_logger(__name__)
 
-_TTL_SAFETY_FACTOR = (
-    0.98  # Fraction of the TTL for which the client trusts a lease. Allows for 2 % clock drift.
-)
+_CLOCK_DRIFT = 0.02  # fraction by which the clocks of two hosts may differ in speed
+# Seconds that are reserved for waking the thread that reports a loss; at most a tenth of the TTL.
+_NOTIFICATION_MARGIN = 0.1
+# Maximum seconds between two checks of a lease. A timed wait does not count the time for which the
+# machine is suspended, but the lease does.
+_MAX_CHECK_INTERVAL = 1.0
+_MAX_RENEWAL_RETRY_DELAY = 1.0  # seconds; the delay is at most a tenth of the TTL
+
+
+def acquire_held_lease(
+    parts: SharedConnection,
+    part: str,
+    ttl: float | None,
+    slots: int,
+    deadline: float,
+    is_cancelled: Callable[[], bool],
+) -> HeldLease | None:
+    """Acquire a lease like `SharedConnection.acquire_lease`, but never return an expired one.
+
+    If the response arrives after the lease has expired, acquire again. The first such retry is
+    made even after the deadline, so that `wait=0` survives one stall of the node.
+    """
+    may_retry = True
+    while (lease := parts.acquire_lease(part, ttl, slots, deadline, is_cancelled)) is not None:
+        hold = HeldLease(parts, part, ttl or inf, lease)
+        if hold.is_held():
+            return hold
+        hold.release()  # the cluster's TTL may have started much later than the holder's
+        if not may_retry and THREADS.elapsed() >= deadline:
+            break
+        may_retry = False
+    return None
 
 
 class HeldLease:
@@ -36,18 +73,26 @@ class HeldLease:
         self.ttl = ttl
         self._owner, self.token, self.key = lease.owner, lease.token, lease.key
         self.value, self.tries = lease.value, lease.tries
-        # The earliest possible expiry.
-        self.valid_until = lease.requested_at + _TTL_SAFETY_FACTOR * ttl
+        self._trusted_seconds = (1 - _CLOCK_DRIFT) * ttl - min(_NOTIFICATION_MARGIN, ttl / 10)
+        self.valid_until = lease.requested_at + self._trusted_seconds
+        """The `THREADS.elapsed` time at which the holder gives the lease up, unless it renews."""
+        self._renew_at = lease.requested_at + ttl / 3
+        self._is_lost = False  # final, even if a renewal that was in flight succeeds
         self.companion: HeldLease | None = None
         """A second lease that is acquired and released together with this one."""
         self.handover_timeout = 0.0
         """Seconds to wait for another thread to release this lease, if its owner acquires again."""
         self._released = threading.Event()
+        self._ended = threading.Event()  # set when the lease is released or known to be lost
         self._pid = os.getpid()
+        if isinstance(parts._node, RaftClient):
+            parts._node._sessions.track_lease(self)
 
     def is_held(self) -> bool:
         """Return True if this process certainly still holds the lease."""
-        if self._released.is_set() or self.is_inherited() or THREADS.elapsed() >= self.valid_until:
+        if THREADS.elapsed() >= self.valid_until:
+            self._is_lost = True
+        if self._is_lost or self._released.is_set() or self.is_inherited():
             return False
         return self.companion is None or self.companion.is_held()
 
@@ -68,33 +113,53 @@ class HeldLease:
         self._pid = os.getpid()
 
     def start_renewal(self, on_lost: Callable[[], object]) -> None:
-        """Start a thread that renews the lease until it is released.
+        """Renew the lease in the background until it is released or lost.
 
-        The thread calls `on_lost` if the lease is lost.
+        `on_lost` is called on a thread of this lease, so it may block.
         """
-        start_thread("raft-shared-lock", partial(self._renew, on_lost))
+        start_thread("raft-shared-lock", partial(self._watch, on_lost))
 
-    def _renew(self, on_lost: Callable[[], object]) -> None:
-        while not self._released.wait(
-            max(0.0, min(self.ttl / 3, self.valid_until - THREADS.elapsed()))
-        ):
-            requested_at = THREADS.elapsed()
-            if requested_at < self.valid_until:
-                renewal = SetTTL(self.part, self.key, self.token, self.ttl)
-                try:
-                    is_renewed = self._parts.apply(renewal, within=self.valid_until - requested_at)
-                    self.valid_until = (
-                        requested_at + _TTL_SAFETY_FACTOR * self.ttl if is_renewed else 0.0
-                    )
-                except (RaftError, TimeoutError) as error:
-                    _log.warning(
-                        "failed to renew lease, retrying until it expires part=%s cause=%s",
-                        self.part,
-                        error,
-                    )
-            if not self._released.is_set() and not self.is_held():
-                on_lost()
-                return
+    def _watch(self, on_lost: Callable[[], object]) -> None:
+        """Wait for the end of the lease, and report a loss. Never sends a request."""
+        # Most locks are released before their first renewal, and need no second thread.
+        if self._wait_while_held(self._renew_at):
+            with suppress(RuntimeError):  # the system is out of threads, so the lease will expire
+                THREADS.spawn("raft-shared-renew", self._renew)
+            self._wait_while_held(inf)
+        self._ended.set()
+        if not self._released.is_set():
+            on_lost()
+
+    def _wait_while_held(self, until: float) -> bool:
+        """Return True at the `THREADS.elapsed` time `until`, or False once the lease has ended."""
+        while self.is_held():
+            if (now := THREADS.elapsed()) >= until:
+                return True
+            self._ended.wait(min(until - now, self.valid_until - now, _MAX_CHECK_INTERVAL))
+        return False
+
+    def _renew(self) -> None:
+        renewal = SetTTL(self.part, self.key, self.token, self.ttl)
+        while self._wait_while_held(self._renew_at):
+            sent_at = THREADS.elapsed()
+            try:
+                is_renewed = self._parts.apply(renewal, within=self.valid_until - sent_at)
+            except (RaftError, TimeoutError) as error:
+                _log.warning(
+                    "failed to renew lease, retrying until it expires part=%s cause=%s",
+                    self.part,
+                    error,
+                )
+                if self._parts.is_permanent_error(error):
+                    return
+                self._renew_at = THREADS.elapsed() + min(self.ttl / 10, _MAX_RENEWAL_RETRY_DELAY)
+                continue
+            if not is_renewed:
+                self.valid_until = 0.0
+                self._ended.set()
+            elif self.is_held():
+                self.valid_until = sent_at + self._trusted_seconds
+                self._renew_at = sent_at + self.ttl / 3
 
     def mark_released(self) -> bool:
         """Mark the lease as released locally, which also stops its renewal.
@@ -104,11 +169,28 @@ class HeldLease:
         """
         is_first = not self._released.is_set()
         self._released.set()
+        self._ended.set()
         return is_first and not self.is_inherited()
 
     def release(self) -> None:
         """Release this lease and its companion lease, if any, so that others can acquire them."""
-        if self.mark_released():
-            self._parts.release_leases(self._owner, self.part)
-        if self.companion is not None:
-            self.companion.release()
+        # Mark both first, so that the companion reports no loss while a request is in flight.
+        for each in [each for each in (self, self.companion) if each and each.mark_released()]:
+            self._parts.release_leases(each._owner, each.part)
+
+    def release_after(self, delay: float) -> None:
+        """Give up a queue item, and let the cluster redeliver it after `delay` seconds.
+
+        The cluster deletes an item whose TTL was set while nobody had leased it. So an item whose
+        lease may have expired is released at once instead.
+        """
+        if not self.is_held():
+            self.release()
+        elif self.mark_released():
+            try:
+                self._parts.apply(SetTTL(self.part, self.key, self.token, delay))
+            finally:
+                if THREADS.elapsed() >= self.valid_until:  # it may have been applied too late
+                    # Release first: an item that is leased and has no TTL would never come back.
+                    self._parts.apply(ReleaseLeases(self._owner, self.part))
+                    self._parts.apply(SetTTL(self.part, self.key, self.token, None))

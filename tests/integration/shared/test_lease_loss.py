@@ -1,0 +1,177 @@
+"""Test that the holder of a lease gives it up in time, whatever its node does."""
+
+import threading
+from contextlib import suppress
+
+import pytest
+
+from raft.errors import EnqueueTimeoutError
+from raft.runtime import THREADS
+from raft.shared import LockLostError, Shared, SharedMachine
+from raft.shared.fsm.commands import DeleteKeys
+from raft.testing.cluster import Cluster, wait_for
+
+ANSWER = 20.0  # seconds
+ACQUIRE, RENEW = b"take", b"keep"  # wire names
+
+
+class FaultyNode:
+    """Calls `fault(send)` instead of sending a command that contains `name`."""
+
+    def __init__(self, node, name, fault):
+        self.query, self._node, self._name, self._fault = node.query, node, name, fault
+
+    def call(self, command, timeout):
+        def send():
+            return self._node.call(command, ANSWER)
+
+        return self._fault(send) if self._name in command else send()
+
+
+@pytest.fixture
+def node():
+    with Cluster(1, make_fsm=SharedMachine) as cluster:
+        yield cluster.leader().node
+
+
+@pytest.fixture
+def resumed(node):
+    """An event on which hanging requests wait."""
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+def once(fault):
+    """Apply a fault to the first command only."""
+    faults = [fault]
+    return lambda send: faults.pop()(send) if faults else send()
+
+
+def test_on_lost_precedes_the_next_owner_although_renewals_hang(node, resumed):
+    """Each callback blocks, which must not delay the callback of the other lock."""
+    shared = Shared(FaultyNode(node, RENEW, lambda _: not resumed.wait()))
+    lost = []
+
+    def lock(name):
+        return shared.lock(name, ttl=2, on_lost=lambda: (lost.append(name), resumed.wait()))
+
+    with suppress(LockLostError), lock("a"), lock("b"):
+        for name in "ab":
+            with Shared(node).lock(name, wait=ANSWER):
+                assert name in lost
+
+
+def test_a_renewal_that_is_answered_late_does_not_revive_the_lock(node):
+    lost = threading.Event()
+    late = FaultyNode(node, RENEW, lambda send: (send(), lost.wait(ANSWER))[0])
+
+    with suppress(LockLostError), Shared(late).lock("a", ttl=1, on_lost=lost.set) as held:
+        end = held.until
+        assert lost.wait(ANSWER)
+        wait_for(lambda: "raft-shared-renew" not in [each.name for each in threading.enumerate()])
+        assert held.until in (end, 0.0)
+
+
+def test_a_failed_renewal_is_retried_soon(node):
+    failures = [EnqueueTimeoutError("no leader")] * 2
+
+    def fail_twice(send):
+        if failures:
+            raise failures.pop()
+        return send()
+
+    with Shared(FaultyNode(node, RENEW, fail_twice)).lock("a", ttl=2) as held:
+        end = held.until
+        wait_for(lambda: held.until > end or not held.is_held(), ANSWER)
+        held.check()
+
+
+def test_a_semaphore_of_size_one_reports_its_loss_once(node):
+    losses = []
+    semaphore = Shared(node).semaphore("a", 1, ttl=1, on_lost=lambda: losses.append(1))
+
+    with suppress(LockLostError), semaphore:
+        for part in ("semaphore/a", "lock/a"):
+            Shared(node)._parts.apply(DeleteKeys(part, None, None))
+        wait_for(lambda: losses, ANSWER)
+        wait_for(lambda: "raft-shared-lock" not in [each.name for each in threading.enumerate()])
+
+    assert losses == [1]
+
+
+def test_a_job_that_waits_wakes_when_its_lease_ends(node, resumed, monkeypatch):
+    shared = Shared(FaultyNode(node, RENEW, lambda _: not resumed.wait()))
+    ends, finished = [], threading.Event()
+
+    def job(turn):
+        wait = turn.stopping.wait
+
+        def record(seconds):
+            ends.append(now[0] + seconds - turn.until)
+            wait(seconds)
+            now[0] = THREADS.elapsed()
+
+        now = [THREADS.elapsed()]
+        monkeypatch.setattr(turn.stopping, "wait", record)
+        turn.wait(ANSWER)
+        monkeypatch.undo()
+        turn.stopping.set()
+        finished.set()
+
+    runner = shared.run_on_one("poller", job, ttl=1)
+
+    assert finished.wait(ANSWER)
+    assert runner.stop(ANSWER)
+    assert max(ends, default=0.0) <= 1e-6  # no sleep extends beyond the lease
+
+
+def test_an_item_whose_reply_arrives_late_is_not_given_to_two_workers(node):
+    other = Shared(node).queue("mails", lease=600)
+    other.put("a")
+    other.put("b")
+    taken = []
+
+    def stall(send):
+        reply = send()
+        taken.extend([other.take(ANSWER), other.take(ANSWER)])  # the second after the expiry
+        other.put("c")
+        return reply
+
+    work = Shared(FaultyNode(node, ACQUIRE, once(stall))).queue("mails", lease=0.5).take(ANSWER)
+
+    assert sorted(each.value for each in taken) == ["a", "b"]
+    assert work.value == "c"
+
+
+def test_a_lock_that_is_granted_late_does_not_block_its_own_caller(node):
+    def stall(send):
+        threading.Event().wait(1.0)  # the request is older than the TTL when it is applied
+        return send()
+
+    with Shared(FaultyNode(node, ACQUIRE, once(stall))).lock("a", ttl=1, wait=0) as held:
+        held.check()
+
+
+@pytest.mark.parametrize("expires", ["before the request", "during the request"])
+def test_an_expired_item_that_is_put_back_with_a_delay_is_not_deleted(node, expires):
+    parts = Shared(node)._parts
+
+    def ttl():
+        (row,) = parts.query("get", "queue/mails", [work._lease.key]).values()
+        return row[2]
+
+    def after_expiry(send):
+        wait_for(lambda: ttl() is None, ANSWER)
+        return send()
+
+    mails = Shared(FaultyNode(node, RENEW, once(after_expiry))).queue("mails", lease=0.3)
+    mails.put("a")
+    work = mails.take(ANSWER)
+    if expires == "before the request":
+        wait_for(lambda: not work.is_held(), ANSWER)
+
+    work.put_back(600)
+
+    assert ttl() is None
+    assert mails.take(ANSWER).value == "a"
