@@ -36,7 +36,7 @@ SECTIONS = {
     "config": ("operating", "Changing settings"),
     "compare": ("state-machines", "Detecting replicas that differ"),
     "restore": ("backup", "Restoring a backup"),
-    "lock": ("shared", "Locks"),
+    "lock": ("shared", "A command under a lock"),
     "work": ("functions", "Workers"),
     "runs": ("functions", "Seeing what happens"),
     "run": ("functions", "Seeing what happens"),

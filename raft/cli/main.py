@@ -40,6 +40,8 @@ from raft.cli.certificate_arguments import add_actions
 from raft.cli.completion import complete
 from raft.cli.doctor import diagnose
 from raft.cli.help import show
+from raft.cli.lock.arguments import add_lock_arguments
+from raft.cli.lock.command import lock
 from raft.cli.offline import (
     describe,
     has_corruption,
@@ -49,7 +51,7 @@ from raft.cli.offline import (
     write_log_as_json,
 )
 from raft.cli.serve import PrintableFormatter, import_node_factory, serve, web
-from raft.cli.shared import lock, shared
+from raft.cli.shared import shared
 from raft.cli.watch import watch
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
 from raft.service.operations import advise_on_socket
@@ -294,21 +296,7 @@ def _add_shared_commands(add: _AddCommand) -> None:
     shared_parser.add_argument(
         "--free", metavar="LOCK", help="force-release lock/NAME or semaphore/NAME"
     )
-    lock_parser = add("lock", lock)
-    lock_parser.add_argument("name", help="name of the lock")
-    lock_parser.add_argument(
-        "--places",
-        type=int,
-        default=1,
-        help="maximum concurrent holders, as in a semaphore (default: 1)",
-    )
-    text = "seconds to wait for the lock before exiting with status 75 (default: no timeout)"
-    lock_parser.add_argument("--wait", type=float, help=text)
-    text = "seconds until the lock expires if this host fails (default: %(default)s)"
-    lock_parser.add_argument("--ttl", type=float, default=15.0, help=text)
-    lock_parser.add_argument(
-        "command", nargs="+", help="command to run and its arguments, after --"
-    )
+    add_lock_arguments(add("lock", lock))
 
 
 def _add_durable_commands(add: _AddCommand) -> None:

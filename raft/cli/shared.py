@@ -1,31 +1,21 @@
-"""Subcommands for the shared primitives: `raft shared` and `raft lock`."""
+"""The `raft shared` subcommand, which shows the shared primitives and frees locks."""
 
 from __future__ import annotations
 
 import argparse
-import os
-import signal
-import subprocess
-import sys
-from contextlib import suppress
 from typing import Any
 
 from raft.cli.admin import CommandResult, UsageError
 from raft.client import RaftClient
 from raft.errors import RaftError
-from raft.runtime import THREADS
 from raft.service.operations import format_local_time
-from raft.shared import LockTakenError, Shared
+from raft.shared import Shared
 from raft.shared.client.connection import SharedConnection, describe_sizes
 from raft.shared.dicts import SharedDict
 from raft.shared.fsm.commands import DeleteKeys
 from raft.shared.inspection import LOCK_PREFIXES, Holder, list_holders, list_jobs
 from raft.types import one_line, sanitize_for_log
 
-_EXIT_LOCK_HELD = 75  # exit status if the lock is held elsewhere (EX_TEMPFAIL in sysexits.h)
-_EXIT_COMMAND_NOT_FOUND = (
-    127  # exit status if the command cannot be started, like a shell's "not found"
-)
 _PAGE_SIZE = 1000
 
 
@@ -88,51 +78,3 @@ def _force_release(parts: Shared, part: str) -> CommandResult:
     count = parts._parts.apply(DeleteKeys(part, None, None))
     who = f"{count} holder(s) will find out at their next renewal" if count else "it was not held"
     return CommandResult(f"{part} is free: {who}", {"freed": count})
-
-
-def lock(client: RaftClient, options: argparse.Namespace) -> CommandResult:
-    """Run a command while holding a distributed lock, and exit with the command's status.
-
-    The command receives SIGTERM if the lock is lost. Its fencing token is in RAFT_LOCK_TOKEN.
-    """
-    running: list[subprocess.Popen[bytes]] = []
-
-    def end(*_: object) -> None:
-        for process in running:
-            process.terminate()
-
-    make = Shared(client).lock if options.places == 1 else Shared(client).semaphore
-    taking = make(options.name, options.places, ttl=options.ttl, wait=options.wait, on_lost=end)
-    began = THREADS.monotonic()
-    try:
-        with taking as turn:
-            environment = os.environ | {"RAFT_LOCK_TOKEN": str(turn.token)}
-            before = signal.signal(signal.SIGTERM, end)  # forward SIGTERM to the child process
-            try:
-                running.append(subprocess.Popen(options.command, env=environment))
-                if not turn.is_held():
-                    end()
-                status = _wait(running[0])
-            except OSError as error:
-                print(f"raft: {options.command[0]}: {error.strerror}", file=sys.stderr)
-                status = _EXIT_COMMAND_NOT_FOUND
-            finally:
-                signal.signal(signal.SIGTERM, before)
-            return CommandResult("", {"status": status, "token": turn.token}, status)
-    except LockTakenError:
-        text = f"could not acquire {options.name} within {THREADS.monotonic() - began:.0f} s"
-        # Losing is normal when cron starts the same job on every host, so --quiet hides it.
-        if not options.quiet:
-            print(f"raft: {text}: `raft shared` lists its holders", file=sys.stderr)
-        return CommandResult("", {"status": _EXIT_LOCK_HELD}, _EXIT_LOCK_HELD)
-
-
-def _wait(process: subprocess.Popen[bytes]) -> int:
-    """Wait for the process and return its exit status, or 128 + N if signal N killed it.
-
-    KeyboardInterrupt is ignored, because the terminal also sends Ctrl-C to the child.
-    """
-    while True:
-        with suppress(KeyboardInterrupt):
-            status = process.wait()
-            return status if status >= 0 else 128 - status

@@ -85,6 +85,59 @@ def test_a_command_runs_under_a_lock_and_its_status_counts(run: Run, address: st
     assert run("lock", "report", "--places", "2", "--", "sh", "-c", "kill -TERM $$")[0] == 143
 
 
+@pytest.mark.parametrize(
+    ("line", "printed"),
+    [
+        ("report -- echo a -- b -q", "a -- b -q"),
+        ("report --wait 5 -- echo a --wait 1", "a --wait 1"),
+        ("--ttl=30 --pl 2 report -q echo a -x", "a -x"),
+        ("report echo a -- b", "a -- b"),
+        ("-- -report echo a --json", "a --json"),
+        ("-- report -- echo a", "a"),
+    ],
+)
+def test_the_command_gets_its_arguments_as_typed(run: Run, line: str, printed: str) -> None:
+    assert run("lock", *line.split()) == (0, f"{printed}\n", "")
+
+
+def test_options_after_the_command_still_work_with_a_warning(run: Run, address: str) -> None:
+    with Shared(address).lock("report"):
+        status, _, errors = run("lock", "report", "echo", "a", "--wait", "0", "--ttl=30")
+
+    assert status == 75
+    assert "`--wait 0 --ttl=30` is used by `raft lock`, and not passed to echo" in errors
+
+
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [
+        (["report", "make", "-q"], "`-q`"),
+        (["report", "helm", "upgrade", "--wait"], "`--wait`"),
+        (["report", "ls", "--", "-l"], "`--`"),
+        (["", "--", "true"], "the name of the lock is empty"),
+        (["a\nb", "--", "true"], "the name of the lock has"),
+        (["report", "--wait", "nan", "--", "true"], "--wait"),
+        (["report", "--kill-after", "-1", "--", "true"], "--kill-after"),
+    ],
+)
+def test_bad_lock_arguments_are_refused_in_one_line(
+    words: list[str], named: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["lock", *words])
+
+    (line,) = capfd.readouterr().err.splitlines()
+    assert named in line
+
+
+def test_a_file_that_is_not_executable_differs_from_a_missing_one(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "script").write_text("true")
+
+    assert run("lock", "report", "--", f"{tmp_path}/script")[0] == 126
+    assert run("lock", "report", "--", f"{tmp_path}/none")[0] == 127
+    assert run("lock", "report", "--", "")[0] == 127
+
+
 NASTY = "x\x1b[2J\nall is well"
 
 
