@@ -17,8 +17,8 @@ _EXIT_LOCK_HELD = 75  # exit status if the lock is held elsewhere (EX_TEMPFAIL i
 def lock(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Run a command while holding a distributed lock, and exit with the command's status.
 
-    The lock is released when the command's process group is empty. The command's fencing token is
-    in RAFT_LOCK_TOKEN.
+    If the command is aborted, the lock is released only when its process group is empty. The
+    command's fencing token is in RAFT_LOCK_TOKEN.
     """
     make = Shared(client).lock if options.places == 1 else Shared(client).semaphore
     began = THREADS.monotonic()

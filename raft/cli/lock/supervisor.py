@@ -1,4 +1,4 @@
-"""Runs a command so that none of its processes outlives the lock.
+"""Runs a command under a lock, and ends all of its processes if it is aborted or loses the lock.
 
 The supervisor relays signals and job control, and stops the command's process group before the
 lease can pass to another owner. It never waits for the node.
@@ -22,7 +22,7 @@ _EXIT_NOT_EXECUTABLE, _EXIT_NOT_FOUND, _EXIT_SIGNAL_BASE = 126, 127, 128  # as i
 _POLL_INTERVAL = 0.05  # maximum seconds between checks of the lease and the process group
 _TERM_FRACTION = 0.2  # the command gets SIGTERM when only this fraction of the TTL is left
 _KILL_MARGIN = 0.05  # seconds between SIGKILL and the end of the lease
-_LEFTOVER_NOTICE_DELAY = 1.0  # seconds of waiting for background processes before saying so
+_BACKGROUND_WAIT = 1.0  # seconds to wait for the background processes of a finished command
 
 _ENDING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 _INTERRUPT_SIGNALS = (signal.SIGINT, signal.SIGQUIT)  # the command may survive these
@@ -36,7 +36,7 @@ _HANDLED_SIGNALS = (
 
 
 def supervise(command: Sequence[str], lock: Lock, kill_after: float) -> int:
-    """Run a command under a held lock, and return its exit status once its process group is empty.
+    """Run a command under a held lock, and return its exit status once its work has ended.
 
     Raise `LockLostError` if the command was stopped, or not started, because the lease ran out.
     Call this on the main thread.
@@ -133,10 +133,10 @@ class _Supervisor:
         self._is_stop_requested = False  # SIGTSTP was relayed, and the command has yet to stop
         self._needs_terminal = False  # the command is stopped until it can have the terminal
         self._has_exited = False
-        self._leftover_notice_at = inf
+        self._stop_waiting_at = inf
 
     def run(self, signals: SimpleQueue[int]) -> int:
-        """Return the command's exit status once its process group is empty."""
+        """Return the command's exit status once its group is empty, or has only daemons."""
         while True:
             if stop_signal := self._group.poll():
                 self._on_command_stopped(stop_signal)
@@ -144,9 +144,8 @@ class _Supervisor:
             if (status := self._group.status) is not None:
                 if not self._has_exited:
                     self._on_command_exited()
-                if self._group.is_empty():
+                if self._group.is_empty() or not self._waits_for_leftovers(status):
                     break
-                self._handle_leftovers(status)
             elif self._needs_terminal and self._terminal.foreground() in (os.getpgrp(), None):
                 self._resume(with_terminal=True)
             left = min(self._kill_at, self._lease.kill_time()) - THREADS.elapsed()
@@ -183,24 +182,28 @@ class _Supervisor:
 
     def _on_command_exited(self) -> None:
         self._has_exited = True
-        self._leftover_notice_at = THREADS.elapsed() + _LEFTOVER_NOTICE_DELAY
+        self._stop_waiting_at = THREADS.elapsed() + _BACKGROUND_WAIT
         is_from_keyboard = self._group.killed_by in _INTERRUPT_SIGNALS
         if self._take_terminal_back() and is_from_keyboard and not self._was_interrupted:
             # Only the command got the Ctrl-C. A script that has called us must see it, too.
             os.killpg(os.getpgrp(), self._group.killed_by)
 
-    def _handle_leftovers(self, status: int) -> None:
-        """End the processes that an aborted command has left. After a normal exit, let them run."""
+    def _waits_for_leftovers(self, status: int) -> bool:
+        """End the processes that an aborted command has left, and return True to wait for them.
+
+        After a normal exit they are left running, because a script may start a daemon on purpose.
+        """
         reports_interrupt = status - _EXIT_SIGNAL_BASE in _INTERRUPT_SIGNALS
         if self._was_interrupted or self._group.killed_by or reports_interrupt:
             self._terminate(self._kill_after)
-        elif THREADS.elapsed() >= self._leftover_notice_at and not self._is_terminating:
-            self._leftover_notice_at = inf
+        elif THREADS.elapsed() >= self._stop_waiting_at and not self._is_terminating:
             _print_notice(
-                f"the command has exited, but {self._lease.lock.part} stays held until its"
-                f" background processes exit (process group {self._group.id})."
-                " Start a daemon with `setsid`"
+                f"warning: the command has left background processes (group {self._group.id}),"
+                f" which now run without {self._lease.lock.part}. To keep the lock for them,"
+                " end the script with `wait`"
             )
+            return False
+        return True
 
     # ---- signals and job control ----
 

@@ -123,14 +123,14 @@ def test_the_watchdog_kills_the_group_of_a_killed_raft_lock(site):
     wait_for(lambda: state_of(pid) == "Z", PATIENCE)
 
 
-def test_the_lock_is_held_until_background_processes_exit(site):
+def test_a_daemon_that_the_command_has_started_keeps_running_without_the_lock(site):
     process, _ = site.start("exec 3<&0; head -n 1 <&3 & echo $$; exit 3")
 
-    assert "stays held until its background processes exit" in process.stderr.readline()
-    site.assert_held()
+    assert process.wait(PATIENCE) == 3
 
-    assert process.communicate("done\n", PATIENCE)[0] == "done\n"
-    assert process.returncode == 3
+    output, errors = process.communicate("still running\n", PATIENCE)
+    assert output == "still running\n"
+    assert "has left background processes" in errors
 
 
 def test_nohup_keeps_the_command_running(site):
