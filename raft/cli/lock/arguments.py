@@ -11,7 +11,7 @@ import re
 import sys
 from collections.abc import Sequence
 from functools import partial
-from math import isnan
+from math import inf, isnan
 from typing import NoReturn
 
 from raft.types import check_name, escape_unprintable
@@ -36,8 +36,8 @@ def add_lock_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--wait", type=float, help=text)
     text = "seconds until the lock expires if this host fails (default: %(default)s)"
     parser.add_argument("--ttl", type=float, default=15.0, help=text)
-    text = "seconds from SIGTERM to SIGKILL when the command must stop (default: %(default)s)"
-    parser.add_argument("--kill-after", type=float, default=10.0, metavar="SECONDS", help=text)
+    text = "seconds from SIGTERM to SIGKILL (default: until 10 s after the command has exited)"
+    parser.add_argument("--kill-after", type=float, default=inf, metavar="SECONDS", help=text)
     parser.add_argument("command", nargs="+", help="command to run and its arguments, after --")
     parser.parse_known_args = partial(_parse, parser)  # type: ignore[method-assign,assignment]
 

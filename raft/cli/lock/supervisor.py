@@ -22,6 +22,7 @@ _EXIT_NOT_EXECUTABLE, _EXIT_NOT_FOUND, _EXIT_SIGNAL_BASE = 126, 127, 128  # as i
 _POLL_INTERVAL = 0.05  # maximum seconds between checks of the lease and the process group
 _TERM_FRACTION = 0.2  # the command gets SIGTERM when only this fraction of the TTL is left
 _KILL_MARGIN = 0.05  # seconds between SIGKILL and the end of the lease
+_LEFTOVER_GRACE = 10.0  # default seconds from the exit of an aborted command to SIGKILL
 _BACKGROUND_WAIT = 1.0  # seconds to wait for the background processes of a finished command
 
 _ENDING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
@@ -194,9 +195,10 @@ class _Supervisor:
         After a normal exit they are left running, because a script may start a daemon on purpose.
         """
         reports_interrupt = status - _EXIT_SIGNAL_BASE in _INTERRUPT_SIGNALS
-        if self._was_interrupted or self._group.killed_by or reports_interrupt:
-            self._terminate(self._kill_after)
-        elif THREADS.elapsed() >= self._stop_waiting_at and not self._is_terminating:
+        was_signalled = self._is_terminating or self._was_interrupted
+        if was_signalled or self._group.killed_by or reports_interrupt:
+            self._terminate(_LEFTOVER_GRACE if self._kill_after == inf else self._kill_after)
+        elif THREADS.elapsed() >= self._stop_waiting_at:
             _print_notice(
                 f"warning: the command has left background processes (group {self._group.id}),"
                 f" which now run without {self._lease.lock.part}. To keep the lock for them,"

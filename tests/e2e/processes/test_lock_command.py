@@ -89,6 +89,19 @@ def test_a_signal_ends_the_whole_group_before_the_release(site, number, script, 
     assert process.wait(PATIENCE) == status
 
 
+def test_the_lock_is_held_while_the_command_cleans_up_after_sigterm(site):
+    process, _ = site.start(
+        "trap 'echo cleaning; read _; exit 5' TERM; echo $$; while :; do sleep 0.05; done"
+    )
+
+    process.send_signal(signal.SIGTERM)
+
+    assert process.stdout.readline() == "cleaning\n"
+    site.assert_held()
+    process.communicate("done\n", PATIENCE)
+    assert process.returncode == 5
+
+
 def test_the_group_is_killed_in_time_if_the_node_is_gone(site):
     _, pid = site.start(STUBBORN_SCRIPT, "--ttl", "2")
 
