@@ -49,6 +49,7 @@ class NodeReport(NamedTuple):
     timeouts: tuple[float, float] = (0.0, 0.0)  # heartbeat_timeout and election_timeout
     # Problems reported by this node's leader, if it was queried.
     leader_problems: Sequence[str] | None = None
+    voters: int = 0  # number of voters in the node's configuration
 
     def is_leader(self) -> bool:
         """Return True if this node considers itself the leader."""
@@ -78,10 +79,7 @@ def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
         lines.insert(0, f"{leader.leader} leads in term {leader.stats['term']}.")
         if not problems:
             lines.append("Nothing is wrong, as far as is known here.")
-            voters = {peer.id for view in views for peer in view.peers if _is_voter(peer)}
-            if len(voters | {leader.leader}) < _MIN_FAULT_TOLERANT_VOTERS and any(
-                view.is_leader() for view in views
-            ):
+            if leader.voters < _MIN_FAULT_TOLERANT_VOTERS:
                 lines.append("But if one server fails, no command works. Three servers are safe.")
         if asked is None and not any(view.is_leader() for view in views):
             lines.append(f"The leader knows more: run this on the host of {leader.leader}, too.")
@@ -112,7 +110,7 @@ def _collect_report(address: str) -> NodeReport:
             )
             stats, clock = client.stats(), time.time()
             peers, leader = client.peers(), client.leader_with_id()[1]
-            settings = client.reloadable_config()
+            settings, voters = client.reloadable_config(), client.get_configuration().voters()
             troubles = [*client.explain(), *_check_progress(before, stats, peers)]
             of_leader: Sequence[str] | None = None
             if leader == stats["server_id"]:
@@ -126,7 +124,7 @@ def _collect_report(address: str) -> NodeReport:
     ahead = float(stats["wall_clock"]) - clock
     timeouts = settings.heartbeat_timeout, settings.election_timeout
     return NodeReport(
-        stats["server_id"], troubles, stats, leader, peers, ahead, timeouts, of_leader
+        stats["server_id"], troubles, stats, leader, peers, ahead, timeouts, of_leader, len(voters)
     )
 
 

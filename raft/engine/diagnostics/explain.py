@@ -115,6 +115,7 @@ def _cluster_problems(core: Core, now: PublishedState) -> Iterator[str]:
     elif now.role is RaftState.LEADER:
         yield from _peer_problems(core, now)
         yield from _servers_never_added(core, now)
+        yield from _servers_never_removed(core)
         yield from _functions_without_workers(core)
         if target := core.transfer_target():
             yield (
@@ -198,6 +199,16 @@ def _servers_never_added(core: Core, now: PublishedState) -> Iterator[str]:
             yield (
                 f"MEMBERS names {server_id}, which is not a member: run `raft add {server_id}"
                 f" {address}`."
+            )
+
+
+def _servers_never_removed(core: Core) -> Iterator[str]:
+    """Yield a finding for each failing member that `open_node` does not list."""
+    for peer in describe_peers(core) if core.seed_addresses else ():
+        if peer.failures and peer.id not in core.seed_addresses:
+            yield (
+                f"MEMBERS does not list {peer.id}. If that server is gone for good, run `raft"
+                f" remove {peer.id}`."
             )
 
 

@@ -129,10 +129,11 @@ def test_a_cluster_that_no_server_may_leave(doctor: Doctor) -> None:
         leader = cluster.leader()
         leader.node.barrier().result(ANSWER)
 
-        status, said = doctor(leader.node)
+        for member in (leader, *cluster.followers()):
+            status, said = doctor(member.node)
 
-        assert status == EXIT_OK
-        assert said.endswith("But if one server fails, no command works. Three servers are safe.\n")
+            assert status == EXIT_OK
+            assert "But if one server fails, no command works. Three servers are safe.\n" in said
 
 
 def test_no_quorum(start: Callable[..., Raft], doctor: Doctor) -> None:

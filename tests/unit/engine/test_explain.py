@@ -151,6 +151,17 @@ def test_a_server_that_has_moved_is_not_to_be_started() -> None:
     assert "permanently lost its disks or its addresses" in gone
 
 
+def test_a_missing_server_that_members_does_not_list_may_be_removed() -> None:
+    refused = "failed to connect to peer: 10.0.0.2:1: [Errno 111] Connection refused"
+    down = {"failures": 3, "last_error": refused, "last_contact": 60.0}
+    core = leader_with(n2=down, n3=down)
+    core.seed_addresses = {"n1": "n1:1", "n2": "n2:1"}
+
+    assert explain(core)[2:] == [
+        "MEMBERS does not list n3. If that server is gone for good, run `raft remove n3`."
+    ]
+
+
 def test_a_server_that_was_never_added_is_named() -> None:
     core = leader_with(n2={})
     core.seed_addresses = {"n1": "n1:1", "n2": "n2:1", "n3": "n3:1"}
