@@ -8,6 +8,7 @@ library at the start of every test run, before anything else.
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Iterator
 
@@ -23,6 +24,7 @@ from raft.shared.client.connection import redirect_to
 _STARTUP_TIMEOUT = (
     30.0  # seconds to wait for the node to become leader; allows for a heavily loaded machine
 )
+_MAX_TMPDIR_BYTES = 79  # leaves room for /raft-XXXXXXXX/raft.sock in a socket path of 103 bytes
 
 
 @pytest.fixture
@@ -39,7 +41,8 @@ def raft_node(raft_machine: FSM) -> Iterator[Raft]:
     Child processes find the node through the RAFT_SOCKET environment variable.
     """
     # Avoid pytest's `tmp_path`, which can exceed the length limit for a Unix socket path.
-    with tempfile.TemporaryDirectory(prefix="raft-") as folder:
+    is_short = len(os.fsencode(tempfile.gettempdir())) <= _MAX_TMPDIR_BYTES
+    with tempfile.TemporaryDirectory(prefix="raft-", dir=None if is_short else "/tmp") as folder:
         address = f"unix://{folder}/raft.sock"
         with (
             open_dev_node(folder, raft_machine) as node,

@@ -64,10 +64,17 @@ def test_each_test_of_the_guide_and_of_others_has_a_fresh_node(tmp_path: Path) -
     for name, content in (files | {"test_more.py": MORE}).items():
         (tmp_path / name).write_text(content)
 
+    (long := tmp_path / ("long" * 30)).mkdir()  # too long for the path of a socket
+    variables = {
+        "PYTHONPATH": str(ROOT),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "TMPDIR": str(long),
+    }
+
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-W", "error"],
         cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env=os.environ | variables,
         capture_output=True,
         text=True,
     )
