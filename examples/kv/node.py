@@ -113,6 +113,13 @@ def post_join(address: str | None, body: dict[str, Any], token: str) -> None:
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the node until SIGTERM or SIGINT."""
+
+    def stop(number: int, frame: FrameType | None) -> None:
+        raise SystemExit(0)
+
+    # Set the handlers first, so that the node also stops cleanly while it is starting.
+    signal.signal(signal.SIGTERM, stop)
+    signal.signal(signal.SIGINT, stop)
     options = parse_arguments(arguments)
     logging.basicConfig(
         level=logging.INFO if options.verbose else logging.WARNING,
@@ -140,12 +147,6 @@ def serve(node: Raft, machine: KVMachine, address: str, token: str) -> None:
     """Serve HTTP until SIGTERM or SIGINT."""
     host, _, port = address.rpartition(":")
     server = create_server(create_app(node, machine, token), host=host, port=int(port), threads=8)
-
-    def stop(number: int, frame: FrameType | None) -> None:
-        raise SystemExit(0)
-
-    signal.signal(signal.SIGTERM, stop)
-    signal.signal(signal.SIGINT, stop)
     try:
         server.run()
     except SystemExit:
