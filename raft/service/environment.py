@@ -1,23 +1,100 @@
-"""Reads node and client settings from environment variables. An empty variable counts as unset."""
+"""Reads node and client settings from environment variables.
+
+Every variable goes through `read_variable`. A value that is malformed, or that would have no
+effect, is refused with the variable's name. There is one exception: a node whose data directory
+exists may have been running like that under 0.1.0, so it starts as it did then, with a warning.
+"""
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TypedDict
+from typing import NamedTuple, TypedDict
 
 from raft.config import Config
 from raft.errors import InvalidConfigError
+from raft.logs import get_logger
 from raft.transport import MutualTLS, TCPTransport, TLSTransport
 from raft.transport.listening import split_address
-from raft.types import ServerAddress, ServerID
+from raft.transport.secret import check_secrets, is_blank
+from raft.types import ServerAddress, ServerID, check_name
 from raft.util.files import warn_if_secret_exposed
+from raft.util.variables import QUOTES, read_variable
+
+_log = get_logger(__name__)
 
 _BIND_TIMEOUT = 30.0  # seconds to wait for a previous process to release the address
+_STRAY_CHARACTER = re.compile(r"""[\s;,="']""")  # left by a wrong separator, or by quoting
+_BLANK_SECRET_MESSAGE = (
+    "SECRET_FILE names a file that is blank, or nearly so, and protects nothing. Create a secret"
+    " with `openssl rand -hex 32`. For a running cluster, see `raft help change the secret`"
+)
 
 
-def read_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
+class ServerSettings(NamedTuple):
+    """The values of HOST, MEMBERS and FOLDER."""
+
+    name: ServerID
+    members: dict[ServerID, ServerAddress]
+    folder: str
+
+
+def read_server(environment: Mapping[str, str]) -> ServerSettings:
+    """Return this server's name, its cluster's members and its data directory."""
+    former = _read_as_released(environment)
+    try:
+        name, listed, folder = (
+            read_variable(environment, each) for each in ("HOST", "MEMBERS", "FOLDER")
+        )
+        members = _parse_members(listed, name)
+        _check_members(members)
+        if former is None:
+            _check_folder(folder or f"data/{name}")
+    except InvalidConfigError as error:
+        if former is None:
+            raise
+        _log.warning("%s. Starting anyway, because %s has data", error, former.folder)
+        return former
+    folder = folder or f"data/{name}"
+    literal = environment.get("FOLDER", "").strip()
+    if literal != read_variable(environment, "FOLDER") and _has_data(literal):
+        _log.warning(
+            "FOLDER is in quotes, and an earlier release stored the data in a directory with those"
+            " quotes in its name. Still using it: stop the node, and move it to %s path=%s",
+            *(folder, os.path.abspath(literal)),
+        )
+        folder = literal
+    return ServerSettings(name, members, folder)
+
+
+def _read_as_released(environment: Mapping[str, str]) -> ServerSettings | None:
+    """Return the settings as 0.1.0 read them, or None unless it can have run with them here."""
+    name, listed, folder = (
+        environment.get(each, "").strip() for each in ("HOST", "MEMBERS", "FOLDER")
+    )
+    try:
+        former = ServerSettings(name, _parse_members(listed, name), folder or f"data/{name}")
+    except InvalidConfigError:
+        return None
+    # With a wrong separator, 0.1.0 created the directory, but then failed to listen.
+    can_listen = _is_address(former.members[name]) or read_variable(environment, "RAFT_LISTEN")
+    return former if can_listen and _has_data(former.folder) else None
+
+
+def _has_data(folder: str) -> bool:
+    return os.path.exists(os.path.join(os.path.expanduser(folder), "raft.db"))
+
+
+def _refuse_unless_deployed(problem: str, folder: str) -> None:
+    """Raise `InvalidConfigError` for a new node. Only warn if the node already has data."""
+    if not _has_data(folder):
+        raise InvalidConfigError(problem)
+    _log.warning("%s. Starting anyway, because %s has data", problem, folder)
+
+
+def _parse_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
     """Parse a member list such as `n1=10.0.0.1:7000,n2=10.0.0.2:7000`, which must include `own`."""
     members: dict[ServerID, ServerAddress] = {}
     for each in _split(listed):
@@ -36,16 +113,81 @@ def read_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
     return members
 
 
+def _check_members(members: Mapping[ServerID, ServerAddress]) -> None:
+    for name, address in members.items():
+        _check_text("a name in MEMBERS", name)
+        if not _is_address(address):
+            raise InvalidConfigError(
+                f"MEMBERS has {name} at {address!r}, which is not HOST:PORT. Separate the servers"
+                " with commas, as in n1=10.0.0.1:7000,n2=[fd00::2]:7000"
+            )
+
+
+def _check_folder(folder: str) -> None:
+    _check_text("FOLDER", folder)
+    path = Path(os.path.expanduser(folder))
+    if str(path).startswith("~"):
+        raise InvalidConfigError(f"FOLDER is {folder!r}, but that home directory is unknown")
+    existing = next((each for each in (path, *path.parents) if os.path.exists(each)), path)
+    if not os.path.isdir(existing):
+        raise InvalidConfigError(f"FOLDER is {folder!r}, but {existing} is not a directory")
+
+
+def _check_text(what: str, text: str) -> None:
+    try:
+        check_name(what, text)
+    except ValueError as error:
+        raise InvalidConfigError(str(error)) from None
+    if text.startswith(QUOTES) or text.endswith(QUOTES):
+        raise InvalidConfigError(f"{what} has a stray quote: {text}")
+
+
+def _is_address(address: str) -> bool:
+    try:
+        split_address(address)[0].encode("idna")  # as the socket module will
+    except ValueError:
+        return False
+    return address.isprintable() and not _STRAY_CHARACTER.search(address)
+
+
+def check_unused_variables(environment: Mapping[str, str], folder: str) -> None:
+    """Refuse the variables that a development node with this data directory would ignore."""
+    for name in ("FOLDER", "RAFT_METRICS"):
+        if read_variable(environment, name):
+            _refuse_unless_deployed(
+                f"{name} has no effect without MEMBERS: set HOST and MEMBERS, as in HOST=n1"
+                f" MEMBERS=n1=127.0.0.1:7000, or unset {name} to run a development node",
+                folder,
+            )
+    if read_variable(environment, "HOST"):  # some shells set it, so it is never refused
+        _log.warning("HOST has no effect without MEMBERS")
+
+
+def warn_of_unused_variables(environment: Mapping[str, str]) -> None:
+    """Warn of variables that `raft serve` ignores, but that the application may read itself."""
+    is_set = {name for name in environment if read_variable(environment, name)}
+    if "RAFT_AUTHORIZE" in is_set and not {"RAFT_TLS", "RAFT_CLIENTS"} <= is_set:
+        _log.warning("RAFT_AUTHORIZE has no effect without both RAFT_TLS and RAFT_CLIENTS")
+    for name in ("SECRET_FILE", "RAFT_TLS"):
+        if name in environment and not {"SECRET_FILE", "RAFT_TLS"} & is_set:
+            _log.warning("%s is empty, so it does not protect this node", name)
+    for name in ("HOST", "MEMBERS", "FOLDER", "SECRET_FILE"):
+        if f"RAFT_{name}" in is_set and name not in is_set:
+            _log.warning("`raft serve` does not read RAFT_%s: the variable is %s", name, name)
+
+
 def open_transport(
-    environment: Mapping[str, str], address: ServerAddress
+    environment: Mapping[str, str], address: ServerAddress, folder: str
 ) -> TCPTransport | TLSTransport | None:
-    """Open the transport that the environment configures, advertising `address`.
+    """Open the transport of the node in `folder`, advertising `address`.
 
     Return None if no secret, TLS or listen address is set, so the default transport will do.
     """
     listen = read_address(environment, "RAFT_LISTEN")
     where = (listen, address) if listen else (address, None)
     secret, tls = _read_secret_or_tls(environment)
+    if any(map(is_blank, secret or ())):
+        _refuse_unless_deployed(_BLANK_SECRET_MESSAGE, folder)
     if tls:
         return TLSTransport(*where, ssl_context=tls, bind_timeout=_BIND_TIMEOUT)
     if secret is not None or listen:
@@ -64,7 +206,12 @@ class Credentials(TypedDict):
 def read_credentials(environment: Mapping[str, str], address: str) -> Credentials:
     """Return the credentials for a TCP endpoint or client. Raise `InvalidConfigError` if unset."""
     secret, tls = _read_secret_or_tls(environment)
-    names = _split(environment.get("RAFT_AUTHORIZE", ""))
+    names = _split(read_variable(environment, "RAFT_AUTHORIZE"))
+    # These only warn: the cluster may be running with such a secret, or with such an id.
+    if any(map(is_blank, secret or ())):
+        _log.warning(_BLANK_SECRET_MESSAGE)
+    for name in filter(_STRAY_CHARACTER.search, names):
+        _log.warning("RAFT_AUTHORIZE has %r as a single id: separate ids with commas", name)
     if secret is None and tls is None:
         raise InvalidConfigError(
             f"a client of {address} has full access, so both sides must authenticate: set"
@@ -82,7 +229,7 @@ def read_credentials(environment: Mapping[str, str], address: str) -> Credential
 def _read_secret_or_tls(
     environment: Mapping[str, str],
 ) -> tuple[list[bytes] | None, MutualTLS | None]:
-    secret_file, tls = (environment.get(name, "").strip() for name in ("SECRET_FILE", "RAFT_TLS"))
+    secret_file, tls = (_read_path(environment, name) for name in ("SECRET_FILE", "RAFT_TLS"))
     if secret_file and tls:
         raise InvalidConfigError(
             "SECRET_FILE and RAFT_TLS are both set: set only one of them, and use the same"
@@ -92,6 +239,12 @@ def _read_secret_or_tls(
         _read_secrets(secret_file) if secret_file else None,
         _read_certificates(Path(tls)) if tls else None,
     )
+
+
+def _read_path(environment: Mapping[str, str], name: str) -> str:
+    """Return the path in a variable. Quotes are kept only if the file's name really has them."""
+    literal = environment.get(name, "").strip()
+    return literal if os.path.exists(literal) else read_variable(environment, name)
 
 
 def prepare_metrics(
@@ -133,32 +286,41 @@ def _read_secrets(listed: str) -> list[bytes]:
     Each secret needs its own file, because a long or binary secret may contain newlines.
     """
     secrets = []
-    for path in [listed] if os.path.exists(listed) else _split(listed):
-        secrets.append(Path(path).read_bytes())
-        warn_if_secret_exposed(path, "secret")
+    try:
+        for path in [listed] if os.path.exists(listed) else _split(listed):
+            secrets.append(Path(path).read_bytes())
+            warn_if_secret_exposed(path, "secret")
+        check_secrets(secrets)
+    except OSError as error:
+        raise InvalidConfigError(
+            f"SECRET_FILE: cannot read {path!r:.200}: {error.strerror}. Expected the path of a"
+            " file, or two paths with a comma between them"
+        ) from error
+    except InvalidConfigError as error:
+        raise InvalidConfigError(f"SECRET_FILE is {listed!r}: {error}") from None
     return secrets
 
 
 def _read_certificates(folder: Path) -> MutualTLS:
     """Load a server's TLS files from a directory created by `raft certificates`."""
     files = folder / "server.crt", folder / "server.key", folder / "authority.crt"
-    if missing := [path.name for path in files if not path.exists()]:
+    if missing := [path.name for path in files if not os.path.exists(path)]:
         raise InvalidConfigError(
             f"the RAFT_TLS directory {folder} is missing {', '.join(missing)}: see `raft help"
             " transports`"
         )
     revoked = folder / "revoked.crl"
-    return MutualTLS.from_files(*files, revoked=revoked if os.path.lexists(revoked) else None)
+    try:
+        return MutualTLS.from_files(*files, revoked=revoked if os.path.lexists(revoked) else None)
+    except (InvalidConfigError, OSError) as error:
+        raise InvalidConfigError(f"RAFT_TLS: {error}") from error
 
 
 def read_address(environment: Mapping[str, str], name: str) -> str:
     """Return the validated HOST:PORT in an environment variable, or "" if it is unset."""
-    address = environment.get(name, "").strip()
-    try:
-        if not address or all(split_address(address)):
-            return address
-    except ValueError:
-        pass
+    address = read_variable(environment, name)
+    if not address or (_is_address(address) and all(split_address(address))):
+        return address
     raise InvalidConfigError(f"{name} must be HOST:PORT, for example 0.0.0.0:7000, not {address!r}")
 
 

@@ -21,7 +21,7 @@ from raft.compat.names import register_import_aliases
 from raft.folder import open_node
 from raft.interfaces import FSM
 from raft.node import Raft
-from raft.service.environment import open_transport, prepare_metrics, read_members
+from raft.service.environment import open_transport, prepare_metrics, read_server
 from raft.sessions import ExactlyOnce
 from raft.shared.aio import AsyncShared
 from raft.shared.client.connection import SharedConnection
@@ -269,11 +269,9 @@ def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
     - `RAFT_LISTEN`: the address to bind, if it differs from the address that peers dial.
     - `RAFT_METRICS`: the address at which to serve Prometheus metrics.
     """
-    name = environment.get("HOST", "").strip()
-    members = read_members(environment.get("MEMBERS", ""), name)
-    folder = environment.get("FOLDER", "").strip() or f"data/{name}"
+    name, members, folder = read_server(environment)
     config, serve_metrics = prepare_metrics(environment, name)
-    transport = open_transport(environment, members[name])
+    transport = open_transport(environment, members[name], folder)
     node = open_node(folder, SharedMachine(), name, members, config=config, transport=transport)
     with ExitStack() as cleanup:
         cleanup.enter_context(node)

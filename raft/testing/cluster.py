@@ -16,6 +16,7 @@ short. On a slow or busy machine, set the environment variable RAFT_TEST_SCALE t
 from __future__ import annotations
 
 import inspect
+import math
 import os
 import threading
 from collections.abc import Callable, Iterable
@@ -25,7 +26,7 @@ from types import TracebackType
 from typing import Any
 
 from raft.config import Config
-from raft.errors import TransportShutdownError
+from raft.errors import InvalidConfigError, TransportShutdownError
 from raft.interfaces import FSM, LogStore, SnapshotStore, StableStore
 from raft.node import Raft
 from raft.runtime import THREADS
@@ -44,8 +45,18 @@ from raft.types import (
     ServerID,
     ServerSuffrage,
 )
+from raft.util.variables import read_variable
 
-SCALE = float(os.environ.get("RAFT_TEST_SCALE", "1"))
+
+def _read_scale() -> float:
+    text = read_variable(os.environ, "RAFT_TEST_SCALE") or "1"
+    with suppress(ValueError):
+        if 0 < float(text) < math.inf:
+            return float(text)
+    raise InvalidConfigError(f"RAFT_TEST_SCALE must be a number above 0, not {text!r}")
+
+
+SCALE = _read_scale()
 """The multiplier for all timeouts in tests that run on real threads."""
 
 _DEFAULT_TIMEOUT = 10.0  # default seconds to wait before failing the test, multiplied by SCALE

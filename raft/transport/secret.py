@@ -76,6 +76,14 @@ def check_secrets(secret: bytes | Sequence[bytes]) -> tuple[bytes, ...]:
     return tuple(dict.fromkeys([*secrets, *variants, *map(_trimmed, secrets)]))
 
 
+def is_blank(secret: bytes) -> bool:
+    """Return True if a secret is mostly whitespace, which the handshake ignores.
+
+    A random binary secret may lose a few bytes to trimming, but never half of them.
+    """
+    return len(_trimmed(secret)) < MIN_SECRET_BYTES // 2
+
+
 def _trimmed(secret: bytes) -> bytes:
     """Return a secret with blank lines removed and whitespace stripped from each line."""
     lines = (line.strip() for line in secret.removeprefix(codecs.BOM_UTF8).splitlines())

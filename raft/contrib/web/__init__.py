@@ -47,10 +47,11 @@ from raft.runtime import THREADS, Throttle
 from raft.service.operations import advise_on_socket
 from raft.shared.durable.results import RunNotFoundError
 from raft.types import sanitize_for_log
+from raft.util.variables import unquote
 
 _log = get_logger(__name__)
 
-_MIN_TOKEN_LENGTH = 16  # minimum length of the login token, in characters
+MIN_TOKEN_LENGTH = 16  # minimum length of the login token, in characters
 _PUBLIC_ENDPOINTS = ("livez", "readyz")  # Flask endpoints that need no login
 _READ_ONLY_ENDPOINTS = ("show", "runs", "run", "locks")  # Flask endpoints that only read data
 # Matches the URL of a read-only view.
@@ -80,10 +81,10 @@ def make_page(
     Raises:
         InvalidConfigError: `is_operator` is not given, and `token` is shorter than 16 characters.
     """
-    if is_operator is None and len(token) < _MIN_TOKEN_LENGTH:
+    if is_operator is None and len(token) < MIN_TOKEN_LENGTH:
         raise InvalidConfigError(
             "the admin page requires authentication because it can change the cluster: pass a"
-            f" token of at least {_MIN_TOKEN_LENGTH} characters, or an is_operator function"
+            f" token of at least {MIN_TOKEN_LENGTH} characters, or an is_operator function"
         )
     app = Flask(__name__, static_folder=None)
     app.secret_key = _derive_signing_key(token or secrets.token_hex())
@@ -230,9 +231,10 @@ class _AdminPage:
 
     def login(self) -> ResponseReturnValue:
         """Start a login session if the token is correct, and redirect back to the view."""
-        given = request.form.get("token", "").encode()
+        typed = request.form.get("token", "")
+        given = {typed.encode(), unquote(typed).encode()}  # it may be copied from an env file
         back = re.sub(r"[?&]wrong=1$", "", _return_url())
-        if self._token and hmac.compare_digest(given, self._token.encode()):
+        if self._token and any(hmac.compare_digest(each, self._token.encode()) for each in given):
             self._revoke_session()
             # The value doubles as the session id.
             session["is_operator"] = secrets.token_urlsafe(16)

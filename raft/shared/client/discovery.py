@@ -11,6 +11,7 @@ from raft.errors import InvalidConfigError
 from raft.ipc.protocol import Address
 from raft.runtime import THREADS, Deadline
 from raft.service.environment import read_credentials
+from raft.util.variables import read_variable, unquote
 
 LOCAL_SOCKET = "data/raft.sock"
 """The default socket path of `raft serve`, relative to the working directory."""
@@ -41,7 +42,7 @@ def find_address(given: str | None = None) -> str:
     """
     with suppress(IndexError):
         return address_overrides[-1]
-    if address := given or os.environ.get("RAFT_SOCKET", ""):
+    if address := given or read_variable(os.environ, "RAFT_SOCKET"):
         return address
     return local_address() if os.path.exists(LOCAL_SOCKET) else ""
 
@@ -64,13 +65,22 @@ def wait_for_address(given: str | None = None, timeout: float | None = None) -> 
 def check_address(address: str) -> None:
     """Raise `InvalidConfigError` if an address is malformed. An empty one selects the default."""
     if address and not address_overrides:
-        # Check only the syntax, using a dummy secret. The real credentials for a TCP address are
-        # read when connecting.
+        _check_syntax(address)
+
+
+def _check_syntax(address: str) -> None:
+    try:
+        # Use a dummy secret. The real credentials for a TCP address are read when connecting.
         Address(address, secret=os.urandom(32) if "tcp://" in address else None)
+    except InvalidConfigError as error:
+        if address != read_variable(os.environ, "RAFT_SOCKET"):
+            raise
+        raise InvalidConfigError(f"RAFT_SOCKET: {error}") from None
 
 
 def connect(address: str) -> RaftClient:
     """Return a new client. For TCP, read the secret or TLS certificates from the environment."""
-    if not address.strip().startswith("tcp://"):
+    _check_syntax(address)
+    if not unquote(address).startswith("tcp://"):
         return RaftClient(address)
     return RaftClient(address, **read_credentials(os.environ, address))

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
+from types import SimpleNamespace
 
 import prometheus_client
 import pytest
 
 from examples.kv.tour import free_address
 from raft.cli.certificates import Authority
+from raft.cli.serve import _default_node
 from raft.errors import InvalidConfigError, TransportError
 from raft.messages import RequestPreVoteRequest, RPCHeader
-from raft.shared import make_node
+from raft.service.dev_node import open_dev_node
+from raft.service.environment import read_credentials, read_server, warn_of_unused_variables
+from raft.shared import SharedMachine, make_node
+from raft.shared.client.discovery import connect, find_address
 from raft.testing.cluster import wait_for
 from raft.transport import MutualTLS, TCPTransport, TLSTransport
 
@@ -141,8 +147,25 @@ def test_a_node_does_not_run_without_the_metrics_that_were_wanted(n2: dict[str, 
         ({"RAFT_TLS": "nowhere"}, "is missing server.crt, server.key, authority.crt"),
         ({"RAFT_LISTEN": "7000"}, "RAFT_LISTEN must be HOST:PORT"),
         ({"RAFT_METRICS": ":9100"}, "RAFT_METRICS must be HOST:PORT"),
+        ({"RAFT_LISTEN": "127.0.0.1 :7000"}, "RAFT_LISTEN must be HOST:PORT"),
+        ({"RAFT_LISTEN": "a..b:7000"}, "RAFT_LISTEN must be HOST:PORT"),
+        ({"SECRET_FILE": "nowhere"}, "SECRET_FILE: cannot read 'nowhere'"),
+        ({"SECRET_FILE": "."}, "SECRET_FILE: cannot read '.'"),
+        ({"SECRET_FILE": os.devnull}, "SECRET_FILE is '/dev/null': a secret must be at least"),
+        ({"MEMBERS": "n2=127.0.0.1:2 n1=127.0.0.1:1"}, "MEMBERS .* Separate the servers"),
+        ({"MEMBERS": "n2=127.0.0.1:2;n1=127.0.0.1:1"}, "MEMBERS .* Separate the servers"),
+        ({"MEMBERS": "n2=127.0.0.1:2\nn1=127.0.0.1:1"}, "MEMBERS .* Separate the servers"),
+        ({"MEMBERS": "n1=127.0.0.1,n2=127.0.0.1:2"}, "MEMBERS has n1 at '127.0.0.1'"),
+        ({"MEMBERS": "=127.0.0.1:1,n2=127.0.0.1:2"}, "a name in MEMBERS is empty"),
+        ({"MEMBERS": '"n1=127.0.0.1:1,n2=127.0.0.1:2'}, "a name in MEMBERS has a stray quote"),
+        ({"HOST": ""}, "HOST is ''"),
+        ({"FOLDER": "~no such user/n2"}, "FOLDER is .* home directory is unknown"),
+        ({"FOLDER": '"data'}, "FOLDER has a stray quote"),
+        ({"FOLDER": "da\udcffta"}, "FOLDER has characters that cannot be printed"),
+        ({"FOLDER": f"{os.devnull}/n2"}, "FOLDER is .* is not a directory"),
     ],
 )
+@pytest.mark.usefixtures("in_tmp_path")
 def test_a_variable_that_cannot_be_used_is_named(
     tmp_path: Path, n2: dict[str, str], variables: dict[str, str], told: str
 ) -> None:
@@ -150,3 +173,109 @@ def test_a_variable_that_cannot_be_used_is_named(
         make_node(n2 | variables)
 
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.fixture
+def in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def deployed(folder: str | Path) -> None:
+    """Create the data directory of a node that has been started before."""
+    Path(folder).mkdir(parents=True)
+    (Path(folder) / "raft.db").touch()
+
+
+@pytest.mark.usefixtures("in_tmp_path")
+@pytest.mark.parametrize("form", ['"{}"', "'{}'", " {} ", "{}\r", '" {} "\r\n'])
+def test_every_variable_is_read_as_a_shell_would(n2, address, tmp_path, monkeypatch, form):
+    Path("secret").write_bytes(secret := b"s" * 32)
+    given = n2 | {"SECRET_FILE": "secret", "RAFT_LISTEN": address, "RAFT_TLS": ""}
+    typed = {name: form.format(value) for name, value in given.items()}
+    monkeypatch.setenv("RAFT_SOCKET", form.format("unix:///run/a.sock"))
+
+    with make_node(typed):
+        assert who_answers(TCPTransport("127.0.0.1:0", secret=secret), address) == "n2"
+
+    assert read_server(typed).members == {"n1": "127.0.0.1:1", "n2": address}
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["n2", "secret"]
+    assert find_address() == "unix:///run/a.sock"
+
+
+def test_a_client_names_a_malformed_variable(monkeypatch):
+    monkeypatch.setenv("RAFT_SOCKET", "/run/a.sock")
+
+    with pytest.raises(InvalidConfigError, match=r"^RAFT_SOCKET: "):
+        connect(find_address())
+
+
+@pytest.mark.usefixtures("in_tmp_path")
+def test_data_in_a_directory_with_quotes_stays_in_use(n2, caplog):
+    deployed(quoted := f'"{n2["FOLDER"]}"')
+
+    assert read_server(n2 | {"FOLDER": quoted}).folder == quoted
+    assert "FOLDER is in quotes" in caplog.text
+
+
+@pytest.mark.usefixtures("in_tmp_path")
+def test_a_server_with_quotes_in_its_id_keeps_that_id(caplog):
+    deployed('data/"n1"')
+
+    found = read_server({"HOST": '"n1"', "MEMBERS": '"n1"=127.0.0.1:1'})
+
+    assert found == ('"n1"', {'"n1"': "127.0.0.1:1"}, 'data/"n1"')
+    assert "Starting anyway" in caplog.text
+
+
+@pytest.mark.parametrize("secret", [b" " * 40, b"\r\n" * 20, b"short" + b" " * 40])
+def test_a_blank_secret_starts_no_new_node_but_a_cluster_keeps_running(
+    tmp_path, n2, address, caplog, secret
+):
+    (tmp_path / "secret").write_bytes(secret)
+    blank = n2 | {"SECRET_FILE": f"{tmp_path}/secret"}
+    with pytest.raises(InvalidConfigError, match="SECRET_FILE names a file that is blank"):
+        make_node(blank)
+    with make_node(n2):
+        pass
+
+    with make_node(blank):
+        assert who_answers(TCPTransport("127.0.0.1:0", secret=secret), address) == "n2"
+
+    assert "SECRET_FILE names a file that is blank" in caplog.text
+    assert read_credentials(blank, address)["secret"] == [secret]
+
+
+@pytest.mark.usefixtures("in_tmp_path")
+@pytest.mark.parametrize("name", ["FOLDER", "RAFT_METRICS"])
+def test_only_an_existing_development_node_ignores_a_variable(monkeypatch, caplog, name):
+    monkeypatch.setattr("logging.Logger.setLevel", lambda *_: None)
+    monkeypatch.setenv(name, "127.0.0.1:1")
+    with pytest.raises(InvalidConfigError, match=f"{name} has no effect without MEMBERS"):
+        _default_node()
+    assert os.listdir() == []
+    with open_dev_node("data/dev", SharedMachine()):
+        pass
+
+    with _default_node():
+        assert f"{name} has no effect without MEMBERS" in caplog.text
+    assert os.listdir() == ["data"]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("RAFT_AUTHORIZE", "web"), ("RAFT_MEMBERS", "n1"), ("SECRET_FILE", " ")]
+)
+def test_a_variable_that_nothing_reads_is_named(caplog, name, value):
+    warn_of_unused_variables({name: value})
+
+    assert name in caplog.text
+
+
+def test_django_warns_if_the_setting_and_the_variable_differ(monkeypatch):
+    apps = pytest.importorskip("raft.contrib.django.apps")
+    monkeypatch.setitem(vars(apps), "settings", SimpleNamespace(RAFT_SOCKET="unix:///run/a.sock"))
+    monkeypatch.setenv("RAFT_SOCKET", '"unix:///run/a.sock"')
+    assert apps.check_settings() == []
+
+    monkeypatch.setenv("RAFT_SOCKET", "unix:///run/b.sock")
+
+    assert [each.id for each in apps.check_settings()] == ["raft.W004"]
