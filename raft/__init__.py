@@ -27,6 +27,9 @@ Built on top:
 All other modules are internal. docs/architecture.md describes them; begin with `engine/core.py`.
 """
 
+from raft.util import process_one as _process_one  # noqa: F401 - must run before slow imports
+
+# isort: split
 from raft.bootstrap import (
     bootstrap_cluster,
     get_configuration,

@@ -9,10 +9,8 @@ import argparse
 import dataclasses
 import sys
 import threading
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, fields
-from datetime import date
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -67,26 +65,6 @@ class CommandResult(NamedTuple):
 
 class UsageError(Exception):
     """Raised when arguments conflict or one would have no effect. The CLI exits with status 2."""
-
-
-def to_jsonable(value: Any) -> Any:
-    """Convert `value` to JSON-serializable types.
-
-    Bytes become {"hex": ...}, or a hex string when used as a key. Dates become ISO 8601 strings,
-    and other unsupported types are converted with `str`.
-    """
-    if value is None or isinstance(value, str | int | float):
-        return value
-    if isinstance(value, bytes):
-        return {"hex": value.hex()}
-    if isinstance(value, Mapping):
-        return {
-            key.hex() if isinstance(key, bytes) else key: to_jsonable(each)
-            for key, each in value.items()
-        }
-    if isinstance(value, list | tuple | set | frozenset):
-        return [to_jsonable(each) for each in value]
-    return value.isoformat() if isinstance(value, date) else str(value)
 
 
 def check_node_reachable(client: RaftClient) -> None:

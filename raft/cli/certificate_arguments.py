@@ -7,7 +7,10 @@ the optional cryptography package.
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
+
+from raft.cli import arguments
+
+_MAX_DAYS = 1_000_000  # a certificate cannot be valid after the year 9999
 
 
 def add_actions(parser: argparse.ArgumentParser) -> list[argparse.ArgumentParser]:
@@ -16,14 +19,23 @@ def add_actions(parser: argparse.ArgumentParser) -> list[argparse.ArgumentParser
 
     def command(name: str, text: str, days: int, days_text: str) -> argparse.ArgumentParser:
         made = commands.add_parser(name, help=text, description=text)
-        made.add_argument("folder", type=Path, help="CA directory; do not store it on the servers")
-        made.add_argument("--days", type=int, default=days, help=f"{days_text} (default: {days})")
+        made.add_argument(
+            "folder", type=arguments.folder, help="CA directory; do not store it on the servers"
+        )
+        made.add_argument(
+            "--days",
+            type=arguments.whole_number(1, _MAX_DAYS),
+            default=days,
+            help=f"{days_text} (default: {days})",
+        )
         return made
 
     created = command(
         "create", "create a certificate authority (CA)", 3650, "validity period in days"
     )
-    created.add_argument("--name", default="raft cluster", help="common name (CN) of the CA")
+    created.add_argument(
+        "--name", type=arguments.new_name, default="raft cluster", help="common name (CN) of the CA"
+    )
     issued = command("issue", "issue or renew server certificates", 365, "validity period in days")
     revoked = command(
         "revoke",
@@ -32,11 +44,18 @@ def add_actions(parser: argparse.ArgumentParser) -> list[argparse.ArgumentParser
         "days until the CRL expires",
     )
     issued.add_argument(
-        "ids", nargs="+", metavar="ID", help="the server's id, as in Config.local_id"
+        "ids",
+        nargs="+",
+        metavar="ID",
+        help="the server's id, as in Config.local_id",
     )
     revoked.add_argument(
-        "ids", nargs="*", metavar="ID", help="servers to revoke; omit to only renew the CRL"
+        "ids",
+        nargs="*",
+        type=arguments.name,
+        metavar="ID",
+        help="servers to revoke; omit to only renew the CRL",
     )
     listed = commands.add_parser("list", help="list issued certificates and when they expire")
-    listed.add_argument("folder", type=Path, help="CA directory")
+    listed.add_argument("folder", type=arguments.folder, help="CA directory")
     return [created, issued, revoked, listed]

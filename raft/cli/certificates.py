@@ -25,9 +25,10 @@ from urllib.parse import quote
 
 from raft.cli.admin import CommandResult
 from raft.cli.certificate_arguments import add_actions
+from raft.cli.output import print_error
 from raft.errors import InvalidConfigError, RaftError
 from raft.transport.certificates import certificate_ids, server_uri
-from raft.types import ServerID, check_name
+from raft.types import ServerID, check_name, escape_unprintable
 from raft.util.files import make_directories, open_file, sync, sync_directory, warn_if_insecure
 
 try:
@@ -284,10 +285,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         text = run(parser.parse_args(arguments)).text
     except (RaftError, OSError, ValueError) as error:
-        print(f"failed: {error}", file=sys.stderr)
+        print_error(str(error), as_json=False, prefix="failed")
         return 1
     if text:
-        print(text)
+        print(escape_unprintable(text))
     return 0
 
 

@@ -14,18 +14,22 @@ from __future__ import annotations
 
 import argparse
 import errno
-import json
+import io
 import logging
 import os
 import pydoc
+import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
 from raft import __version__
 from raft.cli import admin, pipes, runs
+from raft.cli import arguments as types
 from raft.cli.admin import (
     EXIT_FAILED,
     EXIT_OK,
@@ -33,7 +37,6 @@ from raft.cli.admin import (
     CommandResult,
     UsageError,
     check_node_reachable,
-    to_jsonable,
 )
 from raft.cli.backups import backup, inspect_backup, restore
 from raft.cli.certificate_arguments import add_actions
@@ -50,48 +53,92 @@ from raft.cli.offline import (
     write_log,
     write_log_as_json,
 )
-from raft.cli.serve import PrintableFormatter, import_node_factory, serve, web
+from raft.cli.output import (
+    JSONFormatter,
+    PrintableFormatter,
+    dump_json,
+    print_error,
+    unlimited_digits,
+)
+from raft.cli.serve import import_node_factory, serve, web
 from raft.cli.shared import shared
+from raft.cli.signals import Interrupted, interrupt_on_stop_signals
 from raft.cli.watch import watch
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
 from raft.service.operations import advise_on_socket
 from raft.shared.client.discovery import connect, find_address, local_address
 from raft.shared.fsm.run_store import STATES
 from raft.types import escape_unprintable
+from raft.util.variables import read_variable
 
 _NO_LEADER_HINT = "No leader is known here: run `raft doctor` to find the cause"
 _SOCKET_HELP = (
     "node address, such as unix:///run/shop/raft.sock (default: $RAFT_SOCKET or data/raft.sock)"
 )
+_SERVICES = (serve, runs.work, web, watch)  # these run until a signal ends them, with status 0
+_MAX_THREADS = 10_000
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main(
+    arguments: Sequence[str] | None = None, *, prepare_worker: Callable[[], None] = lambda: None
+) -> int:
     """Run the CLI and return an exit status (see the constants in `raft.cli.admin`).
 
-    On a usage error, argparse raises `SystemExit` with status 2.
+    On a usage error, argparse raises `SystemExit` with status 2. `raft work` calls
+    `prepare_worker` before it looks for durable functions.
     """
-    parser = _parser()
+    typed = list(sys.argv[1:] if arguments is None else arguments)
+    parser = _parser(as_json="--json" in takewhile(lambda each: each != "--", typed))
     if "_ARGCOMPLETE" in os.environ:  # the shell is requesting tab completions
         complete(parser)
-    options = parser.parse_args(arguments)
+    options = parser.parse_args(typed)
+    if options.run is not lock:
+        _check_double_dashes(parser, typed)
+    options.prepare_worker = prepare_worker
     if logging.lastResort is not None:  # this handler prints warnings until logging is configured
-        logging.lastResort.setFormatter(PrintableFormatter())
+        logging.lastResort.setFormatter(JSONFormatter() if options.json else PrintableFormatter())
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")  # the locale may lack a key's characters
+    with interrupt_on_stop_signals():
+        return _run_and_report(parser, options)
+
+
+def _check_double_dashes(parser: argparse.ArgumentParser, typed: Sequence[str]) -> None:
+    """Refuse `--` as a value, because some versions of argparse silently drop it."""
+    if typed.count("--") > 1:
+        parser.error("a second -- is not allowed")
+    for each in typed:
+        if each.startswith("--") and each.partition("=")[2] == "--":
+            parser.error(f"{each}: -- is not allowed as a value")
+
+
+def _run_and_report(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
+    """Run the command, print its result or the reason for its failure, and return the status."""
     try:
-        answer = _run(parser, options)
-        _print_result(answer, options)
+        with nullcontext() if options.run in _SERVICES else unlimited_digits():
+            answer = _run(parser, options)
+            _print_result(answer, options)
         return answer.status
     except UsageError as error:
-        parser.error(escape_unprintable(str(error)))
-    except KeyboardInterrupt:
-        return _fail("interrupted: the node may still complete the request. See `raft status`")
+        parser.error(str(error))
+    except KeyboardInterrupt as error:
+        if options.run in _SERVICES:
+            return EXIT_OK
+        _fail("interrupted: the node may still complete the request. See `raft status`", options)
+        number = error.number if isinstance(error, Interrupted) else signal.SIGINT
+        return EXIT_FAILED if number == signal.SIGINT else 128 + number
     except BrokenPipeError:  # the reader closed the pipe, as in `raft status | head -1`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_OK
     except NotLeaderError as error:
         where = f"Run this on the host of {error.leader_id}" if error.leader_id else _NO_LEADER_HINT
-        return _fail(f"{error}. {where}")
+        return _fail(f"{error}. {where}", options)
     except (RaftError, OSError) as error:
-        return _fail(str(error))
+        return _fail(str(error), options)
+    except ValueError as error:  # the library's way to refuse a name, an address or a number
+        if options.run in (serve, runs.work):
+            raise  # these run the application's code, whose author needs the traceback
+        return _fail(str(error), options)
 
 
 def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> CommandResult:
@@ -126,15 +173,15 @@ def _print_result(answer: CommandResult, options: argparse.Namespace) -> None:
     if options.quiet and answer.status == EXIT_OK and not answer.has_warning:
         return
     if options.json:
-        text = "" if answer.data is None else json.dumps(to_jsonable(answer.data), indent=2)
+        text = "" if answer.data is None else dump_json(answer.data, indent=2)
     else:
         text = answer.text
     if text:
         print(escape_unprintable(text), flush=True)
 
 
-def _fail(text: str) -> int:
-    print(f"raft: {escape_unprintable(text)}", file=sys.stderr)
+def _fail(text: str, options: argparse.Namespace) -> int:
+    print_error(text, as_json=options.json)
     return EXIT_FAILED
 
 
@@ -142,9 +189,12 @@ def _check_socket(parser: argparse.ArgumentParser, address: str, *, is_local: bo
     if not address:
         parser.error(NO_SOCKET_MESSAGE)
     if not address.startswith("unix:///" if is_local else ("unix:///", "tcp://")):
+        source = (
+            "RAFT_SOCKET" if address == read_variable(os.environ, "RAFT_SOCKET") else "--socket"
+        )
         parser.error(
-            f"{address!r} is not a valid socket address: use an absolute path, such as"
-            " unix:///run/app/raft.sock"
+            f"{source}: {address!r:.200} is not a valid socket address: use an absolute path,"
+            " such as unix:///run/app/raft.sock"
         )
 
 
@@ -195,8 +245,9 @@ def _add_socket_option(parser: argparse.ArgumentParser, text: str) -> None:
     )
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+def _parser(*, as_json: bool = False) -> argparse.ArgumentParser:
+    # argparse gives every subcommand a parser of the same class.
+    parser: argparse.ArgumentParser = type("Parser", (types.Parser,), {"as_json": as_json})(
         prog="raft",
         description="Run, monitor and administer a Raft cluster.",
         epilog="Exit status: 0 success, 1 failure, 2 usage error, 3 no known leader (`status`,"
@@ -230,7 +281,8 @@ def _add_service_commands(add: _AddCommand) -> None:
         "MODULE:NAME of a function that starts and returns a node (default: a node that hosts"
         " raft.shared; without MEMBERS, a single development node in ./data)"
     )
-    service.add_argument("node", nargs="?", help=text)
+    # A unit may pass an empty variable here, which has always selected the default.
+    service.add_argument("node", nargs="?", type=lambda it: it and types.module(it), help=text)
     add("status", admin.status)
     add("ping", admin.ping)
     add("history", admin.history)
@@ -238,28 +290,36 @@ def _add_service_commands(add: _AddCommand) -> None:
     several = f"{_SOCKET_HELP}; repeat the option to compare several nodes"
     add("doctor", diagnose, socket_help=several)
     text = "HOST:PORT to listen on (default: %(default)s)"
-    add("web", web).add_argument("--listen", default="127.0.0.1:8080", help=text)
+    add("web", web).add_argument("--listen", type=types.name, default="127.0.0.1:8080", help=text)
 
 
 def _add_membership_commands(add: _AddCommand) -> None:
     new = add("add", admin.add)
-    new.add_argument("id", help="id of the new server")
-    new.add_argument("address", help="HOST:PORT of the new server")
+    new.add_argument("id", type=types.new_name, help="id of the new server")
+    new.add_argument("address", type=types.new_name, help="HOST:PORT of the new server")
     new.add_argument("--nonvoter", action="store_true", help="add it as a non-voter (read replica)")
     other = add("replace", admin.replace)
-    other.add_argument("old", help="id of the server to remove; it may be down")
-    other.add_argument("new", help="id of the replacement server")
-    other.add_argument("address", help="HOST:PORT of the replacement server")
+    other.add_argument("old", type=types.name, help="id of the server to remove; it may be down")
+    other.add_argument("new", type=types.new_name, help="id of the replacement server")
+    other.add_argument("address", type=types.new_name, help="HOST:PORT of the replacement server")
     moved = add("move", admin.move)
-    moved.add_argument("id", help="id of the server whose address has changed")
-    moved.add_argument("address", help="new HOST:PORT of the server")
+    moved.add_argument("id", type=types.name, help="id of the server whose address has changed")
+    moved.add_argument("address", type=types.new_name, help="new HOST:PORT of the server")
     text = "proceed even if the old address still responds; both must reach the same server"
     moved.add_argument("--yes", action="store_true", help=text)
-    add("demote", admin.demote).add_argument("id", help="id of the voter to demote")
-    add("remove", admin.remove).add_argument("id", help="id of the server to remove")
+    add("demote", admin.demote).add_argument(
+        "id", type=types.name, help="id of the voter to demote"
+    )
+    add("remove", admin.remove).add_argument(
+        "id", type=types.name, help="id of the server to remove"
+    )
     transfer = add("transfer", admin.transfer)
     transfer.add_argument(
-        "id", nargs="?", default="", help="id of the new leader (default: any voter)"
+        "id",
+        nargs="?",
+        type=types.name,
+        default=types.OMITTED,
+        help="id of the new leader (default: any voter)",
     )
 
 
@@ -277,10 +337,10 @@ def _add_state_commands(add: _AddCommand) -> None:
     add("compare", admin.compare)
     add("snapshot", admin.snapshot)
     add("backup", backup).add_argument(
-        "file", help="backup file to write, or - for standard output"
+        "file", type=types.file, help="backup file to write, or - for standard output"
     )
     back = add("restore", restore)
-    back.add_argument("file", help="backup file to read, or - for standard input")
+    back.add_argument("file", type=types.file, help="backup file to read, or - for standard input")
     text = "restore even if the backup is from another cluster or the current state cannot be saved"
     back.add_argument("--yes", action="store_true", help=text)
 
@@ -288,13 +348,17 @@ def _add_state_commands(add: _AddCommand) -> None:
 def _add_shared_commands(add: _AddCommand) -> None:
     shared_parser = add("shared", shared)
     shared_parser.add_argument(
-        "part", nargs="?", default="", help="dict or counter to show, such as dict/flags"
+        "part",
+        nargs="?",
+        type=types.part,
+        default=types.OMITTED,
+        help="dict or counter to show, such as dict/flags",
     )
     shared_parser.add_argument(
-        "prefix", nargs="?", default="", help="show only keys with this prefix"
+        "prefix", nargs="?", type=types.key, default="", help="show only keys with this prefix"
     )
     shared_parser.add_argument(
-        "--free", metavar="LOCK", help="force-release lock/NAME or semaphore/NAME"
+        "--free", type=types.part, metavar="LOCK", help="force-release lock/NAME or semaphore/NAME"
     )
     add_lock_arguments(add("lock", lock))
 
@@ -302,14 +366,18 @@ def _add_shared_commands(add: _AddCommand) -> None:
 def _add_durable_commands(add: _AddCommand) -> None:
     work = add("work", runs.work)
     text = "modules that define durable functions, such as shop.app:shared"
-    work.add_argument("modules", nargs="*", metavar="MODULE[:NAME]", help=text)
+    work.add_argument("modules", nargs="*", type=types.module, metavar="MODULE[:NAME]", help=text)
     text = "maximum concurrent runs in this worker (default: %(default)s)"
-    work.add_argument("--threads", type=int, default=8, help=text)
+    work.add_argument("--threads", type=types.whole_number(1, _MAX_THREADS), default=8, help=text)
     text = "graceful shutdown timeout: seconds to wait for running steps (default: %(default)s)"
-    work.add_argument("--patience", type=float, default=25.0, help=text)
+    work.add_argument("--patience", type=types.seconds, default=25.0, help=text)
     runs_parser = add("runs", runs.runs)
     runs_parser.add_argument(
-        "function", nargs="?", default="", help="list the runs of this function"
+        "function",
+        nargs="?",
+        type=types.name,
+        default=types.OMITTED,
+        help="list the runs of this function",
     )
     states = runs_parser.add_mutually_exclusive_group()
     states.add_argument("--state", choices=STATES, default="", help="list only runs in this state")
@@ -317,12 +385,14 @@ def _add_durable_commands(add: _AddCommand) -> None:
     states.add_argument("--failed", action="store_const", const="failed", dest="state", help=text)
     runs_parser.add_argument(
         "--most",
-        type=int,
+        type=types.whole_number(1, 10**9),
         default=100,
         help="maximum number of runs to list (default: %(default)s)",
     )
     run_parser = add("run", runs.run)
-    run_parser.add_argument("number", help="run number, as listed by `raft runs FUNCTION`")
+    run_parser.add_argument(
+        "number", type=types.name, help="run number, as listed by `raft runs FUNCTION`"
+    )
     actions = run_parser.add_mutually_exclusive_group()
     actions.add_argument(
         "--cancel", action="store_true", help="cancel the run before its next step"
@@ -333,27 +403,35 @@ def _add_durable_commands(add: _AddCommand) -> None:
         help="retry the run, resuming after its last completed step",
     )
     run_parser.add_argument(
-        "--after", metavar="STEP", help="with --repeat: resume after this step; 0 restarts the run"
+        "--after",
+        type=types.name,
+        metavar="STEP",
+        help="with --repeat: resume after this step; 0 restarts the run",
     )
 
 
 def _add_offline_commands(add: _AddCommand) -> None:
     inspect_parser = add("inspect", _inspect, socket_help="")
     inspect_parser.add_argument(
-        "folder", help="data directory of a stopped server, backup file, or - for standard input"
+        "folder",
+        type=types.file,
+        help="data directory of a stopped server, backup file, or - for standard input",
     )
     text = "dump the log entries as CSV, or as JSON Lines with --json"
     inspect_parser.add_argument("--log", "--csv", action="store_true", help=text)
     import_parser = add("import", _import_go, socket_help="")
     import_parser.add_argument(
-        "source", type=Path, help="the Go server's data directory (raft-boltdb or raft-wal)"
+        "source", type=types.folder, help="the Go server's data directory (raft-boltdb or raft-wal)"
     )
     import_parser.add_argument(
-        "folder", type=Path, help="new data directory to create for open_node"
+        "folder", type=types.folder, help="new data directory to create for open_node"
     )
     recover_parser = add("recover", _recover, socket_help="")
     recover_parser.add_argument(
-        "node", nargs="?", help="MODULE:NAME of the node factory, as passed to `raft serve`"
+        "node",
+        nargs="?",
+        type=types.module,
+        help="MODULE:NAME of the node factory, as passed to `raft serve`",
     )
     text = "perform the recovery: force a new single-node cluster from this server's data"
     recover_parser.add_argument("--yes", action="store_true", help=text)
@@ -400,10 +478,7 @@ def _certificates(options: argparse.Namespace) -> CommandResult:
     """Create a private certificate authority (CA), and issue or revoke TLS certificates."""
     from raft.cli.certificates import run  # needs an optional dependency
 
-    try:
-        return run(options)
-    except ValueError as error:
-        raise RaftError(str(error)) from error
+    return run(options)
 
 
 def _import_go(options: argparse.Namespace) -> CommandResult:

@@ -7,7 +7,6 @@ node that the application builds with `Raft(...)`.
 from __future__ import annotations
 
 import csv
-import json
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -16,7 +15,8 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from raft.bootstrap import recover_stores
-from raft.cli.admin import CommandResult, to_jsonable
+from raft.cli.admin import CommandResult
+from raft.cli.output import dump_json
 from raft.config import validate_config
 from raft.engine.fsm.faults import halted_at
 from raft.engine.fsm.validation import check_fsm
@@ -142,10 +142,10 @@ def write_log_as_json(folder: Path, file: TextIO) -> None:
         try:
             return data.decode()
         except UnicodeDecodeError:
-            return to_jsonable(data)
+            return data
 
     for row in _rows(folder, show):
-        print(json.dumps(dict(zip(_COLUMNS, row, strict=True))), file=file)
+        print(dump_json(dict(zip(_COLUMNS, row, strict=True))), file=file)
 
 
 def _rows(folder: Path, show: Callable[[bytes], object]) -> Iterator[tuple[object, ...]]:
@@ -374,7 +374,8 @@ def recover(stopped: NodeArguments, *, confirmed: bool) -> CommandResult:
     _recover_directory(stopped, own)
     report = _inspect_storage(stopped.storage)
     if has_corruption(report) or report["members"] != [_server_to_dict(own)]:
-        raise RaftError(f"recovery failed and left this state:\n{describe(report)}")
+        state = "; ".join(map(str.strip, describe(report).splitlines()))
+        raise RaftError(f"recovery failed and left this state: {state}")
     steps = [
         f"{own.id} is a cluster of its own, with everything up to entry {report['last_index']}.",
         "1. Start its service.",

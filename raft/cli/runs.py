@@ -6,7 +6,6 @@ import argparse
 import importlib
 import logging
 import os
-import signal
 import sys
 import time
 from collections.abc import Iterable, Sequence
@@ -18,6 +17,7 @@ from queue import Empty, SimpleQueue
 from raft.cli import systemd
 from raft.cli.admin import EXIT_FAILED, EXIT_OK, NO_SOCKET_MESSAGE, CommandResult, UsageError
 from raft.cli.serve import configure_logging
+from raft.cli.signals import on_stop_signal
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
 from raft.service.operations import format_local_time
@@ -26,8 +26,10 @@ from raft.shared.client.connection import SharedConnection
 from raft.shared.client.discovery import wait_for_address
 from raft.shared.durable.functions import connections_with_functions
 from raft.shared.durable.handles import list_runs
+from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
 from raft.shared.fsm.run_store import STATES
 from raft.types import one_line, sanitize_for_log
+from raft.util.process_one import exit_immediately
 
 _log = logging.getLogger("raft.work")
 
@@ -38,21 +40,26 @@ _SUMMARY_FIELDS = ("number", "function", "id", "state", "why", "since", "started
 def work(options: argparse.Namespace) -> CommandResult:
     """Run a worker that executes an application's durable functions.
 
-    SIGTERM or SIGINT stops the worker after its running steps finish. Sending the same signal again
+    A stop signal ends the worker after its running steps finish. Sending the same signal again
     ends the process immediately.
     """
     if options.sockets:
         os.environ["RAFT_SOCKET"] = options.sockets[-1]  # used by a `Shared()` that has no address
+    options.prepare_worker()
     parts = _import_durable_functions(options.modules)
     configure_logging(as_json=options.json)
+    if options.sockets and parts.node_identity() != options.sockets[-1]:
+        _log.warning("--socket is ignored, because the application names its node itself")
     signals: SimpleQueue[int] = SimpleQueue()
+    received: set[int] = set()
 
-    def ask(number: int, _: object) -> None:
-        signal.signal(number, signal.SIG_DFL)
+    def stop(number: int) -> None:
+        if number in received:
+            exit_immediately(number)
+        received.add(number)
         signals.put(number)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, ask)
+    on_stop_signal(stop)
     worker = Worker(parts, options.threads)
     systemd.notify("READY=1")
     while worker.failure is None:
@@ -120,7 +127,14 @@ def runs(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     if options.function or options.state:
         found = list_runs(parts, options.function, options.state, options.most)
         rows = [
-            (run.number, run.function, run.id, run.state, _format_time(run.since), run.why)
+            (
+                run.number,
+                run.function,
+                run.id,
+                run.state,
+                _format_time(run.since),
+                sanitize_for_log(run.why),
+            )
             for run in found
         ]
         text = _format_table(("run", "function", "id", "state", "since", "why"), rows)
@@ -146,6 +160,8 @@ def run(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Show, cancel or retry one run of a durable function."""
     if options.after is not None and not options.repeat:
         raise UsageError("--after requires --repeat")
+    if not options.number.isdecimal() or int(options.number) >> 62:
+        raise RaftError(_advise_on_run_id(SharedConnection(client), options.number))
     found = Shared(client).run(options.number)
     if options.cancel and not found.cancel() and found.look().state != "failed":
         raise RaftError(f"run {found.number} is done, so it cannot be cancelled")
@@ -159,6 +175,17 @@ def run(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     info = found.look()
     data = {each.name: getattr(info, each.name) for each in fields(info)}
     return CommandResult(_describe(info), data | {"steps": [step._asdict() for step in info.steps]})
+
+
+def _advise_on_run_id(parts: SharedConnection, typed: str) -> str:
+    """Return the error for an argument that is no run number, with the runs that have it as id."""
+    commands = [
+        f"`raft run {entries[typed][1]}` ({function})"
+        for function in parts.query_runs("functions")
+        if (entries := parts.query("get", RUN_IDS_PREFIX + function, [typed]))
+    ]
+    advice = f" For the run with this id, use {' or '.join(commands)}." if commands else ""
+    return f"{typed!r} is not a run number.{advice} `raft runs FUNCTION` lists numbers and ids"
 
 
 def _describe(run: RunInfo) -> str:
@@ -190,6 +217,6 @@ def _format_age(since: float | None) -> str:
 
 
 def _format_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    cells = [[sanitize_for_log(str(cell)) for cell in row] for row in (head, *rows)]
+    cells = [[one_line(str(cell)) for cell in row] for row in (head, *rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import ctypes
 import importlib
-import json
+import inspect
 import logging
 import os
 import resource
@@ -20,6 +20,7 @@ from typing import Any
 
 from raft.cli import systemd
 from raft.cli.admin import CommandResult, UsageError
+from raft.cli.output import JSONFormatter, PrintableFormatter, dump_json
 from raft.cli.probes import serve_probes
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
@@ -27,12 +28,18 @@ from raft.errors import InvalidConfigError, RaftError, StoreLockedError
 from raft.ipc.protocol import Address
 from raft.node import Raft
 from raft.service.dev_node import open_dev_node
-from raft.service.environment import read_address, read_credentials
+from raft.service.environment import (
+    check_unused_variables,
+    read_address,
+    read_credentials,
+    warn_of_unused_variables,
+)
 from raft.shared import SharedMachine, make_node
 from raft.shared.client.discovery import LOCAL_SOCKET, local_address
 from raft.transport.listening import split_address
-from raft.types import RaftState, escape_unprintable
+from raft.types import RaftState
 from raft.util.files import make_directories
+from raft.util.variables import read_variable
 
 _log = logging.getLogger("raft.serve")
 
@@ -45,23 +52,6 @@ _CLUSTER_ENV_VARS = ("MEMBERS", "SECRET_FILE", "RAFT_TLS", "RAFT_LISTEN")
 _M_ARENA_MAX = -8  # the parameter number of M_ARENA_MAX in mallopt(3)
 _MAX_IDLE_CONNECTIONS = 256  # limit on dashboard connections with no request in progress
 _MAX_CONNECTIONS = 512  # dashboard connection limit; `select` only handles descriptors below 1,024
-
-
-class PrintableFormatter(logging.Formatter):
-    """A log formatter that escapes control characters, since records may quote untrusted input."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        """Format the record so that it is safe to print to a terminal."""
-        return escape_unprintable(super().format(record))
-
-
-class _JSONFormatter(logging.Formatter):
-    """A log formatter that writes each record as one line of JSON, for log collectors."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        """Format the record as a JSON object. Any traceback is appended to its message."""
-        found = {"at": record.created, "level": record.levelname, "logger": record.name}
-        return json.dumps(found | {"message": super().format(record)})
 
 
 class _EvictingSocketMap(dict[int, Any]):
@@ -81,15 +71,19 @@ class _EvictingSocketMap(dict[int, Any]):
 
 def web(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Serve a web dashboard to monitor and manage the cluster."""
-    token = os.environ.get("RAFT_WEB_TOKEN", "").strip()  # secret stores often append a newline
     try:
         import waitress
 
-        from raft.contrib.web import MAX_REQUEST_BYTES, make_page
+        from raft.contrib.web import MAX_REQUEST_BYTES, MIN_TOKEN_LENGTH, make_page
     except ImportError as error:
         raise RaftError(
             f"{error}. Install the missing dependency with: pip install 'raft-threads[web]'"
         ) from None
+    token = read_variable(os.environ, "RAFT_WEB_TOKEN")
+    if 0 < len(token) < MIN_TOKEN_LENGTH:  # 0.1.0 counted the quotes as part of the token
+        token = os.environ["RAFT_WEB_TOKEN"].strip()
+    if token != token.encode(errors="replace").decode():
+        raise RaftError("RAFT_WEB_TOKEN is not UTF-8. Generate one with `openssl rand -hex 16`")
     raise_open_file_limit()
     try:
         server = waitress.create_server(
@@ -110,8 +104,8 @@ def web(client: RaftClient, options: argparse.Namespace) -> CommandResult:
             " HOST:PORT"
         ) from error
     url = f"http://{options.listen}"
-    print(json.dumps({"url": url}) if options.json else url, flush=True)
-    server.run()
+    print(dump_json({"url": url}) if options.json else url, flush=True)
+    server.run()  # returns after a stop signal, once the requests in progress have finished
     return CommandResult("ended")
 
 
@@ -128,11 +122,12 @@ def serve(options: argparse.Namespace) -> CommandResult:
     sys.setswitchinterval(_GIL_SWITCH_INTERVAL)
     signals: SimpleQueue[int] = SimpleQueue()
     is_started = False
-    reloads = not sys.stdin.isatty()
+    reloads = sys.stdin is None or not sys.stdin.isatty()
+    interrupt: Any = signal.getsignal(signal.SIGTERM)  # see `interrupt_on_stop_signals`
 
-    def ask(number: int, _: FrameType | None) -> None:
+    def ask(number: int, frame: FrameType | None) -> None:
         if not (is_started or (number == signal.SIGHUP and reloads)):
-            sys.exit(0)  # exit now: startup may be blocked until another process ends
+            interrupt(number, frame)  # exit now: startup may be blocked until another process ends
         signals.put(number)
 
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
@@ -165,6 +160,7 @@ def _start(
     """
     health, clients = (read_address(os.environ, name) for name in ("RAFT_HEALTH", "RAFT_CLIENTS"))
     credentials = read_credentials(os.environ, clients) if clients else None
+    warn_of_unused_variables(os.environ)
     if health:  # start first, so that /livez responds while the node restores a large snapshot
         opened.enter_context(serve_probes(health, is_ready))
     Address(options.sockets[-1])  # reject an overlong socket path before creating a directory
@@ -182,7 +178,7 @@ def configure_logging(*, as_json: bool) -> None:
     if not logging.getLogger().handlers:
         handler = logging.StreamHandler()
         for_people = PrintableFormatter("%(asctime)s %(levelname)s %(message)s")
-        handler.setFormatter(_JSONFormatter() if as_json else for_people)
+        handler.setFormatter(JSONFormatter() if as_json else for_people)
         logging.basicConfig(level=logging.INFO, handlers=[handler])
     elif as_json:
         raise UsageError("--json has no effect: the application configures its own logging")
@@ -242,8 +238,9 @@ def _default_node() -> Raft:
     Start a single development node only if no cluster environment variable is set. Three
     independent nodes started by mistake would grant each lock to three owners.
     """
-    if any(os.environ.get(name, "").strip() for name in _CLUSTER_ENV_VARS):
+    if any(read_variable(os.environ, name) for name in _CLUSTER_ENV_VARS):
         return make_node()
+    check_unused_variables(os.environ, _DEV_DATA_DIRECTORY)
     _log.info(
         "starting a single development node (to set up a cluster, see `raft help install`)"
         " folder=%s",
@@ -275,10 +272,17 @@ def import_node_factory(name: str) -> Callable[[], object]:
     module, _, attribute = name.partition(":")
     sys.path.insert(0, str(Path.cwd()))
     try:
-        make = getattr(importlib.import_module(module), attribute or "make_node")
+        make: object = getattr(importlib.import_module(module), attribute or "make_node")
     except (ImportError, AttributeError, ValueError) as error:
         raise RaftError(
             f"{name} cannot be imported: {error}. Expected MODULE:NAME, for example"
             " shop.app:make_node"
         ) from error
-    return make if callable(make) else lambda: make
+    if not callable(make):
+        return lambda: make
+    try:
+        with suppress(ValueError):  # some built-in functions have no signature
+            inspect.signature(make, follow_wrapped=False).bind()
+    except TypeError as error:
+        raise RaftError(f"{name} must be callable without arguments: {error}") from None
+    return make

@@ -50,8 +50,8 @@ def _holder_rows(parts: SharedConnection) -> list[dict[str, Any]]:
         found += page
     return [
         {
-            "part": sanitize_for_log(each.part),
-            "key": sanitize_for_log(str(each.key)),
+            "part": each.part,
+            "key": str(each.key),
             "owner": each.owner,
             "token": each.token,
             "seconds": each.seconds,
@@ -64,12 +64,17 @@ def _holder_rows(parts: SharedConnection) -> list[dict[str, Any]]:
 def _show_dict(parts: Shared, part: str, prefix: str) -> CommandResult:
     if not part.startswith(("dict/", "counter/")):
         raise RaftError(f"{part!r} is not a dict: use dict/NAME, or counter/NAME")
-    items = SharedDict(parts._parts, part).items(prefix)
+    shared_dict = SharedDict(parts._parts, part)
+    items = shared_dict.items(prefix)
+    if not items and "\\" in prefix:  # it may be pasted from a listing, with escapes such as \n
+        candidates = shared_dict.items(prefix.partition("\\")[0])
+        items = {key: each for key, each in candidates.items() if one_line(key).startswith(prefix)}
+    is_counter = part.startswith("counter/")  # its only key is empty
     lines = [
-        f"{sanitize_for_log(key)}: {sanitize_for_log(repr(value))}".lstrip(": ")
+        repr(value) if is_counter else f"{one_line(key)}: {sanitize_for_log(repr(value))}"
         for key, value in items.items()
     ]
-    return CommandResult("\n".join(lines), items)
+    return CommandResult("\n".join(map(one_line, lines)), items)
 
 
 def _force_release(parts: Shared, part: str) -> CommandResult:

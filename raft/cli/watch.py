@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import shutil
 import sys
@@ -16,6 +15,7 @@ from statistics import median
 from typing import NamedTuple
 
 from raft.cli.admin import CommandResult
+from raft.cli.output import dump_json
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.runtime import THREADS
@@ -23,7 +23,7 @@ from raft.service.operations import leader_peers
 from raft.types import Peer, Server, ServerID, escape_unprintable
 
 _REFRESH_INTERVAL = 1.0  # seconds between refreshes
-_SLEEP_EVENT = threading.Event()  # never set; only Ctrl-C interrupts a wait on this event
+_SLEEP_EVENT = threading.Event()  # never set; only a signal interrupts a wait on this event
 _MAX_LATENCY_SAMPLES = 60  # write latency samples to keep, about one minute's worth
 # Switch to and from the terminal's alternate screen, which preserves the previous contents.
 _ENTER_ALT_SCREEN, _LEAVE_ALT_SCREEN = "\033[?1049h", "\033[?1049l"
@@ -96,7 +96,7 @@ def watch(client: RaftClient, options: argparse.Namespace) -> CommandResult:
             except (RaftError, TimeoutError) as error:
                 text = f"{time.strftime('%X')} {error}"
                 if options.json:
-                    text = json.dumps({"at": time.time(), "error": str(error)})
+                    text = dump_json({"at": time.time(), "error": str(error)})
             text = escape_unprintable(text)
             print(
                 _REDRAW + _fit_to_terminal(text, has_color=has_color) if is_screen else text,
@@ -132,7 +132,7 @@ def _as_json(now: StatusSample, before: StatusSample | None) -> str:
         "troubles": now.troubles,
         "lag": {peer.id: peer.lag for peer in now.peers.values() if peer.lag is not None},
     }
-    return json.dumps(found)
+    return dump_json(found)
 
 
 def format_table(now: StatusSample, before: StatusSample | None) -> Iterator[str]:

@@ -19,13 +19,15 @@ def advise_on_socket(error: Exception) -> str:
     """Return the message of a connection error, followed by advice on how to fix it."""
     text = str(error)
     if "Permission denied" in text:
-        return f"{text}. Run this as the user of its service"
+        return f"{text}. Run this command as the user that runs the node"
     if "refused" in text or "No such file" in text:
+        text = text.removesuffix(". Start a node with `raft serve`")  # the client's shorter advice
         return (
-            f"{text}. Start its service, or give another --socket. If it ends at once, its log says"
-            " why, and `raft inspect` what its folder holds"
+            f"{text}. Start the node with `raft serve`, or pass its address with --socket. If the"
+            " node exits right after it starts, read its log, and check its data directory with"
+            " `raft inspect`"
         )
-    return f"{text}. Its process may be busy, or hang: its log says more"
+    return f"{text}. The node may be overloaded or stuck: check its log"
 
 
 def leader_peers(client: RaftClient) -> list[Peer]:

@@ -51,7 +51,7 @@ def list_jobs(parts: SharedConnection, limit: int | None = None) -> dict[str, di
     The time is None if release 0.0.3 ran the job, because that release did not store the period.
     """
     return {
-        sanitize_for_log(name): {"state": state, "due": number * period[0] if period else None}
+        name: {"state": state, "due": number * period[0] if period else None}
         for name, (number, state, *period) in SharedDict(parts, JOBS_NAMESPACE)
         .items(most=limit)
         .items()

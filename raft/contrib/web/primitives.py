@@ -12,6 +12,7 @@ from raft.errors import NotAppliedError
 from raft.shared.client.connection import SharedConnection
 from raft.shared.fsm.run_store import FAILED, READY
 from raft.shared.inspection import JOBS_NAMESPACE, LOCK_PREFIXES, Holder, list_holders, list_jobs
+from raft.types import sanitize_for_log
 
 _MAX_OVERVIEW_ROWS = 10  # maximum rows in the overview's tables of locks, queues and sizes
 _MAX_TABLE_ROWS = 100  # maximum rows in the tables of functions and jobs, and on the locks page
@@ -52,13 +53,14 @@ def overview_context(parts: LocalReader) -> dict[str, Any]:
     others = {
         part: n for part, n in keys.items() if not part.startswith((*LOCK_PREFIXES, "queue/"))
     }
+    jobs = list_jobs(parts, _MAX_TABLE_ROWS) if JOBS_NAMESPACE in keys else {}
     return {
         **_functions_context(parts),
         "locks": _lock_holders(parts, "", _MAX_OVERVIEW_ROWS),
         "lock_count": sum(count for part, count in keys.items() if part.startswith(LOCK_PREFIXES)),
         "queues": _build_queue_views(parts, _largest_by_key_count(queues)),
         "queue_count": len(queues),
-        "jobs": list_jobs(parts, _MAX_TABLE_ROWS) if JOBS_NAMESPACE in keys else {},
+        "jobs": {sanitize_for_log(name): job for name, job in jobs.items()},
         "job_count": keys.get(JOBS_NAMESPACE, 0),
         "bytes": sizes["bytes"],
         "largest": _largest_by_key_count(others),

@@ -55,7 +55,7 @@ from raft.shared.fsm.commands import (
     SetKeys,
     encode,
 )
-from raft.types import sanitize_for_log
+from raft.types import one_line
 
 _log = get_logger(__name__)
 
@@ -480,6 +480,6 @@ def describe_sizes(sizes: Mapping[str, Any]) -> str:
     """Return a one-line summary of the shared state: its size, and the largest namespaces."""
     size, keys = sizes["bytes"], sizes["keys"]
     largest = sorted(keys, key=lambda part: -keys[part])[:_MAX_SUMMARY_NAMESPACES]
-    named = "".join(f", {sanitize_for_log(str(part))}: {keys[part]}" for part in largest)
+    named = "".join(f", {one_line(str(part))}: {keys[part]}" for part in largest)
     more = f", and {len(keys) - len(largest)} more" if len(keys) > len(largest) else ""
     return f"shared parts: {size / 1e6:.1f} MB{named}{more}"

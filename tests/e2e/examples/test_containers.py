@@ -96,6 +96,14 @@ def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path,
                 assert shared.counter("visits").add() == count
 
 
+def test_systemd_signals_only_the_main_process_of_a_worker():
+    """The default, control-group, would end the child processes of the running steps."""
+    units = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/install.md").read_text(), re.DOTALL)
+    (unit,) = (each for each in units if "/raft work " in each)
+
+    assert "\nKillMode=mixed\n" in unit
+
+
 def test_the_ports_and_paths_of_the_manifests_are_those_of_the_nodes():
     node = kubernetes()[0]
     peers, clients, _, _ = OBJECTS

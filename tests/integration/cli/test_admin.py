@@ -98,6 +98,7 @@ def test_a_script_gets_changes_of_the_members_as_json(cluster: Cluster, operator
     assert run("demote", new.id) == {"id": new.id, "suffrage": "nonvoter"}
     assert run("remove", new.id) == {"removed": new.id}
     assert operator.run("remove", new.id, "--json", status=EXIT_FAILED) == ""
+    assert f"there is no server {new.id!r}" in json.loads(operator.errors)["error"]
 
 
 def test_a_script_learns_what_a_restore_has_kept(operator: Operator, tmp_path: Path) -> None:
@@ -585,10 +586,10 @@ def test_the_version_is_told(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     ("reason", "advice"),
     [
-        ("[Errno 111] Connection refused", "Start its service"),
-        ("[Errno 2] No such file or directory", "Start its service"),
-        ("[Errno 13] Permission denied", "Run this as the user of its service"),
-        ("no progress on the connection in time", "Its process may be busy, or hang"),
+        ("[Errno 111] Connection refused", "Start the node"),
+        ("[Errno 2] No such file or directory", "Start the node"),
+        ("[Errno 13] Permission denied", "Run this command as the user that runs the node"),
+        ("no progress on the connection in time", "The node may be overloaded or stuck"),
     ],
 )
 def test_only_a_service_that_does_not_run_is_to_be_started(reason: str, advice: str) -> None:

@@ -85,7 +85,8 @@ def test_an_operator_sees_why_a_run_is_not_further_and_cancels_it(shared, raft):
     assert [raft("run", run.number, "--cancel")[0] for _ in "ab"] == [0, 0]
     (found,) = json.loads(raft("runs", "--failed", "--json")[1])["runs"]
     assert (found["number"], found["why"]) == (run.number, "the run was cancelled")
-    assert "To look up an id" in raft("run", "order 17")[2]
+    assert f"use `raft run {run.number}` (sell)" in raft("run", "order 17")[2]
+    assert "not a run number. `raft runs FUNCTION` lists" in raft("run", "order 18")[2]
 
 
 def test_an_operator_sees_the_traceback_and_repeats_a_run(shared, raft):
@@ -153,6 +154,12 @@ def work(address, tmp_path):
     for process in started:
         process.kill()
         process.communicate()
+
+
+def test_a_socket_that_the_application_overrides_is_named(work, tmp_path):
+    (tmp_path / "other.py").write_text(APP.replace("Shared()", f"Shared('unix://{tmp_path}/t')"))
+
+    assert "--socket is ignored" in work("other").stderr.readline()
 
 
 def test_sigterm_waits_for_the_step_and_not_for_the_function(shared, work, tmp_path):

@@ -63,6 +63,41 @@ def test_an_operator_sees_who_has_a_lock_and_frees_it(run: Run, address: str) ->
     assert run("shared", "queue/mails")[0] == 1
 
 
+@pytest.mark.parametrize(
+    "key",
+    [":1:page", "::1", "  two", "k" * 5000, "C:\\new\n", "\x1b[2J", "é"],
+    ids=lambda key: ascii(key[:9]),
+)
+def test_a_key_is_printed_whole_and_can_be_pasted_back(run: Run, address: str, key: str) -> None:
+    Shared(address).dict("cache").update({key: 1, "zzz": 2})
+    (line,) = (each for each in run("shared", "dict/cache")[1].splitlines() if each != "zzz: 2")
+
+    printed = line.removesuffix(": 1")
+
+    assert printed == key or (printed.isprintable() and not key.isprintable())
+    assert json.loads(run("shared", "dict/cache", printed, "--json")[1]) == {key: 1}
+
+
+def test_long_names_are_printed_whole(run: Run, address: str) -> None:
+    shared, name = Shared(address), "n" * 1000
+    shared.dict("raft jobs").set(name, [1, "done"])
+    shared.durable(lambda: 1, name="sell").using(id=name).start()
+
+    with shared.lock(name):
+        text, found = run("shared")[1], json.loads(run("shared", "--json")[1])
+
+    assert text.count(f"lock/{name}: ") == 2  # among the sizes, and with its holder
+    assert (found["held"][0]["part"], list(found["jobs"])) == (f"lock/{name}", [name])
+    assert name in run("runs", "sell")[1]
+
+
+def test_a_counter_may_have_any_number_of_digits(run: Run, address: str) -> None:
+    Shared(address).counter("big").add(10**5000)
+
+    assert run("shared", "counter/big")[1] == f"1{'0' * 5000}\n"
+    assert "0" * 5000 in run("shared", "counter/big", "--json")[1]
+
+
 def test_all_values_of_a_dict_can_be_shown_as_json(run: Run, address: str) -> None:
     value = [b"\xff", datetime(2026, 1, 2, tzinfo=UTC), Decimal("1.10"), {3}, {b"\1": None, 2: 0.5}]
     Shared(address).dict("all").set("kinds", value)

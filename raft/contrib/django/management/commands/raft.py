@@ -31,14 +31,15 @@ def _register_durable_functions() -> None:
 class Command(BaseCommand):
     """A management command that forwards its arguments to the `raft` CLI."""
 
-    help = "Run this application's Raft node, inspect it, and manage cluster membership."
+    help = (
+        "Run the raft command with this project's settings: start a node or a worker, check the"
+        " cluster's health, or add and remove servers. `manage.py raft --help` lists the commands."
+    )
     requires_system_checks = ()
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Pass all arguments, including `--help`, to the `raft` CLI without parsing them."""
-        if argv[2:3] == ["work"]:
-            _register_durable_functions()
-        sys.exit(main(argv[2:]))
+        sys.exit(main(argv[2:], prepare_worker=_register_durable_functions))
 
     def handle(self, *_: Any, **__: Any) -> None:
         """Raise `CommandError`: `call_command` is not supported, and code should use `client()`."""

@@ -1,0 +1,123 @@
+"""The argument parser of the `raft` command, and the types of its arguments.
+
+A type returns what was typed, unchanged, or refuses it. The parser adds the argument's name.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from pathlib import Path
+from typing import NoReturn
+
+from raft.cli.output import print_error
+from raft.shared.client.validation import check_key
+from raft.types import check_name
+
+_EXIT_USAGE = 2
+_MAX_SECONDS = 1e9  # about 30 years; a much longer timeout overflows the system's timers
+_MAX_PATH_LENGTH = 4096
+
+
+class _Omitted(str):
+    """The type of `OMITTED`."""
+
+
+OMITTED = _Omitted()
+"""The default of an optional name. It is empty, but can be told from an empty argument."""
+
+
+class Parser(argparse.ArgumentParser):
+    """An argument parser that refuses an argument in one line, and without control characters."""
+
+    as_json = False
+
+    def error(self, message: str) -> NoReturn:
+        """Print the message, and exit with status 2."""
+        if "arguments are required" in message:
+            message += f". See `{self.prog} --help`"
+        print_error(message, as_json=self.as_json, prefix=f"{self.prog}: error")
+        self.exit(_EXIT_USAGE)
+
+
+def name(text: str) -> str:
+    """Accept an id, a name or an address. An empty one usually comes from an unset variable."""
+    try:
+        if text is not OMITTED:
+            check_name("it", text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    return text
+
+
+def new_name(text: str) -> str:
+    """Accept a name that the command will store, and that therefore must not be blank."""
+    if name(text).isspace():
+        raise argparse.ArgumentTypeError("it is blank")
+    return text
+
+
+def key(text: str) -> str:
+    """Accept a key of a shared dict, or any other text that the node can store."""
+    try:
+        check_key(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    return text
+
+
+def part(text: str) -> str:
+    """Accept KIND/NAME, such as dict/flags."""
+    kind, slash, rest = key(text).partition("/")
+    if text is not OMITTED and not (rest if slash else kind):
+        raise argparse.ArgumentTypeError(f"{text!r} has an empty name")
+    return text
+
+
+def module(text: str) -> str:
+    """Accept MODULE or MODULE:NAME."""
+    if name(text).startswith((".", ":")):
+        raise argparse.ArgumentTypeError(
+            f"expected MODULE:NAME, for example shop.app:make_node, not {text!r}"
+        )
+    return text
+
+
+def file(text: str) -> str:
+    """Accept a file name. `Path` would take an empty one for the working directory."""
+    if not text:
+        raise argparse.ArgumentTypeError("it is empty: expected a path")
+    if len(text) > _MAX_PATH_LENGTH:
+        raise argparse.ArgumentTypeError(f"the path is too long: {text:.50}...")
+    return text
+
+
+def folder(text: str) -> Path:
+    """Accept the name of a directory."""
+    return Path(file(text))
+
+
+def whole_number(least: int, most: int) -> Callable[[str], int]:
+    """Return a type that accepts the integers from `least` to `most`."""
+
+    def parse(text: str) -> int:
+        try:
+            if least <= int(text) <= most:
+                return int(text)
+        except ValueError:
+            pass
+        raise argparse.ArgumentTypeError(
+            f"expected a whole number from {least:,} to {most:,}, not {text!r:.100}"
+        )
+
+    return parse
+
+
+def seconds(text: str) -> float:
+    """Accept a timeout in seconds. `inf` means that there is practically none."""
+    try:
+        if float(text) >= 0:
+            return min(float(text), _MAX_SECONDS)
+    except ValueError:
+        pass
+    raise argparse.ArgumentTypeError(f"expected 0 or more seconds, not {text!r:.100}")
