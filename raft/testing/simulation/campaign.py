@@ -5,6 +5,7 @@ python -m raft.testing.simulation --count 300 --jobs 2
 python -m raft.testing.simulation --count 20 --verify-determinism
 python -m raft.testing.simulation --count 60 --service
 python -m raft.testing.simulation --count 60 --forgetting
+python -m raft.testing.simulation --count 60 --elections
 
 Exit status: 0 if all seeds passed, 1 if any seed failed.
 """
@@ -34,6 +35,7 @@ _DEFAULT_CLUSTER_SIZES = (3, 5, 2, 3, 5, 1, 4)
 _TOPIC_HELP = {
     "service": "also simulate slow state machines, small disks, slow backups and rolling upgrades",
     "forgetting": "also simulate disk rollbacks, data loss with two voters, and mistaken removals",
+    "elections": "also simulate elections and handovers that only one particular server can win",
 }
 _HASH_SEEDS = ("1", "2")  # PYTHONHASHSEED values used by --verify-determinism
 _MIN_SEEDS_FOR_COVERAGE = (

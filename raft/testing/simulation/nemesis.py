@@ -9,6 +9,7 @@ from typing import Literal, TypeAlias
 
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.data_loss import DataLossTrials
+from raft.testing.simulation.elections import ElectionTrials
 from raft.testing.simulation.fault_limits import possible_configurations
 from raft.testing.simulation.faults import (
     DiskFaults,
@@ -26,8 +27,11 @@ from raft.testing.simulation.rogue_servers import RogueServerFaults
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.upgrades import UpgradeTrials
 
-Topic: TypeAlias = Literal["", "service", "forgetting"]
-"""Selects extra faults: "service" adds `isolation` and `upgrades`, "forgetting" `data_loss`."""
+Topic: TypeAlias = Literal["", "service", "forgetting", "elections"]
+"""Selects the modules that add faults.
+
+"service" adds `isolation` and `upgrades`, "forgetting" `data_loss`, and "elections" `elections`.
+"""
 
 _MAX_FAULT_INTERVAL = 1.0  # maximum seconds between two faults
 _REPAIR_PROBABILITY = 0.45  # probability that all faults are repaired before the next one
@@ -64,6 +68,9 @@ class Nemesis:
             self._groups += (
                 DataLossTrials(cluster, self._operations, self.repair, trials.can_commit),
             )
+        elif about == "elections":
+            # This group must be repaired before `ServerFaults` restarts the servers.
+            self._groups = (ElectionTrials(cluster, self._operations, self.repair), *self._groups)
         elif about == "service":
             self._operations.backup_seconds = self._random_backup_seconds
             self._upgrades = UpgradeTrials(cluster, self._operations, self._repair_all)

@@ -1,0 +1,235 @@
+"""Trials for `--elections` runs: a running majority must find a leader that serves clients.
+
+Raft guarantees that the server with the longest log in a majority can be elected. The rules around
+Raft can take that away: disk-loss detection, feature versions and automatic handovers. Each trial
+sets up a situation in which one of those rules decides, and waits for the cluster to serve again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from raft.node import Raft
+from raft.testing.simulation.cluster import SimCluster, SimServer
+from raft.testing.simulation.data_loss import TrialSetup
+from raft.testing.simulation.isolation import ClientTrials, delay
+from raft.testing.simulation.machine import Program
+from raft.testing.simulation.operations import (
+    Action,
+    Operations,
+    add_voter,
+    transfer_to_anybody,
+)
+from raft.testing.simulation.runtime import SimulationError
+
+_CURRENT_PROGRAM, _OLD_PROGRAM = Program(2), Program(1)
+_CALL_TIMEOUT = 4.0
+_PROPAGATION_SECONDS = 2.0  # fault-free seconds until all servers know each other's data directory
+_WRITE_SECONDS = 0.2  # seconds that a trial waits so that clients can write
+# Seconds allowed for the cluster to serve again. Covers the ten heartbeat timeouts of the
+# non-member check, and many contested elections.
+_RECOVERY_TIMEOUT = 30.0
+_ELECTION_SECONDS = 8.0  # seconds given to a server to attempt an election that must fail
+# Election timeouts for which an outdated server must leave the election to the others.
+_PRECEDENCE_TIMEOUTS = 4
+_MIN_CLOCK_STEP, _MAX_CLOCK_STEP = 6.0, 60.0  # seconds; too short to expire a client session
+_CLOCK_STEP_SECONDS = 1.0  # seconds for which calls are checked after a clock step
+_LAG_SECONDS = 3.0  # seconds until a server reports that its state machine hangs
+
+
+class ElectionTrials(ClientTrials):
+    """Trials in which only one particular server can lead or take over. Run on the nemesis task."""
+
+    _command_prefix = b"e"
+
+    def __init__(
+        self, cluster: SimCluster, operations: Operations, repair: Callable[[], None]
+    ) -> None:
+        """`repair` is a callback that undoes all faults."""
+        super().__init__(cluster, operations, repair)
+        self._setup = TrialSetup(cluster, operations, repair)
+        self._outdated: list[SimServer] = []
+        cluster.choose_program = lambda server: (
+            _OLD_PROGRAM if server in self._outdated else _CURRENT_PROGRAM
+        )
+        self.weighted_faults = [
+            (30, self.elect_rebuilt_voter),
+            (15, self.refuse_voter_wiped_again),
+            (30, self.pass_log_on),
+            (10, self.prefer_current_program),
+            (15, self.step_clock_of_sole_voter),
+            (15, self.transfer_beside_replica),
+        ]
+
+    def repair(self) -> None:
+        """Stop the outdated servers, so that they restart with the current program."""
+        while self._outdated:
+            self._outdated.pop().crash()
+
+    def _shuffled_voters(self, count: int) -> list[SimServer]:
+        """Resize the cluster, and return its voters with the leader first. Empty on failure."""
+        if self._setup.resize_cluster(count) is None:
+            return []
+        if (leader := self._setup.wait_until_stable(_PROPAGATION_SECONDS)) is None:
+            return []
+        others = [each for each in self._targets.voters(leader) if each is not leader]
+        return [leader, *self._scheduler.rng.sample(others, len(others))]
+
+    def _write_only_to(self, side: Sequence[SimServer], crashing: Sequence[SimServer]) -> None:
+        """Let the leader `side[0]` replicate entries to `side` alone, then crash some servers."""
+        self._cluster.cut_off(side)
+        side[0].call(lambda node: node.barrier(_WRITE_SECONDS), _CALL_TIMEOUT)
+        self._scheduler.sleep(_WRITE_SECONDS)
+        for server in crashing:
+            server.crash()
+        self._cluster.network.heal()
+
+    def _expect_write(self, server: SimServer, why: str) -> None:
+        what = f"a write on {server}, while {why}"
+        self._cluster.wait_for(partial(self.write, server), _RECOVERY_TIMEOUT, what)
+
+    # ---- a voter that was rebuilt while another was down ----
+
+    def elect_rebuilt_voter(self) -> bool:
+        """Make a rebuilt voter depend on the vote of a server that has missed the rebuild."""
+        if not (voters := self._rebuild_unnoticed()):
+            return False
+        leader, helper, rebuilt, third, absent = voters
+        if self._scheduler.pick(2):
+            self._operations.compact(rebuilt)
+        self._write_only_to([leader, helper, rebuilt], crashing=[leader, helper])
+        if self._scheduler.pick(2):
+            rebuilt.crash()
+        for server in (rebuilt, third, absent):
+            server.start()
+        self._expect_write(absent, f"the rebuilt {rebuilt} has the longest log")
+        return True
+
+    def refuse_voter_wiped_again(self) -> bool:
+        """Wipe a rebuilt voter again, and let it copy the leader's log. It must not be elected."""
+        if not (voters := self._rebuild_unnoticed()):
+            return False
+        leader, helper, rebuilt, third, absent = voters
+        rebuilt.restart_with_data_loss()
+        term = rebuilt.last_leader_term
+        self._scheduler.sleep(_WRITE_SECONDS)
+        self._write_only_to([leader, helper, rebuilt], crashing=[leader, helper])
+        for server in (third, absent):
+            server.start()
+        self._scheduler.sleep(_ELECTION_SECONDS)
+        if rebuilt.last_leader_term != term:
+            self._cluster.invariants.fail(f"election: {rebuilt} leads although it was wiped")
+        return True
+
+    def _rebuild_unnoticed(self) -> list[SimServer]:
+        """Rebuild the third of five voters while the fifth is down. Return them, or [] on failure.
+
+        The fourth sometimes crashes too, before the rebuilt server gets its vote back.
+        """
+        if not (voters := self._shuffled_voters(5)):
+            return []
+        leader, _, rebuilt, third, absent = voters
+        absent.crash()
+        if not _succeeds(leader, lambda node: node.remove_server(rebuilt.id).result(2.0)):
+            return []
+        rebuilt.reset_disk()
+        rebuilt.start()
+        if self._scheduler.pick(2):
+            self._operations.compact(leader)  # so the rebuilt server needs a snapshot
+        catch_up = self._scheduler.pick(2) > 0
+        if not catch_up and self._scheduler.pick(2):
+            third.crash()
+        if not _succeeds(leader, add_voter(rebuilt, catch_up=catch_up)):
+            return []
+        end = leader.disk.last_entry()
+        has_caught_up = self._setup.wait_until(lambda: rebuilt.disk.last_entry() > end)
+        return voters if has_caught_up and leader.is_leader() else []
+
+    # ---- a program that is too old ----
+
+    def pass_log_on(self) -> bool:
+        """Leave a bare majority running, in which only outdated servers have the newest entries."""
+        pick = self._scheduler.pick
+        voters = self._shuffled_voters(3 if pick(2) else 5)
+        minority = len(voters) // 2
+        crashing, survivors = voters[:minority], voters[minority:]
+        if not voters or not self._downgrade(outdated := survivors[: 1 + pick(minority)]):
+            return False
+        if pick(2):
+            self._cluster.cut_off([survivors[-1]])
+            for server in outdated:
+                self._operations.compact(server)
+        self._write_only_to([*crashing, *outdated], crashing)
+        self._expect_write(survivors[-1], f"the outdated {outdated[0]} has the longest log")
+        return True
+
+    def prefer_current_program(self) -> bool:
+        """Check that an outdated server with the longest log lets the others elect a leader."""
+        voters = self._shuffled_voters(5)
+        if not voters or not self._downgrade(voters[1:2]):
+            return False
+        leader, outdated, *others = voters
+        term = outdated.last_leader_term
+        self._write_only_to([leader, outdated], crashing=[leader])
+        self._scheduler.sleep(_PRECEDENCE_TIMEOUTS * outdated.config.election_timeout)
+        if outdated.last_leader_term != term:
+            raise SimulationError(f"the outdated {outdated} did not wait for a better candidate")
+        self._expect_write(others[0], f"{outdated} is outdated")
+        return True
+
+    def _downgrade(self, servers: Sequence[SimServer]) -> bool:
+        """Restart servers with the old program. Return True once each has stopped applying."""
+        leader = self._cluster.leader()
+        self._outdated += servers
+        for server in servers:
+            server.crash()
+            server.start()
+        has_stopped = self._setup.wait_until(lambda: all(map(_is_too_old, servers)))
+        return has_stopped and leader is not None and self._setup.wait_until_stable() is leader
+
+    # ---- handovers ----
+
+    def step_clock_of_sole_voter(self) -> bool:
+        """Step a sole voter's wall clock. A new term must begin, and every call must succeed."""
+        scheduler = self._scheduler
+        voters = self._shuffled_voters(1)
+        if not voters or (process := voters[0].process) is None or not self.write(voters[0]):
+            return False
+        server, term = voters[0], voters[0].last_leader_term
+        step = scheduler.rng.uniform(_MIN_CLOCK_STEP, _MAX_CLOCK_STEP)
+        process.wall_offset += step if scheduler.pick(2) else -step
+        until = scheduler.now + _CLOCK_STEP_SECONDS
+        while (began := scheduler.now) < until:
+            if not self.write(server) or scheduler.now - began > server.config.election_timeout:
+                raise SimulationError(f"a call on {server} failed or waited after a clock step")
+        if server.last_leader_term == term:
+            raise SimulationError(f"{server} began no new term after a clock step")
+        return True
+
+    def transfer_beside_replica(self) -> bool:
+        """Transfer leadership while all other voters lag, and only a non-voter is healthy."""
+        if not (voters := self._shuffled_voters(3)):
+            return False
+        leader, *followers = voters
+        replica = self._setup.spare_server(voters)
+        if not _succeeds(
+            leader, lambda node: node.add_nonvoter(replica.id, replica.address).result(2.0)
+        ):
+            return False
+        delay(followers, float("inf"))
+        self._scheduler.sleep(_LAG_SECONDS)
+        _, outcome = leader.call(transfer_to_anybody, _CALL_TIMEOUT)
+        delay(followers, 0.0)
+        if "cannot find peer" in str(outcome):
+            raise SimulationError(f"{leader} found no successor beside {replica}: {outcome}")
+        return True
+
+
+def _succeeds(server: SimServer, action: Action) -> bool:
+    has_ended, outcome = server.call(action, _CALL_TIMEOUT)
+    return has_ended and not isinstance(outcome, Exception)
+
+
+def _is_too_old(server: SimServer) -> bool:
+    return "too old" in str(server.call(Raft.explain, _CALL_TIMEOUT)[1])
