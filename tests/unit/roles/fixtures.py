@@ -48,6 +48,7 @@ class Bench:
         self.promise = 0
         self.incarnations = {}  # by peer id, for the peers that report an incarnation
         self.runs = {}
+        self.lagging = set()  # the peers that report that they should not lead
         self.transport.has_pipelines = False
         self.transport.respond = self._respond
         self.core.apply_committed(committed)
@@ -62,7 +63,9 @@ class Bench:
         last = call.request.prev_log_index + len(call.request.entries)
         promise = self.promise if call.request.is_heartbeat() else 0
         peer = replace(
-            header(call.server_id), incarnation=self.incarnations.get(call.server_id, "")
+            header(call.server_id),
+            incarnation=self.incarnations.get(call.server_id, ""),
+            lacks_room=call.server_id in self.lagging,
         )
         return AppendEntriesResponse(
             peer,

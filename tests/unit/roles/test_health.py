@@ -188,6 +188,34 @@ def test_where_all_are_late_the_leader_stays():
     assert asked(bench) == []
 
 
+def beside_a_replica():
+    """Return a leader whose voters both report lag, and whose only healthy peer is a non-voter."""
+    members = servers("n1", "n2", "n3", nonvoters=["n4"])
+    bench = Bench(members, storing=["n2", "n3", "n4"], disk_stall_timeout=1.0)
+    bench.lagging = {"n2", "n3"}
+    bench.runtime.advance(0.05)
+    return bench
+
+
+def test_a_healthy_nonvoter_does_not_hide_lagging_voters_from_a_transfer():
+    bench = beside_a_replica()
+
+    bench.transfer()
+
+    assert asked(bench) == ["n2"]
+
+
+def test_a_healthy_nonvoter_is_no_reason_for_a_lagging_leader_to_hand_over(caplog):
+    bench = beside_a_replica()
+    bench.node.fsm.watch(lambda _: bench.runtime.event().wait(), lambda _: None)
+    bench.node.apply(b"hangs")
+
+    bench.runtime.advance(1.5)
+
+    assert asked(bench) == []
+    assert "own state machine lags" not in caplog.text
+
+
 def test_a_slow_machine_that_has_just_got_somewhere_is_still_slow():
     runtime = Bench().runtime
     lateness = ApplyLag(runtime)

@@ -121,7 +121,7 @@ class HealthHandover:
             core.disk.schedule_space_check()
         if not (core.disk.is_full or is_late) or now < self._may_hand_over_at or is_busy:
             return
-        if self._transfers.has_healthy_peer():
+        if self._transfers.has_healthy_voter():
             self._may_hand_over_at = self._next_attempt_time()
             reason = "own disk is full" if core.disk.is_full else "own state machine lags"
             self._transfers.hand_over(reason)

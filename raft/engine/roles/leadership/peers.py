@@ -233,22 +233,24 @@ class Peers:
         }
 
     def transfer_candidates(self) -> set[ServerID]:
-        """Return the peers that could take over leadership.
+        """Return the voters that could take over leadership.
 
-        These are the peers that have responded recently and have not lost their data. Peers with a
-        full disk or a lagging FSM are returned only if no peer is healthy.
+        These are the voters that have responded recently and have not lost their data. Voters with
+        a full disk or a lagging FSM are returned only if no voter is healthy.
         """
-        return self.healthy_peers() or self._recently_contacted()
+        return self.healthy_voters() or self.responsive_voters()
 
-    def _recently_contacted(self) -> set[ServerID]:
+    def responsive_voters(self) -> set[ServerID]:
+        """Return the other voters that have responded recently and have not lost their data."""
         now, timeout = self._core.runtime.monotonic(), self._core.config.heartbeat_timeout
-        return {i for i, heard in self.last_contacts().items() if now - heard < timeout}
+        recent = [i for i, heard in self.last_contacts().items() if now - heard < timeout]
+        return {i for i in recent if self._core.membership.latest.has_vote(i)}
 
-    def healthy_peers(self) -> set[ServerID]:
-        """Return the recently contacted peers that report neither a full disk nor a lagging FSM."""
+    def healthy_voters(self) -> set[ServerID]:
+        """Return the responsive voters that report neither a full disk nor a lagging FSM."""
         return {
             i
-            for i in self._recently_contacted()
+            for i in self.responsive_voters()
             if not self._replicators[i].heartbeats.peer_header.lacks_room
         }
 

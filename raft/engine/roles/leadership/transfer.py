@@ -139,9 +139,9 @@ class LeadershipTransfers:
         core.state.record_event(f"{core.local_id} hands leadership to {target.id}")
         core.logger.info("starting leadership transfer target=%s", target.id)
 
-    def has_healthy_peer(self) -> bool:
-        """Return True if any peer is reachable and has neither a full disk nor a lagging FSM."""
-        return bool(self._peers.healthy_peers())
+    def has_healthy_voter(self) -> bool:
+        """Return True if another voter responds and has neither a full disk nor a lagging FSM."""
+        return bool(self._peers.healthy_voters())
 
     def hand_over(self, reason: str) -> None:
         """Start a transfer on the leader's own initiative, and log `reason`.
