@@ -77,6 +77,8 @@ class Role:
         self.core = core
         self.snapshots = snapshots
         self.deadline: float | None = None
+        # Ends `run` although the node keeps its role, so that a new instance can take over.
+        self.is_superseded = False
         # Message types without a handler are meant for another role. Such a message is rejected if
         # it is a client request, and dropped otherwise.
         self.handlers: dict[type[Any], Handler] = {
@@ -102,7 +104,7 @@ class Role:
         core.inbox.inline_handler = self.handle_inline
         try:
             self.enter()
-            while self.core.state.role is self.role and not self.core.inbox.closed:
+            while core.state.role is self.role and not (core.inbox.closed or self.is_superseded):
                 message = take(until=self.deadline)
                 if message is not None:
                     self.handle(message)

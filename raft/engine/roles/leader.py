@@ -31,6 +31,7 @@ from raft.engine.inbox_messages import (
 )
 from raft.engine.log.writer import Write
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
+from raft.engine.receivers.request_vote import reason_not_to_lead
 from raft.engine.receivers.sender_check import is_trusted_sender
 from raft.engine.replication.commitment import Commitment
 from raft.engine.roles.base import Handler, Role
@@ -60,6 +61,7 @@ from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.engine.roles.leadership.transfer import LeadershipTransfers
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.engine.roles.leadership.user_restore import UserRestores
+from raft.engine.state import HardState
 from raft.engine.store_recovery import wait_for_writes
 from raft.errors import (
     AbortedByRestoreError,
@@ -145,7 +147,9 @@ class Leader(Role):
         self.lost_snapshot = LostSnapshotRecovery(
             core, self.term, self.peers, self.transfers, self.restores
         )
-        self.clock_jump_handover = ClockJumpHandover(core, self.timers, self.transfers)
+        self.clock_jump_handover = ClockJumpHandover(
+            core, self.term, self.timers, self.transfers, self._continue_in_next_term
+        )
         self.changes = MembershipChanges(
             core, self.commitment, self.peers, dispatch, self._may_change_membership
         )
@@ -173,13 +177,16 @@ class Leader(Role):
     def enter(self) -> None:
         """Start replication, and append a no-op to commit an entry of this term (§5.4.2, §8)."""
         core = self.core
-        core.leadership = self
-        count(core.metrics, "raft.state.leader")
-        core.announce_leadership(True)
+        previous, core.leadership = core.leadership, self
+        if isinstance(previous, Leader) and previous.is_superseded:
+            self.inflight = previous.inflight  # see `_continue_in_next_term`
+        else:
+            count(core.metrics, "raft.state.leader")
+            core.announce_leadership(True)
+            core.inbox.batcher = make_request_batcher(core.config.max_append_entries, core.runtime)
         self.peers.set_configuration(core.membership.latest)
         self.lease.renew(core.runtime.monotonic(), core.config.heartbeat_timeout)
         self._update_deadline()
-        core.inbox.batcher = make_request_batcher(core.config.max_append_entries, core.runtime)
         core.budget.track_unwritten(core.raft_log.bytes_over_cache_limit)
         self._dispatch([Apply(LogType.NOOP, b"", b"", IndexFuture())])
         self.upgrades.begin()
@@ -191,6 +198,10 @@ class Leader(Role):
         until the running write has finished, because that write may still change the log.
         """
         core = self.core
+        if self.is_superseded:
+            self.peers.stop()
+            self._abandon_operations(LeadershipLostError("the leader has started a new term"))
+            return
         self._check_for_process_pause()  # a pause of this process may be why leadership was lost
         core.inbox.batcher = None
         core.budget.track_unwritten()
@@ -224,6 +235,10 @@ class Leader(Role):
                 "the node was shut down before the entry was committed"
             )
         self.inflight.fail_all(lost)
+        self._abandon_operations(lost)
+
+    def _abandon_operations(self, lost: RaftError) -> None:
+        """Fail the pending requests other than appended entries, because this term has ended."""
         refusal = self.core.not_leader_error()
         self.changes.abandon(refusal, lost)
         self.reads.fail_all(lost if self.core.inbox.closed else refusal)
@@ -236,10 +251,26 @@ class Leader(Role):
         self.core.state.record_event(f"{self.core.local_id} leads no longer: {reason}")
         self.core.become(RaftState.FOLLOWER)
 
+    def _continue_in_next_term(self, vote: HardState) -> None:
+        """Let a new `Leader` take over, now that this sole voter's vote for itself is durable.
+
+        The node never leaves the leader state, so no command is rejected. The new leader's no-op
+        commits the entries in flight (§5.4.2). If that one vote is no longer a majority, or the
+        node is in the middle of something else, it steps down and holds an ordinary election.
+        """
+        core = self.core
+        is_alone = core.membership.eligible_leaders() == (core.local_id,)
+        if is_alone and not self._new_entry_rejection() and not reason_not_to_lead(core):
+            core.publish_hard_state(vote)
+            core.state.record_event(f"{core.local_id} starts a new term: its wall clock jumped")
+            self.is_superseded = True
+        else:
+            self._step_down("its wall clock jumped")
+
     def handle(self, message: Message) -> None:
         """Handle a message, then start any unblocked membership change and update the deadline."""
         super().handle(message)
-        if self.core.state.role is self.role:
+        if self.core.state.role is self.role and not self.is_superseded:
             self.changes.advance()
         self._update_deadline()
 
@@ -542,12 +573,12 @@ class Leader(Role):
             # background write is a reason to step down, too.
             self._step_down(StorageFailedError("the leader's disk has failed or stalled"))
             self.core.logger.error("local disk failed or stalled, stepped down")
-        elif reason := self.stall_detector.on_tick(now) or self.clock_jump_handover.on_tick(
-            now, is_busy=is_busy
-        ):
+        elif reason := self.stall_detector.on_tick(now):
             self._step_down(reason)
-        elif self.lease.is_expired(now):
-            self._check_lease()
+        else:
+            self.clock_jump_handover.on_tick(now, is_busy=is_busy)
+            if self.lease.is_expired(now):
+                self._check_lease()
         self._update_deadline()
 
     def _check_lease(self) -> None:
@@ -635,4 +666,8 @@ def _deposes_leader(core: Core, term: int, rpc: RPC) -> bool:
 
 def run_leader(core: Core, snapshots: SnapshotReceiver) -> None:
     """Run the leader role until the node steps down or stops."""
-    Leader(core, snapshots).run()
+    leader = Leader(core, snapshots)
+    leader.run()
+    while leader.is_superseded:
+        leader = Leader(core, snapshots)
+        leader.run()

@@ -2,9 +2,12 @@
 
 import pytest
 
+from raft.engine.roles.leader import run_leader
+from raft.engine.state import HardState
 from raft.messages import TimeoutNowRequest
-from raft.testing.script import servers
-from tests.unit.roles.fixtures import Bench
+from raft.testing.script import ScriptedNode, servers
+from raft.types import ChangeKind, RaftState
+from tests.unit.roles.fixtures import TERM, Bench, failing
 
 DAY = 86400 * 10**9
 
@@ -33,13 +36,78 @@ def test_who_leads_when_the_clock_is_set_hands_over(by):
     assert len(asked(bench)) == 2
 
 
-def test_a_lone_voter_begins_another_term_when_its_clock_is_set():
+def sole_voter():
+    """Return a sole voter that runs the whole leader role, which may span several terms."""
+    node = ScriptedNode(configuration=servers("n1"), hard_state=HardState(TERM, "n1", "n1:1"))
+    node.core.become(RaftState.LEADER)
+    node.core.set_leader("n1", "n1:1")
+    node.runtime.spawn("main", lambda: run_leader(node.core, node.receiver))
+    node.runtime.run()
+    node.events.clear()
+    return node
+
+
+def jump_while_the_disk_waits(node):
+    """Set the clock, and block the write of the next vote. Return the event that unblocks it."""
+    door = node.runtime.event()
+    node.store.before_write = lambda _: door.wait()
+    set_clock(node, DAY)
+    node.runtime.advance(0.02)
+    return door
+
+
+def test_a_sole_voter_ignores_a_small_step():
+    node = sole_voter()
+
+    set_clock(node, 10**9)
+    node.runtime.advance(0.5)
+
+    assert node.core.state.term == TERM
+
+
+@pytest.mark.parametrize("by", [DAY, -DAY])
+def test_a_sole_voter_begins_another_term_without_stepping_down(by):
+    node = sole_voter()
+
+    for term in (TERM + 1, TERM + 2):
+        set_clock(node, by)
+        node.runtime.advance(0.02)
+        entry = node.store.get_log(node.apply(b"x").index())
+        assert entry.term == HardState.load(node.store).term == term
+        assert entry.appended_at == pytest.approx(node.runtime.wall_time_ns(), abs=10**6)
+
+    assert node.events == [], "no observer hears of a change of the role or the leader"
+
+
+def test_commands_in_flight_succeed_in_the_next_term():
+    node = sole_voter()
+    door = jump_while_the_disk_waits(node)
+    futures = [node.apply(b"x"), node.apply(b"y")]
+    assert node.core.state.term == TERM, "the vote is not durable yet"
+
+    door.set()
+    node.runtime.run()
+
+    assert [future.result(0) for future in futures] == [1, 2]
+    assert node.core.state.term == TERM + 1
+
+
+def test_a_voter_that_is_no_longer_alone_does_not_elect_itself():
     bench = Bench(servers("n1"))
-    set_clock(bench, 10**9)
-    bench.runtime.advance(0.5)
-    assert bench.is_leading()
+    door = jump_while_the_disk_waits(bench.node)
+    bench.change(ChangeKind.ADD_VOTER, "n2", "n2:1")
 
-    set_clock(bench, DAY)
-    bench.runtime.advance(0.1)
+    door.set()
+    bench.runtime.run()
 
-    assert not bench.is_leading()
+    assert (bench.state.role, bench.state.term) == (RaftState.FOLLOWER, TERM + 1)
+
+
+def test_a_sole_voter_that_cannot_store_its_vote_steps_down():
+    node = sole_voter()
+    node.store.before_write = failing
+
+    set_clock(node, DAY)
+    node.runtime.advance(0.02)
+
+    assert (node.core.state.role, node.core.state.term) == (RaftState.FOLLOWER, TERM)

@@ -10,14 +10,18 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from functools import partial
 
 from raft.engine.core import Core
-from raft.engine.inbox_messages import LeaderCallback, SnapshotNeeded
+from raft.engine.inbox_messages import LeaderCallback, SnapshotNeeded, TailWriteFailed
+from raft.engine.log.writer import Write
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.engine.roles.leadership.transfer import LeadershipTransfers
 from raft.engine.roles.leadership.user_restore import UserRestores
+from raft.engine.state import HardState
 from raft.errors import DiskFullError
 from raft.types import Peer, ServerID, ServerSuffrage
 
@@ -50,31 +54,56 @@ class ClockJumpHandover:
     Within a term, entry timestamps follow a monotonic clock (see `timers.py`), so that a clock jump
     cannot expire TTLs early. If the timestamps end up far from the wall clock, only a new term can
     realign them.
+
+    A sole voter has no successor, but it wins an election by storing its own vote. It does so in
+    the background, and keeps serving meanwhile. `on_elected` is called once that vote is durable.
     """
 
-    def __init__(self, core: Core, timers: LeaderTimers, transfers: LeadershipTransfers) -> None:
+    def __init__(
+        self,
+        core: Core,
+        term: int,
+        timers: LeaderTimers,
+        transfers: LeadershipTransfers,
+        on_elected: Callable[[HardState], None],
+    ) -> None:
         self._core = core
+        self._term = term
         self._timers = timers
         self._transfers = transfers
+        self._on_elected = on_elected
         self._next_attempt_at = 0.0
 
-    def on_tick(self, now: float, *, is_busy: bool) -> str:
-        """Start a leadership transfer if the wall clock has jumped, unless `is_busy` is set.
+    def on_tick(self, now: float, *, is_busy: bool) -> None:
+        """Start the change to a new term if the wall clock has jumped, unless `is_busy` is set.
 
-        `is_busy` means that a transfer or user restore is in progress. Return a reason to step down
-        if there is no other voter to take over, and "" otherwise.
+        `is_busy` means that a transfer or user restore is in progress.
         """
         core, clock_error = (
             self._core,
             abs(self._core.runtime.wall_time_ns() - self._timers.real_now()),
         )
         if clock_error < _MAX_CLOCK_ERROR_NS or now < self._next_attempt_at or is_busy:
-            return ""
-        if not core.membership.latest.has_other_voter(core.local_id):
-            return "its wall clock jumped"
-        self._next_attempt_at = now + core.config.election_timeout * _CLOCK_RETRY_TIMEOUTS
-        self._transfers.hand_over("local wall clock jumped")
-        return ""
+            return
+        if core.membership.latest.has_other_voter(core.local_id):
+            self._next_attempt_at = now + core.config.election_timeout * _CLOCK_RETRY_TIMEOUTS
+            self._transfers.hand_over("local wall clock jumped")
+        else:
+            self._next_attempt_at = math.inf  # this term ends, whether or not the write succeeds
+            self._vote_for_next_term()
+
+    def _vote_for_next_term(self) -> None:
+        core = self._core
+        vote = HardState(self._term + 1, core.local_id, core.header.address)
+
+        def on_written(write: Write) -> None:
+            if write.error is not None:
+                core.inbox.post(TailWriteFailed(write.error))
+            else:
+                core.inbox.post(LeaderCallback(self._term, partial(self._on_elected, vote)))
+
+        core.disk.submit("vote record", partial(vote.save, core.stable), on_written)
+        core.logger.warning("local wall clock jumped, starting a new term")
 
 
 class HealthHandover:

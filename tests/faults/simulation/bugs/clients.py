@@ -9,8 +9,8 @@ BUGS = (
         "lost command is called not applied",
         "hashicorp/raft #561, consul #2893: an unknown outcome looks like a refusal",
         "Leader.abandon",
-        "        self.inflight.fail_all(lost)\n        refusal = self.core.not_leader_error()\n",
-        "        refusal = self.core.not_leader_error()\n        self.inflight.fail_all(refusal)\n",
+        "self.inflight.fail_all(lost)",
+        "self.inflight.fail_all(self.core.not_leader_error())",
     ),
     bug(
         "command aborted by a restore is called not applied",
