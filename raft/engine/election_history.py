@@ -6,6 +6,7 @@ once, and later ones at most every ten seconds, because a candidate without a qu
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
@@ -22,6 +23,11 @@ _WARNING_INTERVAL = 10.0  # minimum seconds between warnings about lost election
 # longest such period, in seconds.
 _MAX_IGNORE_SECONDS = 600.0
 _MAX_REASON_LENGTH = 500  # maximum characters kept of a peer's reason for rejecting a vote
+# A server whose state machine has failed campaigns this many election timeouts after it began to
+# refuse candidates with shorter logs. Until then, the others can elect a leader without it.
+_CARETAKER_WAIT_TIMEOUTS = 5
+# A refused candidate that has not asked again for this many election timeouts is presumed gone.
+_REFUSAL_EXPIRY_TIMEOUTS = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +53,7 @@ class ElectionHistory:
 
     def __init__(self, context: NodeContext) -> None:
         self._log, runtime = context.logger, context.runtime
-        self._runtime = runtime
+        self._runtime, self._config = runtime, context.config
         self._throttle = Throttle(runtime, _WARNING_INTERVAL)
         self.last_lost_round: LostRound | None = None
         # The number of election rounds that this node has started. Each round is identified by this
@@ -69,6 +75,28 @@ class ElectionHistory:
         # For each higher-priority server: the time of the last leadership transfer to it, and the
         # seconds for which it must be healthy before the next one.
         self.priority_transfers: dict[ServerID, tuple[float, float]] = {}
+        # The times of the first and the latest refusal in the current series of candidates that
+        # this node refused for their shorter logs.
+        self._first_refusal_at = self._latest_refusal_at = -math.inf
+
+    def record_shorter_log(self, leaderless_seconds: float) -> None:
+        """Record that this node has refused a candidate only because of its shorter log."""
+        now = self._runtime.monotonic()
+        if not self._has_recent_refusal(leaderless_seconds):
+            self._first_refusal_at = now
+        self._latest_refusal_at = now
+
+    def is_blocking_election(self, leaderless_seconds: float) -> bool:
+        """Return True if this node has refused shorter logs for a while, and nobody was elected."""
+        waited = self._runtime.monotonic() - self._first_refusal_at
+        is_overdue = waited >= _CARETAKER_WAIT_TIMEOUTS * self._config.election_timeout
+        return is_overdue and self._has_recent_refusal(leaderless_seconds)
+
+    def _has_recent_refusal(self, leaderless_seconds: float) -> bool:
+        """Return True if the latest refusal has not expired, and no leader was known since."""
+        age = self._runtime.monotonic() - self._latest_refusal_at
+        expiry = _REFUSAL_EXPIRY_TIMEOUTS * self._config.election_timeout
+        return age <= min(expiry, leaderless_seconds)
 
     def begin_transfer_candidacy(self) -> None:
         """Let the next round skip the pre-vote and depose the leader, for a leadership transfer."""

@@ -15,7 +15,7 @@ from raft.engine.disk_loss.startup_probe import NO_ROUND, StartupProbe
 from raft.engine.election_history import DISK_LOSS_REASON
 from raft.engine.inbox_messages import ConfigReloaded, VoteReceived
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
-from raft.engine.receivers.request_vote import reason_not_to_lead
+from raft.engine.receivers.request_vote import reason_not_to_campaign
 from raft.engine.roles.base import Role
 from raft.engine.roles.vote_sender import VoteSender
 from raft.engine.state import HardState
@@ -111,7 +111,7 @@ class Candidate(Role):
 
     def _start_round(self) -> None:
         core = self.core
-        if reason_not_to_lead(core) or not core.membership.may_lead(core.local_id):
+        if reason_not_to_campaign(core) or not core.membership.may_lead(core.local_id):
             core.become(RaftState.FOLLOWER)
             return
         if self.startup_probe.send_probes():
@@ -119,8 +119,10 @@ class Candidate(Role):
             return
         count(core.metrics, "raft.state.candidate")
         # A server whose own removal may already be committed uses pre-vote even if it is disabled.
-        # Otherwise it would keep raising its term in elections that it cannot win.
-        wants_pre_vote = not core.config.pre_vote_disabled or not self._has_vote()
+        # Otherwise it would keep raising its term in elections that it cannot win. So does a server
+        # whose state machine has failed, which must never depose a working leader.
+        is_fit = self._has_vote() and core.fsm.restores.failure is None
+        wants_pre_vote = not core.config.pre_vote_disabled or not is_fit
         use_pre_vote = isinstance(core.transport, WithPreVote) and wants_pre_vote
         if use_pre_vote and not core.elections.transfer_candidacy:
             self._request_votes(is_pre_vote=True)
@@ -228,7 +230,7 @@ class Candidate(Role):
         core = self.core
         if not has_majority and not self.tally.is_unanimous(core.membership.latest.voters()):
             return
-        if reason := reason_not_to_lead(core):  # the node may have failed during the round
+        if reason := reason_not_to_campaign(core):  # the node may have failed during the round
             core.logger.warning("%s, giving up the election", reason)
             core.become(RaftState.FOLLOWER)
         elif self.is_pre_vote:

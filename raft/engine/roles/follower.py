@@ -6,7 +6,7 @@ from raft.engine.core import Core
 from raft.engine.diagnostics.explain import update_advertised_health
 from raft.engine.inbox_messages import Bootstrap, ConfigReloaded, Message, NewerTermSeen
 from raft.engine.receivers.install_snapshot import SnapshotReceiver
-from raft.engine.receivers.request_vote import reason_not_to_lead
+from raft.engine.receivers.request_vote import reason_not_to_campaign
 from raft.engine.roles.base import Role
 from raft.engine.store_recovery import recover_disk
 from raft.metrics import count
@@ -137,7 +137,7 @@ class Follower(Role):
             return self._decline_election(
                 "heartbeat timeout reached, not a voter in the latest configuration"
             )
-        if reason := reason_not_to_lead(core):
+        if reason := reason_not_to_campaign(core):
             return self._decline_election(f"{reason}, aborting election")
         if core.lease_promise.forbids_vote_for(core.local_id):
             return self._decline_election(

@@ -43,6 +43,7 @@ from raft.engine.roles.leadership.forwarded_commands import (
 )
 from raft.engine.roles.leadership.frozen_clock import FrozenClock
 from raft.engine.roles.leadership.handover import (
+    CaretakerHandover,
     ClockJumpHandover,
     HealthHandover,
     LostSnapshotRecovery,
@@ -135,6 +136,7 @@ class Leader(Role):
         self.transfers = LeadershipTransfers(
             core, self.term, self.commitment, self.peers, self.reads.lease
         )
+        self.caretaker = CaretakerHandover(core, self.peers, self.transfers)
         self.priority_handover = PriorityHandover(core)
         self.health_handover = HealthHandover(core, self.transfers)
         dispatch = self._dispatch_one
@@ -490,10 +492,10 @@ class Leader(Role):
     def _new_entry_rejection(self) -> NotAppliedError | None:
         """Return the error to reject new entries with, or None if they are accepted.
 
-        New entries are rejected during a leadership transfer, and while a user restore is replacing
-        the log.
+        New entries are rejected during a leadership transfer, while a user restore is replacing the
+        log, and by a leader that only passes its log on.
         """
-        return self.transfers.rejection() or self.restores.rejection()
+        return self.transfers.rejection() or self.restores.rejection() or self.caretaker.rejection()
 
     def on_user_restore(self, message: UserRestore) -> None:
         """Start a user restore, which replaces the cluster's state with the caller's snapshot."""
@@ -562,7 +564,7 @@ class Leader(Role):
         if self.transfers.target():
             self.transfers.on_tick(now)
         elif preferred := self.priority_handover.select_target(now):
-            self.transfers.transfer_to_preferred(preferred)
+            self.transfers.transfer_to(preferred, "has a higher priority")
         is_busy = self._new_entry_rejection() is not None
         if not is_busy:
             self.upgrades.on_tick()
@@ -573,7 +575,7 @@ class Leader(Role):
             # background write is a reason to step down, too.
             self._step_down(StorageFailedError("the leader's disk has failed or stalled"))
             self.core.logger.error("local disk failed or stalled, stepped down")
-        elif reason := self.stall_detector.on_tick(now):
+        elif reason := self.stall_detector.on_tick(now) or self.caretaker.on_tick(now):
             self._step_down(reason)
         else:
             self.clock_jump_handover.on_tick(now, is_busy=is_busy)
@@ -647,8 +649,12 @@ class Leader(Role):
         rpc.respond(None, RaftInternalError(f"{core.local_id} is already the leader of this term"))
 
     def on_fsm_failed(self, message: FSMRestoreFailed) -> None:
-        """Step down, because a leader whose FSM has failed cannot return results to clients."""
-        self._step_down(describe_fsm_failure(message.error))
+        """Step down, because a leader whose FSM has failed cannot return results to clients.
+
+        A caretaker stays, because it was elected in spite of that failure.
+        """
+        if not self.caretaker.is_active:
+            self._step_down(describe_fsm_failure(message.error))
         super().on_fsm_failed(message)
 
 

@@ -34,7 +34,9 @@ class Bench:
     which they will not vote for another server.
     """
 
-    def __init__(self, configuration=THREE, storing=(), log=None, committed=0, **config):
+    def __init__(
+        self, configuration=THREE, storing=(), log=None, committed=0, fsm_failure=None, **config
+    ):
         self.node = ScriptedNode(
             configuration=configuration,
             log=entries(2, terms=(1,)) if log is None else log,
@@ -51,6 +53,7 @@ class Bench:
         self.lagging = set()  # the peers that report that they should not lead
         self.transport.has_pipelines = False
         self.transport.respond = self._respond
+        self.core.fsm.restores.failure = fsm_failure
         self.core.apply_committed(committed)
         self.leader = self.node.start(Leader)
 

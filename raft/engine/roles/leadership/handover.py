@@ -1,5 +1,6 @@
 """Reasons for a leader to hand leadership over without being asked.
 
+- `CaretakerHandover`: its state machine has failed, and it leads only to pass its log on.
 - `ClockJumpHandover`: its wall clock has jumped, for example because NTP set it after a boot.
 - `HealthHandover`: its disk is almost full, or its state machine lags.
 - `LostSnapshotRecovery`: it can neither read nor take the snapshot that a follower needs.
@@ -22,7 +23,7 @@ from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.engine.roles.leadership.transfer import LeadershipTransfers
 from raft.engine.roles.leadership.user_restore import UserRestores
 from raft.engine.state import HardState
-from raft.errors import DiskFullError
+from raft.errors import DiskFullError, LeadershipTransferInProgressError
 from raft.types import Peer, ServerID, ServerSuffrage
 
 # The leader transfers leadership if its entry timestamps differ from the wall clock by this many
@@ -46,6 +47,59 @@ _MAX_PRIORITY_BACKOFF = 3600.0
 # The wait between transfers to a higher-priority voter returns to its minimum once the last
 # transfer is this many waits ago.
 _BACKOFF_RESET_FACTOR = 10.0
+
+
+class CaretakerHandover:
+    """Passes the log on if the leader was elected with a failed state machine. Main thread only.
+
+    Such a *caretaker* is too old for the log or cannot restore a snapshot, but has entries that the
+    other running voters lack, so none of them could be elected. It replicates its log, appends
+    nothing but its no-op, and transfers leadership as soon as a voter has caught up.
+
+    A header does not tell a failed state machine from a slow one. So the caretaker asks the voters
+    in turn, healthy ones first. Those that cannot lead refuse TimeoutNow.
+    """
+
+    def __init__(self, core: Core, peers: Peers, transfers: LeadershipTransfers) -> None:
+        self._core = core
+        self._peers = peers
+        self._transfers = transfers
+        has_others = core.membership.latest.has_other_voter(core.local_id)
+        self.is_active = has_others and core.fsm.restores.failure is not None
+        self._asked_at: dict[ServerID, float] = {}
+
+    def rejection(self) -> LeadershipTransferInProgressError | None:
+        """Return the error for new entries if this leader is a caretaker, or else None."""
+        if not self.is_active:
+            return None
+        return LeadershipTransferInProgressError(
+            f"{self._core.local_id} cannot apply commands, and leads only until a voter that can"
+            " has caught up with its log"
+        )
+
+    def on_tick(self, now: float) -> str:
+        """Start a transfer if a voter has caught up. Return a reason to step down, or ""."""
+        core = self._core
+        if not self.is_active or self._transfers.target():
+            return ""
+        if core.fsm.restores.failure is None:
+            return "its state machine has recovered, so it can stand in an ordinary election"
+        responsive, healthy = self._peers.responsive_voters(), self._peers.healthy_voters()
+        ready = [
+            peer
+            for peer in core.peers()
+            if peer.id in responsive
+            and peer.lag == 0
+            and now - self._asked_at.get(peer.id, -math.inf) >= core.config.election_timeout
+        ]
+        if ready:
+            target = min(
+                ready,
+                key=lambda peer: (self._asked_at.get(peer.id, -math.inf), peer.id not in healthy),
+            )
+            self._asked_at[target.id] = now
+            self._transfers.transfer_to(target, "has caught up with the log")
+        return ""
 
 
 class ClockJumpHandover:

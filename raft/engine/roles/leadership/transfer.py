@@ -218,10 +218,10 @@ class LeadershipTransfers:
         if current is not None and now >= current.deadline:
             self._fail(f"leadership transfer timeout: {current.phase.value}")
 
-    def transfer_to_preferred(self, peer: Peer) -> None:
-        """Start a transfer to a server that has a higher priority."""
+    def transfer_to(self, peer: Peer, reason: str) -> None:
+        """Start a transfer to `peer` on the leader's own initiative, and log `reason`."""
         log = self._core.logger
-        log.info("%s has a higher priority, handing leadership over", peer.id)
+        log.info("%s %s, handing leadership over", peer.id, reason)
         try:
             self.begin(TransferLeadership(peer.id, peer.address, Future()))
         except LeadershipTransferError as error:

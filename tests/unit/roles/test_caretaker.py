@@ -1,0 +1,154 @@
+"""Test that a server whose state machine has failed passes the longest log on, and no more."""
+
+from dataclasses import replace
+
+import pytest
+
+from raft.engine.inbox_messages import FSMRestoreFailed
+from raft.engine.roles.candidate import Candidate
+from raft.engine.roles.follower import Follower
+from raft.errors import LeadershipTransferInProgressError, NotLeaderError, TooOldError
+from raft.messages import (
+    AppendEntriesRequest,
+    RequestPreVoteRequest,
+    RequestPreVoteResponse,
+    RequestVoteRequest,
+    RequestVoteResponse,
+    TimeoutNowRequest,
+)
+from raft.testing.script import ScriptedNode, entries, header, servers
+from raft.types import ChangeKind, RaftState
+from tests.unit.roles.fixtures import NOOP, THREE, Bench
+
+TOO_OLD = TooOldError("this server's software is too old")
+SHORTER = RequestPreVoteRequest(header("n2"), 2, last_log_index=1, last_log_term=1)
+WAIT = 0.5  # five election timeouts
+
+
+def follower(failure=TOO_OLD, **config):
+    node = ScriptedNode(log=entries(2, terms=(1,)), config=config)
+    node.core.fsm.restores.failure = failure
+    node.start(Follower)
+    return node
+
+
+def keep_asking(node, request, seconds):
+    """Deliver `request` once per election timeout, and return the node's role afterwards."""
+    for _ in range(round(seconds / 0.1)):
+        if node.core.state.role is RaftState.FOLLOWER:
+            node.deliver(request)
+            node.runtime.advance(0.099)
+    return node.core.state.role
+
+
+# ---- campaigning ----
+
+
+@pytest.mark.parametrize("failure", [TOO_OLD, OSError("cannot restore")])
+@pytest.mark.parametrize("shorter", [SHORTER, RequestVoteRequest(header("n2"), 2, 1, 1)])
+def test_it_campaigns_once_it_has_refused_shorter_logs_for_five_timeouts(failure, shorter):
+    node = follower(failure)
+
+    assert keep_asking(node, shorter, WAIT) is RaftState.FOLLOWER
+    assert keep_asking(node, shorter, 0.3) is RaftState.CANDIDATE
+
+
+def test_it_does_not_campaign_while_it_is_in_nobodys_way():
+    node = follower()
+
+    assert keep_asking(node, replace(SHORTER, last_log_index=2), 3.0) is RaftState.FOLLOWER
+
+
+def test_the_wait_begins_anew_after_a_leader_was_known():
+    node = follower()
+    keep_asking(node, SHORTER, WAIT - 0.1)
+
+    node.deliver(AppendEntriesRequest(header("n3"), 2))
+    node.runtime.advance(0.25)
+
+    assert keep_asking(node, SHORTER, WAIT) is RaftState.FOLLOWER
+
+
+def test_a_rolled_back_server_never_campaigns():
+    node = follower()
+    node.core.epochs.is_rolled_back = True
+
+    assert keep_asking(node, SHORTER, 3.0) is RaftState.FOLLOWER
+
+
+def test_it_raises_no_term_in_vain_and_gives_up_when_the_candidate_is_gone():
+    node = follower(pre_vote_disabled=True)
+    keep_asking(node, SHORTER, 2 * WAIT)
+
+    node.start(Candidate)
+    node.runtime.advance(1.3)
+
+    assert {type(call.request) for call in node.transport.calls} == {RequestPreVoteRequest}
+    assert (node.core.state.role, node.core.state.term) == (RaftState.FOLLOWER, 1)
+
+
+def test_it_wins_with_the_vote_of_the_server_that_it_refused():
+    node = follower()
+    keep_asking(node, SHORTER, 2 * WAIT)
+    kinds = {RequestPreVoteRequest: RequestPreVoteResponse, RequestVoteRequest: RequestVoteResponse}
+    node.transport.respond = lambda call: (
+        kinds[type(call.request)](header("n2"), 2, True) if call.server_id == "n2" else None
+    )
+
+    node.start(Candidate)
+
+    assert node.core.state.role is RaftState.LEADER
+
+
+# ---- leading ----
+
+
+def caretaker(configuration=THREE, **more):
+    return Bench(configuration, fsm_failure=TOO_OLD, **more)
+
+
+def asked(bench):
+    return [c.server_id for c in bench.transport.calls if isinstance(c.request, TimeoutNowRequest)]
+
+
+def test_it_appends_nothing_but_its_noop():
+    bench = caretaker()
+
+    for refused in (bench.node.apply(b"x"), bench.change(ChangeKind.REMOVE_SERVER, "n3")):
+        assert isinstance(refused.error(0), LeadershipTransferInProgressError)
+    assert bench.core.raft_log.last_index() == NOOP
+
+
+def test_it_hands_over_to_the_first_voter_that_catches_up():
+    bench = caretaker(servers("n1", "n2", "n3", nonvoters=["n4"]), storing=["n4"])
+    bench.core.inbox.post(FSMRestoreFailed(TOO_OLD))
+    bench.runtime.advance(0.05)
+    assert asked(bench) == []
+
+    bench.store("n3")
+    bench.runtime.advance(0.05)
+
+    assert asked(bench) == ["n3"]
+
+
+@pytest.mark.parametrize(("lagging", "order"), [({"n2"}, "n3 n2"), ({"n2", "n3"}, "n2 n3")])
+def test_it_asks_healthy_voters_first_and_then_the_others_in_turn(lagging, order):
+    bench = caretaker()
+    bench.lagging = lagging
+    bench.store("n2", "n3")
+
+    for _ in range(8):
+        bench.runtime.advance(0.02)
+        for call in bench.transport.open_calls(TimeoutNowRequest):
+            call.answer(NotLeaderError("its program is too old"))
+
+    assert asked(bench) == order.split() * 2
+
+
+def test_it_steps_down_when_its_state_machine_has_recovered():
+    bench = caretaker()
+
+    bench.core.fsm.restores.failure = None
+    bench.runtime.advance(0.03)
+
+    assert not bench.is_leading()
