@@ -193,5 +193,5 @@ def load_configurations(core: Core, first: int) -> int:
             corrupt_index = corrupt_index or log.index
         elif (configuration := configuration_of(log)) is not None:
             core.membership.append(log.index, configuration)
-            core.incarnations.adopt_pins(log)
+            core.incarnations.adopt_pins(log, core.header)
     return corrupt_index

@@ -5,6 +5,7 @@ disk, or runs on an older copy of it, breaks that assumption and could make the 
 committed entries. hashicorp/raft does not detect this.
 
 - `incarnations` stores the identity and history of data directories. `Core` holds this state.
+- `admission` lets a rebuilt voter show that it was added again, to servers that missed that.
 - `voters` is the leader's side: it decides which voters count toward a quorum.
 - `rollback_check` is the affected server's side: it learns from its peers that it was rolled back.
 - `startup_probe` makes a sole voter ask the configured servers before it leads alone.

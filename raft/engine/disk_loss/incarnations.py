@@ -22,6 +22,7 @@ from raft.codec import (
     unpack_incarnation_records,
 )
 from raft.engine.context import NodeContext
+from raft.engine.disk_loss.admission import Admission
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.log.writer import DiskWriter
 from raft.engine.membership.configurations import Membership
@@ -97,6 +98,16 @@ def _cap_record_index(index: int, note: Note) -> Note:
     return note._replace(since=min(note.since, index))
 
 
+def _supersedes(note: Note, other: Note) -> bool:
+    """Return True if `note` is a later record of the same server than `other`.
+
+    After a unanimous election (`Tally.is_unanimous`), a server whose disk was rolled back counts
+    again without a configuration change. Its old and new records then have the same index, so the
+    one with the later epoch is the newer one.
+    """
+    return (note.since, note.run) > (other.since, other.run)
+
+
 class IncarnationVerdict(Enum):
     """Whether a voter's data directory is the one that this server has recorded for that voter."""
 
@@ -144,16 +155,19 @@ class Incarnations:
         self._latest_records: dict[ServerID, Note] = {}
         self._report_throttles: dict[tuple[ServerID, str], Throttle] = {}
         self.records: tuple[Note, ...] = ()  # the durable records; replaced atomically
+        self.admission = Admission()  # this server's own record, which is not among `records`
 
     def load(self) -> None:
         """Load the incarnation records from the stable store. Call before the node starts."""
-        self.records = read_value(
+        stored: tuple[Note, ...] = read_value(
             self._stable,
             INCARNATION_RECORDS_KEY,
             lambda data: unpack_incarnation_records(loads(data), "notes"),
             (),
         )
-        self._latest_records = {note.server_id: note for note in self.records}
+        self._latest_records = {note.server_id: note for note in stored}
+        self.admission.reset(self._latest_records.pop(self._context.config.local_id, None))
+        self.records = tuple(self._latest_records.values())
 
     def verdict(self, server_id: ServerID, incarnation: str) -> IncarnationVerdict:
         """Decide whether a server counts toward a quorum, given the id of its data directory."""
@@ -164,6 +178,23 @@ class Incarnations:
             if noted is None or self._quorum_needs_all_voters():
                 return IncarnationVerdict.NEW
         return IncarnationVerdict.ANOTHER
+
+    def was_readmitted(
+        self, server_id: ServerID, incarnation: str, presented: Iterable[Note]
+    ) -> bool:
+        """Return True if a server shows that a leader admitted it after this server's record.
+
+        The presented record is not adopted, because its configuration may never commit. The next
+        leader sends the records that count.
+        """
+        noted = self._valid_record(server_id)
+        if noted is None or self.is_distrusted(server_id):
+            return False
+        return any(
+            (note.server_id, note.incarnation) == (server_id, incarnation)
+            and _supersedes(note, noted)
+            for note in presented
+        )
 
     def has_record(self, server_id: ServerID) -> bool:
         """Return True if this server or its leaders have recorded `server_id`'s data directory."""
@@ -229,6 +260,11 @@ class Incarnations:
         noted = self._valid_record(server_id)
         return (noted,) if noted is not None and noted.run else ()
 
+    def records_for_election(self, server_id: ServerID, own: RPCHeader) -> tuple[Note, ...]:
+        """Return the records for a vote request or response: the receiver's and this server's."""
+        admission = self.admission.to_present(own, self._membership.latest_index)
+        return self.records_for_rollback_check(server_id) + admission
+
     # ---- updating records: the returned callables write them, on the disk thread ----
 
     def prepare_record(self, server_id: ServerID, incarnation: str) -> Callable[[], None]:
@@ -264,12 +300,21 @@ class Incarnations:
         self._merge_records(learned)
         return self._prepare_write(self._latest_records.values()) if learned else None
 
+    def prepare_admission(self, matched_index: int) -> Callable[[], None] | None:
+        """Adopt a leader's record of this server, if the log now matches up to its index.
+
+        Return a function that writes it to disk, or None if no write is needed.
+        """
+        must_write = self.admission.confirm(matched_index)
+        return self._prepare_write(self._latest_records.values()) if must_write else None
+
     def prepare_clear(self) -> Callable[[], None]:
         """Drop all records, because this server's disk was rolled back and they are outdated.
 
         Return a function that writes the change to disk.
         """
         self._latest_records = {}
+        self.admission.reset()
         return self._prepare_write(())
 
     def forget_removed(self, committed: Configuration) -> None:
@@ -318,14 +363,9 @@ class Incarnations:
             return False
         if note.server_id == self._context.config.local_id:
             return False
-        if own is None or note.since > own.since:
+        if own is None or _supersedes(note, own):
             return True
-        if note.incarnation == own.incarnation:
-            return note.run > own.run
-        # After a unanimous election (`Tally.is_unanimous`), a server whose disk was rolled back
-        # counts again without a configuration change. Its old and new records then have the same
-        # index, so the one with the later epoch is the newer one.
-        return note.since == own.since and note.run > own.run
+        return note.incarnation == own.incarnation and note.run > own.run
 
     def encode_pins(self, incarnations: Mapping[ServerID, str]) -> bytes:
         """Encode the ids of voters' data directories, for the log entry that adds a voter.
@@ -336,7 +376,7 @@ class Incarnations:
         pins = [Note(i, each, NO_INDEX) for i, each in incarnations.items() if each]
         return dumps(pack_incarnation_records(pins)) if pins else b""
 
-    def adopt_pins(self, log: Log) -> None:
+    def adopt_pins(self, log: Log, own: RPCHeader) -> None:
         """Record the data directory ids that a configuration entry carries (see `encode_pins`).
 
         The records take effect immediately, because the entry is durable. They are also written to
@@ -350,15 +390,19 @@ class Incarnations:
             )
         except ProtocolError:
             return  # the extensions were not written by `encode_pins`
-        if learn := self.prepare_merge(pin._replace(since=log.index) for pin in pins):
+        notes = [pin._replace(since=log.index) for pin in pins]
+        self.admission.adopt_pin(notes, own)
+        if learn := self.prepare_merge(notes):
             self.records = tuple(self._latest_records.values())
             self._disk.submit("incarnations", learn)
 
     def _prepare_write(self, planned: Iterable[Note]) -> Callable[[], None]:
         notes = tuple(planned)
+        # Release 0.1.0 takes any stored record as a sign that other voters exist.
+        stored = notes + self.admission.to_store(is_alone=not notes)
 
         def action() -> None:
-            self._stable.set(INCARNATION_RECORDS_KEY, dumps(pack_incarnation_records(notes)))
+            self._stable.set(INCARNATION_RECORDS_KEY, dumps(pack_incarnation_records(stored)))
             self.records = notes
 
         return action

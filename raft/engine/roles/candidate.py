@@ -160,7 +160,7 @@ class Candidate(Role):
         for server in core.membership.latest.voters():
             if server.id == core.local_id:
                 continue
-            known = core.incarnations.records_for_rollback_check(server.id)
+            known = core.incarnations.records_for_election(server.id, core.header)
             if is_pre_vote:
                 request: RequestPreVoteRequest | RequestVoteRequest = RequestPreVoteRequest(
                     core.header, self.campaign_term, last.index, last.term, members, known
@@ -203,7 +203,12 @@ class Candidate(Role):
             return
         check_for_rollback(core, vote.incarnation_records)
         verdict = incarnations.verdict(vote.server_id, vote.incarnation)
-        if verdict is IncarnationVerdict.ANOTHER:
+        # A voter that was rebuilt without this server's knowledge refuses it like any other voter.
+        # Its vote would not count, because only a leader may replace this server's record.
+        is_ordinary_refusal = not vote.granted and incarnations.was_readmitted(
+            vote.server_id, vote.incarnation, vote.incarnation_records
+        )
+        if verdict is IncarnationVerdict.ANOTHER and not is_ordinary_refusal:
             incarnations.report_excluded_voter(vote.server_id, vote.incarnation)
             self.rejection_reasons[vote.server_id] = DISK_LOSS_REASON
             if not vote.is_rolled_back or incarnations.is_distrusted(vote.server_id):

@@ -88,7 +88,7 @@ BUGS = (
         "vote of one that forgot counts",
         "only what it has stored is not believed (disk-loss detection)",
         "Candidate.on_vote",
-        "        if verdict is IncarnationVerdict.ANOTHER:\n",
-        "        if False:\n",
+        "if verdict is IncarnationVerdict.ANOTHER and not is_ordinary_refusal:",
+        "if False:",
     ),
 )
