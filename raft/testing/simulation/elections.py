@@ -30,7 +30,7 @@ _WRITE_SECONDS = 0.2  # seconds that a trial waits so that clients can write
 # Seconds allowed for the cluster to serve again. Covers the ten heartbeat timeouts of the
 # non-member check, and many contested elections.
 _RECOVERY_TIMEOUT = 30.0
-_ELECTION_SECONDS = 8.0  # seconds given to a server to attempt an election that must fail
+_ELECTION_SECONDS = 3.0  # seconds given to a server to attempt an election that must fail
 # Election timeouts for which an outdated server must leave the election to the others.
 _PRECEDENCE_TIMEOUTS = 4
 _MIN_CLOCK_STEP, _MAX_CLOCK_STEP = 6.0, 60.0  # seconds; too short to expire a client session
@@ -57,7 +57,7 @@ class ElectionTrials(ClientTrials):
             (30, self.elect_rebuilt_voter),
             (15, self.refuse_voter_wiped_again),
             (30, self.pass_log_on),
-            (10, self.prefer_current_program),
+            (15, self.prefer_current_program),
             (15, self.step_clock_of_sole_voter),
             (15, self.transfer_beside_replica),
         ]
@@ -93,7 +93,7 @@ class ElectionTrials(ClientTrials):
 
     def elect_rebuilt_voter(self) -> bool:
         """Make a rebuilt voter depend on the vote of a server that has missed the rebuild."""
-        if not (voters := self._rebuild_unnoticed()):
+        if not (voters := self._rebuild_unnoticed(has_witness=self._scheduler.pick(4) > 0)):
             return False
         leader, helper, rebuilt, third, absent = voters
         if self._scheduler.pick(2):
@@ -107,25 +107,24 @@ class ElectionTrials(ClientTrials):
         return True
 
     def refuse_voter_wiped_again(self) -> bool:
-        """Wipe a rebuilt voter again, and let it copy the leader's log. It must not be elected."""
-        if not (voters := self._rebuild_unnoticed()):
+        """Wipe a rebuilt voter again, and let it copy the leader's log. It must not get a vote."""
+        if not (voters := self._rebuild_unnoticed(has_witness=True)):
             return False
-        leader, helper, rebuilt, third, absent = voters
+        leader, helper, rebuilt, _, absent = voters
         rebuilt.restart_with_data_loss()
-        term = rebuilt.last_leader_term
-        self._scheduler.sleep(_WRITE_SECONDS)
+        self._setup.wait_until(lambda: rebuilt.disk.last_entry() >= leader.disk.last_entry())
         self._write_only_to([leader, helper, rebuilt], crashing=[leader, helper])
-        for server in (third, absent):
-            server.start()
+        absent.start()
         self._scheduler.sleep(_ELECTION_SECONDS)
-        if rebuilt.last_leader_term != term:
-            self._cluster.invariants.fail(f"election: {rebuilt} leads although it was wiped")
+        lost = None if rebuilt.node is None else rebuilt.node._core.elections.last_lost_round
+        if rebuilt.is_leader() or (lost is not None and lost.votes > 1):
+            self._cluster.invariants.fail(f"election: {rebuilt} got a vote although it was wiped")
         return True
 
-    def _rebuild_unnoticed(self) -> list[SimServer]:
+    def _rebuild_unnoticed(self, *, has_witness: bool) -> list[SimServer]:
         """Rebuild the third of five voters while the fifth is down. Return them, or [] on failure.
 
-        The fourth sometimes crashes too, before the rebuilt server gets its vote back.
+        Unless `has_witness` is set, the fourth crashes too, before the third is added again.
         """
         if not (voters := self._shuffled_voters(5)):
             return []
@@ -137,9 +136,9 @@ class ElectionTrials(ClientTrials):
         rebuilt.start()
         if self._scheduler.pick(2):
             self._operations.compact(leader)  # so the rebuilt server needs a snapshot
-        catch_up = self._scheduler.pick(2) > 0
-        if not catch_up and self._scheduler.pick(2):
+        if not has_witness:
             third.crash()
+        catch_up = has_witness and self._scheduler.pick(2) > 0
         if not _succeeds(leader, add_voter(rebuilt, catch_up=catch_up)):
             return []
         end = leader.disk.last_entry()
@@ -172,9 +171,12 @@ class ElectionTrials(ClientTrials):
         leader, outdated, *others = voters
         term = outdated.last_leader_term
         self._write_only_to([leader, outdated], crashing=[leader])
+        if self._scheduler.pick(2):
+            self._cluster.cut_off(others[:1])  # so the others cannot finish their election yet
         self._scheduler.sleep(_PRECEDENCE_TIMEOUTS * outdated.config.election_timeout)
         if outdated.last_leader_term != term:
             raise SimulationError(f"the outdated {outdated} did not wait for a better candidate")
+        self._cluster.network.heal()
         self._expect_write(others[0], f"{outdated} is outdated")
         return True
 

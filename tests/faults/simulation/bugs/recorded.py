@@ -151,4 +151,13 @@ RECORDED = {
     "damaged entry is taken for one of the latest term": (0, "liveness"),
     "lost members keep a server from starting": (4, "liveness"),
     "removal that ends the cluster is made": (1, "liveness"),
+    # In runs about elections:
+    "rebuilt voter is taken for a wiped one": (0, "liveness"),
+    "admission is lost in a restart": (1, "liveness"),
+    "wiped voter inherits an admission": (0, "invariant"),
+    "outdated server keeps the longest log to itself": (1, "liveness"),
+    "outdated server campaigns at once": (2, "liveness"),
+    "caretaker never hands over": (1, "liveness"),
+    "sole voter steps down after a clock step": (0, "liveness"),
+    "non-voter hides the lagging voters": (1, "liveness"),
 }

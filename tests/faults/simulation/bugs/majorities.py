@@ -1,0 +1,74 @@
+"""Seeded bugs in the rules that let a running majority serve. Runs with `--elections` find them."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import Bug, bug
+from tests.patching import Change
+
+BUGS = (
+    bug(
+        "rebuilt voter is taken for a wiped one",
+        "0.1.0: a server that had missed the rebuild refused the longest log",
+        "Incarnations.was_readmitted",
+        "if noted is None or self.is_distrusted(server_id):",
+        "if True:",
+    ),
+    bug(
+        "admission is lost in a restart",
+        "the entry that added the server was compacted, or never named its data directory",
+        "Admission.reset",
+        "= stored, None, stored is not None",
+        "= None, None, False",
+    ),
+    Bug(
+        "wiped voter inherits an admission",
+        "a leader sends every voter its record, even one that has since lost its disk",
+        (
+            Change(
+                "admission._find_own",
+                "if (note.server_id, note.incarnation) == (own.id, own.incarnation):",
+                "if note.server_id == own.id:",
+            ),
+            Change(
+                "admission._find_own",
+                "note._replace(has=NO_INDEX)",
+                "note._replace(has=NO_INDEX, incarnation=own.incarnation)",
+            ),
+        ),
+    ),
+    bug(
+        "outdated server keeps the longest log to itself",
+        "0.1.0: it neither campaigned nor voted for a shorter log",
+        "request_vote.reason_not_to_campaign",
+        "needs_fsm=not is_blocking",
+        "needs_fsm=True",
+    ),
+    bug(
+        "outdated server campaigns at once",
+        "it wins against servers that could have served without a handover",
+        "request_vote.reason_not_to_campaign",
+        "needs_fsm=not is_blocking",
+        "needs_fsm=False",
+    ),
+    bug(
+        "caretaker never hands over",
+        "the cluster has a leader, and no command works",
+        "CaretakerHandover.on_tick",
+        "if ready:",
+        "if False:",
+    ),
+    bug(
+        "sole voter steps down after a clock step",
+        "0.1.0: commands in flight failed, and the others waited for an election timeout",
+        "Leader._continue_in_next_term",
+        "if is_alone and",
+        "if False and",
+    ),
+    bug(
+        "non-voter hides the lagging voters",
+        "0.1.0: a transfer found no successor beside a healthy read replica",
+        "Peers.responsive_voters",
+        "if self._core.membership.latest.has_vote(i)",
+        "",
+    ),
+)
