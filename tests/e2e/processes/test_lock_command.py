@@ -164,7 +164,7 @@ class Shell:
         process = subprocess.Popen(
             [sys.executable, "-c", login, "bash", "--norc", "--noediting", "-i"],
             stdin=other_end,
-            env=site.environment | {"HISTFILE": "", "LC_ALL": "C"},
+            env=site.environment | {"HISTFILE": "", "LC_ALL": "C", "PS1": "prompt>"},
         )
         os.close(other_end)
         site.stack.enter_context(process)
@@ -181,7 +181,14 @@ class Shell:
         self._unread = self._unread.partition(text)[2]
 
 
-READER = "print('read' + 'y', flush=True)\nwhile True: print(input().upper(), flush=True)"
+# Python's own handler of SIGINT would miss a signal that arrives just before `input` blocks.
+READER = """
+import signal
+signal.signal(signal.SIGINT, signal.SIG_DFL)
+print("read" + "y", flush=True)
+while True:
+    print(input().upper(), flush=True)
+"""
 
 
 @pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
@@ -204,6 +211,6 @@ def test_a_command_reads_the_terminal_and_obeys_ctrl_z_and_ctrl_c(site, tmp_path
     shell.expect("SECOND")
 
     shell.type("\x03")
-    shell.expect("KeyboardInterrupt")
+    shell.expect("prompt>")
     shell.type("echo status $?\n")
     shell.expect("status 130")
