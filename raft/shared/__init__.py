@@ -26,6 +26,7 @@ from raft.sessions import ExactlyOnce
 from raft.shared.aio import AsyncShared
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import make_namespace
+from raft.shared.client.watcher import WatchExpiredError
 from raft.shared.dicts import Counter, Entry, SharedDict, VersionError
 from raft.shared.durable.functions import Function, Options
 from raft.shared.durable.handles import Run, RunInfo, StepInfo, list_runs
@@ -62,6 +63,7 @@ __all__ = [
     "StepInfo",
     "Turn",
     "VersionError",
+    "WatchExpiredError",
     "Work",
     "Worker",
     "make_node",

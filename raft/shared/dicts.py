@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raft.errors import NotAppliedError, RaftError
-from raft.runtime import after_fork_in_child, start_thread
+from raft.runtime import THREADS, after_fork_in_child, start_thread
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import (
     Value,
@@ -19,6 +19,7 @@ from raft.shared.client.validation import (
     pack,
     unpack,
 )
+from raft.shared.client.watcher import Batch, Watcher
 from raft.shared.fsm.commands import DeleteKeys, Increment, SetKeys, SetTTL
 from raft.shared.fsm.keyspace import SetResult
 from raft.shared.fsm.watches import DictChange
@@ -68,7 +69,10 @@ class SharedDict:
 
     def entry(self, key: str) -> Entry | None:
         """Return a key's value, version and remaining TTL, or None if the key does not exist."""
-        return self._query_entries("get", [key]).get(key)
+        sent_at = THREADS.elapsed()
+        if entry := self._query_entries("get", [key]).get(key):
+            self._parts.record_version_read(self._namespace, entry.version, sent_at)
+        return entry
 
     def items(
         self, prefix: str = "", *, after: str = "", most: int | None = None
@@ -102,10 +106,12 @@ class SharedDict:
         With `if_version`, raise `VersionError` unless the key still has that version. A key that
         does not exist has version 0.
         """
+        sent_at = THREADS.elapsed()
         result = self._set({key: value}, ttl, if_version)
         if result[0]:
             return result[1]
         _, current, version, expires_in = result
+        self._parts.record_version_read(self._namespace, version, sent_at)
         error = VersionError(
             f"version conflict: {key!r} has version {version} now, not {if_version}"
         )
@@ -171,16 +177,22 @@ class SharedDict:
     ) -> Generator[DictChange, None, None]:
         """Yield each change of the keys that begin with `prefix`, until the generator is closed.
 
-        With `since`, start after that version. The latest value of a key is never missed. A watcher
-        that falls more than 10,000 changes behind gets only the current values, with `why` set to
-        `merged`. The watch survives node restarts.
+        With `since`, start after that version; 0 includes the keys that exist already. The watch
+        survives node restarts, and never misses a deletion or the latest value of a key. A watcher
+        that falls more than 10,000 changes behind gets the deleted keys, and then the current
+        values with `why` set to `merged`.
+
+        The generator raises `WatchExpiredError` before its first change if the node no longer knows
+        which keys were deleted after `since`.
         """
-        known: dict[str, int] = {}
+        return _follow(self._start_watcher(prefix, since))
+
+    def _start_watcher(self, prefix: str, since: int | None) -> Watcher:
+        """Return a watcher at version `since`. With None, block to read the current version."""
+        watcher = Watcher(self._parts, self._namespace, prefix, since or 0)
         if since is None:
-            since, _ = self._extract_changes(self._fetch_state(prefix), known)
-        return (
-            change for changes in self._poll_changes(prefix, since, known) for change in changes
-        )
+            watcher.advance(watcher.read_state())
+        return watcher
 
     def copy(self) -> Mapping[str, Value]:
         """Return a local copy that a background thread keeps current, so reads need no request.
@@ -190,42 +202,10 @@ class SharedDict:
         """
         return _LocalCopy(self)
 
-    def _fetch_state(self, prefix: str) -> Any:
-        """Fetch all keys under `prefix` as a watch response, subject to the call timeout."""
-        return self._parts.query("watch", self._namespace, prefix, -1)
 
-    def _poll_changes(
-        self, prefix: str, since: int, known: dict[str, int]
-    ) -> Iterator[list[DictChange]]:
-        """Yield batches of changes after version `since`, forever. -1 starts with all keys."""
-        while True:
-            response = self._parts.wait_for_changes(self._namespace, prefix, since)
-            if response is not None:
-                since, changes = self._extract_changes(response, known, prefix)
-                yield changes
-
-    def _extract_changes(
-        self, response: Any, known: dict[str, int], prefix: str = ""
-    ) -> tuple[int, list[DictChange]]:
-        """Convert a watch response into its version and a list of changes.
-
-        `known` maps each key that the watcher has seen to its version, and is updated in place. If
-        the response holds the full state, the changes are its differences from `known`.
-        """
-        kind, since, rows = response
-        # Clients of earlier releases could store keys that are not strings. Skip those keys.
-        rows = [row for row in rows if type(row[0]) is str and row[0].startswith(prefix)]
-        if kind == "state":
-            present = {key for key, *_ in rows}
-            gone: list[Any] = [[key, None, since, "deleted"] for key in known.keys() - present]
-            rows = gone + [row for row in rows if known.get(row[0]) != row[2]]
-        for key, value, version, _ in rows:
-            known[key] = version
-            if value is None:
-                del known[key]
-        return since, [
-            DictChange(key, data and unpack(key, data), *rest) for key, data, *rest in rows
-        ]
+def _follow(watcher: Watcher) -> Generator[DictChange, None, None]:
+    while True:
+        yield from watcher.advance(watcher.poll())
 
 
 class _LocalCopy(dict[str, Any]):
@@ -237,24 +217,27 @@ class _LocalCopy(dict[str, Any]):
     def __init__(self, source: SharedDict) -> None:
         super().__init__()
         self._source = source
-        self._versions: dict[str, int] = {}
-        since, changes = source._extract_changes(source._fetch_state(""), self._versions)
-        self._apply_changes(changes)
-        self._start_updater(since)
+        watcher = source._start_watcher("", -1)
+        self._apply_changes(watcher.advance(watcher.read_state()))
+        self._start_updater(watcher)
 
-    def _start_updater(self, since: int = -1) -> None:
-        """Start the update thread, and register to start it again in a forked child."""
-        after_fork_in_child(self._start_updater)
-        start_thread("raft-shared-copy", partial(self._run, weakref.ref(self), self._source, since))
+    def _start_updater(self, watcher: Watcher) -> None:
+        after_fork_in_child(self._restart_after_fork)
+        start_thread("raft-shared-copy", partial(self._run, weakref.ref(self), watcher))
+
+    def _restart_after_fork(self) -> None:
+        """Start again from the copy's own keys, because the fork may have interrupted an update."""
+        watcher = self._source._start_watcher("", -1)
+        watcher.advance(Batch(-1, [], dict.fromkeys(self, 0)))
+        self._start_updater(watcher)
 
     @staticmethod
-    def _run(reference: weakref.ref[_LocalCopy], source: SharedDict, since: int) -> None:
+    def _run(reference: weakref.ref[_LocalCopy], watcher: Watcher) -> None:
         """Keep a copy current until it is garbage collected."""
         with suppress(RaftError):  # the client or the node was closed
             while reference() is not None:
-                response = source._parts.wait_for_changes(source._namespace, "", since)
-                if response is not None and (copy := reference()) is not None:
-                    since, changes = source._extract_changes(response, copy._versions)
+                changes = watcher.advance(watcher.poll())
+                if (copy := reference()) is not None:
                     copy._apply_changes(changes)
                     del copy  # let the copy be garbage collected during the next long poll
 

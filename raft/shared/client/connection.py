@@ -11,8 +11,9 @@ import socket
 import threading
 import time
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple, TypeVar
@@ -55,6 +56,7 @@ from raft.shared.fsm.commands import (
     SetKeys,
     encode,
 )
+from raft.shared.fsm.queries import KEY_QUERIES
 from raft.types import one_line
 
 _log = get_logger(__name__)
@@ -65,7 +67,7 @@ _POLL_RETRY_DELAY = 0.1  # seconds to wait before retrying a long poll that fail
 # Seconds between attempts to release a lease. Also the timeout of a release after `close`, and the
 # duration below which a failed long poll counts as an early failure.
 _RELEASE_RETRY_DELAY = 1.0
-_WATCH_TIMEOUT = 60.0  # maximum duration of one long poll for key changes, in seconds
+WATCH_TIMEOUT = 60.0  # maximum duration of one long poll for key changes, in seconds
 # Seconds after which a waiter retries its acquire without being notified, in case the waiter that
 # was notified never acquired the key.
 _ACQUIRE_RETRY_INTERVAL = 5.0
@@ -78,6 +80,7 @@ _LEGACY_CHECK_TTL = 60.0
 # Once a connection has this many open watches, further watches cover a whole namespace instead of a
 # key prefix, so that more threads can share them.
 _MAX_PREFIX_WATCHES = 8
+_MAX_VERSION_READS = 10_000  # size limit of `SharedConnection.version_reads`
 _MAX_SUMMARY_NAMESPACES = 8  # maximum number of namespaces named in the one-line size summary
 
 _clients: dict[str, RaftClient] = {}
@@ -175,6 +178,8 @@ class SharedConnection:
         """The leases of open `with` blocks, keyed by (thread or task, namespace, slot)."""
         self.functions: dict[str, Any] = {}
         """The durable functions defined through this connection, by name."""
+        self.version_reads: OrderedDict[tuple[str, int], float] = OrderedDict()
+        """For recently read entries, by namespace and version: when the latest read was sent."""
         self._open_watches: dict[tuple[object, ...], Future[Any]] = {}
         self._wait_queues: dict[tuple[int, str], WaitQueue] = {}
         # Maps a legacy namespace to whether it is empty, and to when that cached result expires.
@@ -398,6 +403,14 @@ class SharedConnection:
 
     # ---- watching for changes ----
 
+    def record_version_read(self, part: str, version: int, sent_at: float) -> None:
+        """Record that a key had `version` at the `THREADS.elapsed` time `sent_at`, or later."""
+        self.version_reads[part, version] = sent_at
+        with suppress(KeyError):  # another thread has evicted it
+            self.version_reads.move_to_end((part, version))
+            if len(self.version_reads) > _MAX_VERSION_READS:
+                self.version_reads.popitem(last=False)
+
     def watch(self, timeout: float, *arguments: Any) -> Any:
         """Long-poll for key changes, and return the result of the `watch` query.
 
@@ -413,7 +426,7 @@ class SharedConnection:
         """
         began = THREADS.monotonic()
         try:
-            node = self.node if query[0] == "watch" else self._require_run_support()
+            node = self.node if query[0] in KEY_QUERIES else self._require_run_support()
             return node.query(V1_PREFIX + dump_value(query), timeout, is_consistent=is_consistent)
         except (RaftError, TimeoutError) as error:
             if self.is_permanent_error(error):
@@ -451,7 +464,7 @@ class SharedConnection:
         future = self._open_watches.setdefault(watch_key, own_future)
         if future is own_future:
             try:
-                own_future.respond(self.watch(_WATCH_TIMEOUT, *watch_key[1:]))
+                own_future.respond(self.watch(WATCH_TIMEOUT, *watch_key[1:]))
             except Exception as error:  # noqa: BLE001 - re-raised in all waiting threads
                 own_future.fail(error)
             finally:

@@ -59,9 +59,7 @@ class KeyQueries:
         `since` above the current version can only predate the restore of a backup.
         """
         version = self.keyspace.version
-        changes = (
-            self.keyspace.history.changes_after(since, part, prefix) if since <= version else None
-        )
+        changes = self.keyspace.history.changes_after(since, part, prefix)
         if changes is None:
             items = self.keyspace.namespaces.get(part, {}).items()
             rows = [[key, *item[:2], "merged"] for key, item in items if key.startswith(prefix)]
@@ -69,6 +67,16 @@ class KeyQueries:
         return (
             ["changes", version, changes] if changes else self.keyspace.history.wait(part, prefix)
         )
+
+    def known_keys(self, part: str, prefix: str, since: int) -> list[Any]:
+        """Return the keys that a watcher at version `since` may know: current and deleted ones.
+
+        The response is the keys, followed by the last two results of
+        `ChangeHistory.deletions_after`. The caller must use a read barrier, as for `watch`.
+        """
+        deleted, *completeness = self.keyspace.history.deletions_after(since, part)
+        keys = [*self.keyspace.namespaces.get(part, ()), *deleted]
+        return [[key for key in keys if type(key) is str and key.startswith(prefix)], *completeness]
 
     def sizes(self) -> dict[str, Any]:
         keys = {name: len(items) for name, items in self.keyspace.namespaces.items()}
@@ -269,6 +277,7 @@ KEY_QUERIES: dict[str, Callable[..., Any]] = {
     "get": KeyQueries.get,
     "list": KeyQueries.list_page,
     "watch": KeyQueries.watch,
+    "known": KeyQueries.known_keys,
     "sizes": KeyQueries.sizes,
     "size": KeyQueries.size,
     "owners": KeyQueries.list_leases,

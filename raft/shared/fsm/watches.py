@@ -6,16 +6,19 @@ This state is local to each server, and is not part of snapshots.
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import OrderedDict, deque
 from itertools import takewhile
 from typing import Any, NamedTuple
 
 from raft.futures import Future
-from raft.runtime import start_thread
+from raft.runtime import THREADS, start_thread
 from raft.util.lockfree import drain
 
 _MAX_CHANGES = 10_000
 _MAX_HISTORY_BYTES = 16 << 20  # size limit of the history, counting namespaces, keys and values
+# Limits on the deletions that are retained after they have left the history, and on the namespaces
+# for which the newest forgotten deletion is tracked.
+_MAX_TOMBSTONES, _MAX_TOMBSTONE_BYTES, _MAX_HORIZONS = 10_000, 4 << 20, 1000
 # Seconds to delay notifications, so that the writer gets its response before the watchers do.
 _NOTIFY_DELAY = 0.002
 
@@ -40,6 +43,44 @@ class DictChange(NamedTuple):
     """
 
 
+class Horizon(NamedTuple):
+    """The point after which a server knows every deletion in a namespace."""
+
+    version: int
+    at: float  # a `THREADS.elapsed` time at which this server had already applied that version
+
+
+class Tombstones:
+    """The deletions that have left the `ChangeHistory`, for watchers that resume from before them.
+
+    Horizons are kept per namespace, so that a busy cache does not expire watches on other dicts.
+    """
+
+    def __init__(self, version: int) -> None:
+        self._deletions: deque[tuple[str, DictChange, float]] = deque()  # oldest first
+        self._bytes = 0
+        self._horizons: OrderedDict[str, Horizon] = OrderedDict()  # oldest first
+        self._default_horizon = Horizon(version, THREADS.elapsed())
+
+    def add(self, part: str, deletion: DictChange) -> None:
+        self._deletions.append((part, deletion, THREADS.elapsed()))
+        self._bytes += _change_size(part, deletion)
+        while len(self._deletions) > _MAX_TOMBSTONES or self._bytes > _MAX_TOMBSTONE_BYTES:
+            part, oldest, at = self._deletions.popleft()
+            self._bytes -= _change_size(part, oldest)
+            self._horizons[part] = Horizon(oldest.version, at)
+            self._horizons.move_to_end(part)
+            if len(self._horizons) > _MAX_HORIZONS:
+                _, self._default_horizon = self._horizons.popitem(last=False)
+
+    def horizon(self, part: str) -> Horizon:
+        return self._horizons.get(part, self._default_horizon)
+
+    def deleted_after(self, version: int, part: str) -> list[str]:
+        new = takewhile(lambda each: each[1].version > version, reversed(self._deletions))
+        return [deletion.key for where, deletion, _ in new if where == part]
+
+
 class ChangeHistory:
     """Retains recent key changes for watchers that lag, and notifies watchers that are waiting.
 
@@ -55,6 +96,8 @@ class ChangeHistory:
         )
         self._changes: deque[tuple[str, DictChange]] = deque()  # (namespace, change), oldest first
         self._bytes = 0
+        self._restored_version = version
+        self._tombstones = Tombstones(version)
         # Waiting watchers by namespace and key prefix. Futures that have completed or were
         # cancelled are queued in `_finished_watchers`, and removed by the next call of `wait`.
         self._watchers: dict[str, dict[str, dict[Future[Any], None]]] = {}
@@ -69,13 +112,30 @@ class ChangeHistory:
 
     def changes_after(self, version: int, part: str, prefix: str) -> list[DictChange] | None:
         """Return the changes after `version`, or None if the history does not have them all."""
-        # A version in this range was issued before a backup was restored, so it is not part of the
-        # current state's history.
-        predates_restore = self._start_version < version < self._first_applied_version
-        if version < self._start_version or predates_restore:
+        if version < self._start_version or self._is_undone(version):
             return None
         new = takewhile(lambda each: each[1].version > version, reversed(self._changes))
         return [each for where, each in new if where == part and each.key.startswith(prefix)][::-1]
+
+    def deletions_after(self, version: int, part: str) -> tuple[list[str], bool, float]:
+        """Return the keys of a dict that are known to have been deleted or expired after `version`.
+
+        Also return whether those are all, and for how many seconds back no deletion is missing.
+        """
+        new = takewhile(lambda each: each[1].version > version, reversed(self._changes))
+        keys = [each.key for where, each in new if where == part and each.value is None]
+        horizon = self._tombstones.horizon(part)
+        return (
+            keys + self._tombstones.deleted_after(version, part),
+            horizon.version <= version and not self._is_undone(version),
+            THREADS.elapsed() - horizon.at,
+        )
+
+    def _is_undone(self, version: int) -> bool:
+        """Return True if `version` was issued for a change that a restored backup has undone."""
+        return self._restored_version < version and (
+            version < self._first_applied_version or version > self._notified_version
+        )
 
     def wait(self, part: str, prefix: str) -> Future[Any]:
         """Return a future for the next changes to keys that start with `prefix`.
@@ -128,6 +188,8 @@ class ChangeHistory:
             part, oldest = self._changes.popleft()
             self._bytes -= _change_size(part, oldest)
             self._start_version = oldest.version
+            if oldest.value is None and not part.startswith(LEASED_NAMESPACES):
+                self._tombstones.add(part, oldest)
         if self._pending_responses and not self._is_delivery_scheduled:
             self._is_delivery_scheduled = True
             start_thread("raft-shared-news", self._deliver_responses)
