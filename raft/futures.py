@@ -11,6 +11,7 @@ from __future__ import annotations
 import concurrent.futures
 import sys
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -36,6 +37,11 @@ _log = get_logger(__name__)
 _RUNNING, _FINISHED = "RUNNING", "FINISHED"
 # Timeouts are capped at this many seconds, because some platforms reject much longer waits.
 _MAX_WAIT_TIMEOUT = 1e9
+
+wait_override: ContextVar[Callable[[Gate, float | None], None] | None] = ContextVar(
+    "raft wait override", default=None
+)
+"""If set, waits for a future call this instead of `Gate.wait`. It may raise to interrupt them."""
 
 
 class FutureHost(Protocol):
@@ -261,7 +267,11 @@ class Future(concurrent.futures.Future[T], Generic[T]):
             self._listeners.append(wake)
             # Check again, because the future may have completed before `wake` was registered.
             if self._state != _FINISHED:
-                gate.wait(None if timeout is None else min(max(timeout, 0.0), _MAX_WAIT_TIMEOUT))
+                seconds = None if timeout is None else min(max(timeout, 0.0), _MAX_WAIT_TIMEOUT)
+                if (wait := wait_override.get()) is None:
+                    gate.wait(seconds)
+                else:
+                    wait(gate, seconds)
         finally:
             relay.leave(waiter)
         if self._state != _FINISHED:

@@ -8,13 +8,16 @@ For example:
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from raft.shared.client import async_bridge
+from raft.shared.client.watcher import Watcher
 from raft.shared.dicts import Counter, SharedDict
+from raft.shared.durable.handles import Run
 from raft.shared.fsm.watches import DictChange
 from raft.shared.queues import Queue, RateLimit, Work
 
@@ -24,7 +27,7 @@ T = TypeVar("T")
 
 
 class _AsyncWrapper:
-    """Base class of the async wrappers. Cancelling a call does not undo the operation."""
+    """Base class of the async wrappers. Cancelling a call does not undo a write."""
 
     def __init__(self, of: Any) -> None:
         self._wrapped = of
@@ -38,6 +41,44 @@ def _make_async(
         return await async_bridge.in_thread(partial(method, self._wrapped, *arguments, **named))
 
     return call
+
+
+class _AsyncWatch(AsyncGenerator[DictChange, None]):
+    """The changes of a dict. Unlike a native generator, it continues after a cancelled wait.
+
+    Threads only fetch changes. The task advances the watcher, so a cancellation loses no change.
+    """
+
+    def __init__(self, start: Callable[[], Watcher]) -> None:
+        self._start = start
+        self._watcher: Watcher | None = None
+        self._changes: deque[DictChange] = deque()
+        self._is_waiting = False
+        self._is_closed = False
+
+    async def asend(self, value: None) -> DictChange:
+        if self._is_waiting:
+            raise RuntimeError("another task is waiting for this watch: give each task its own")
+        self._is_waiting = True
+        try:
+            while not (self._changes or self._is_closed):
+                if self._watcher is None:
+                    self._watcher = await async_bridge.in_thread(self._start)
+                batch = await async_bridge.in_thread(self._watcher.poll)
+                self._changes += self._watcher.advance(batch)
+        except Exception:
+            self._is_closed = True
+            raise
+        finally:
+            self._is_waiting = False
+        if self._is_closed:
+            raise StopAsyncIteration
+        return self._changes.popleft()
+
+    async def athrow(self, kind: Any, error: Any = None, trace: Any = None) -> DictChange:
+        """Close the watch and raise the exception. The inherited `aclose` calls this."""
+        self._is_closed = True
+        return await super().athrow(kind, error, trace)
 
 
 class AsyncDict(_AsyncWrapper):
@@ -57,13 +98,14 @@ class AsyncDict(_AsyncWrapper):
     clear = _make_async(SharedDict.clear)
     copy = _make_async(SharedDict.copy)
 
-    async def watch(
+    def watch(
         self, prefix: str = "", *, since: int | None = None
-    ) -> AsyncIterator[DictChange]:
-        """Yield changes, as `SharedDict.watch` does."""
-        changes = await async_bridge.in_thread(partial(self._wrapped.watch, prefix, since=since))
-        while True:
-            yield await async_bridge.in_thread(partial(next, changes))
+    ) -> AsyncGenerator[DictChange, None]:
+        """Yield changes, as `SharedDict.watch` does, starting at the first iteration.
+
+        After a cancelled wait, such as a timeout around `anext`, the watch goes on where it was.
+        """
+        return _AsyncWatch(partial(self._wrapped._start_watcher, prefix, since))
 
 
 class AsyncCounter(_AsyncWrapper):
@@ -92,14 +134,19 @@ class AsyncQueue(_AsyncWrapper):
     @asynccontextmanager
     async def _take(self, wait: float | None) -> AsyncIterator[Work]:
         work = await async_bridge.acquire_in_thread(
-            partial(self._wrapped.take, wait), Work.put_back
+            partial(self._wrapped.take, wait),
+            Work.put_back,
+            lambda work, seconds: work._lease.wait_until_released(seconds),
         )
         try:
             yield work
         except BaseException as error:
-            await async_bridge.in_thread(partial(work.__exit__, type(error), error, None))
+            # A task whose loop has closed gets here when it is garbage collected, and cannot await.
+            if not work._lease.is_released():
+                await async_bridge.in_thread(partial(work.__exit__, type(error), error, None))
             raise
-        await async_bridge.in_thread(work.done)
+        # If `done` fails, the item is still leased, and a cancelled task would never learn that.
+        await async_bridge.in_thread(work.done, on_abandoned=work.put_back)
 
 
 class AsyncShared:
@@ -123,3 +170,7 @@ class AsyncShared:
     def rate_limit(self, name: str, most: int, *, per: float) -> AsyncRateLimit:
         """Return a rate limiter that allows `most` hits in any window of `per` seconds."""
         return AsyncRateLimit(self._shared.rate_limit(name, most, per=per))
+
+    async def result(self, run: Run[T], timeout: float | None = None) -> T:
+        """Wait for a run's result, as `Run.result` does. Cancellation ends only the wait."""
+        return await async_bridge.in_thread(partial(run.result, timeout))

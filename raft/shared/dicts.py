@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from raft.errors import NotAppliedError, RaftError
 from raft.runtime import THREADS, after_fork_in_child, start_thread
+from raft.shared.client.cancellation import Cancellation, QueryCancelled
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import (
     Value,
@@ -234,9 +235,10 @@ class _LocalCopy(dict[str, Any]):
     @staticmethod
     def _run(reference: weakref.ref[_LocalCopy], watcher: Watcher) -> None:
         """Keep a copy current until it is garbage collected."""
-        with suppress(RaftError):  # the client or the node was closed
-            while reference() is not None:
-                changes = watcher.advance(watcher.poll())
+        cancellation = Cancellation(lambda: reference() is None)
+        with suppress(QueryCancelled, RaftError):  # RaftError: the client or the node was closed
+            while True:
+                changes = watcher.advance(cancellation.run(watcher.poll))
                 if (copy := reference()) is not None:
                     copy._apply_changes(changes)
                     del copy  # let the copy be garbage collected during the next long poll

@@ -19,6 +19,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack
 from copy import copy
+from functools import partial
 from math import inf
 from types import CodeType, FrameType
 from typing import NamedTuple, Self
@@ -150,19 +151,29 @@ class Lock:
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         """Release the lock. Raise `LockLostError` if it expired, unless the block raised."""
         if hold := self._exit_block(error, sys._getframe(1)):
-            hold.release()
+            self._release(hold, error)
 
     async def __aenter__(self) -> Self:
         """Acquire the lock without blocking the event loop."""
         self._check_self_deadlock()
-        return self._enter_block(
-            await async_bridge.acquire_in_thread(self.take, HeldLease.release), sys._getframe(1)
+        hold = await async_bridge.acquire_in_thread(
+            self.take, HeldLease.release, HeldLease.wait_until_released
         )
+        return self._enter_block(hold, sys._getframe(1))
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         """Release the lock like `__exit__`, without blocking the event loop."""
-        if hold := self._exit_block(error, sys._getframe(1)):
-            await async_bridge.in_thread(hold.release)
+        hold = self._exit_block(error, sys._getframe(1))
+        # A task whose loop has closed gets here when it is garbage collected, and cannot await.
+        if hold and not (kind is GeneratorExit and hold.is_released()):
+            await async_bridge.in_thread(partial(self._release, hold, error))
+
+    def _release(self, hold: HeldLease, error: object) -> None:
+        """Release a block's lease. Raise `LockLostError` if it was lost and `error` is None."""
+        is_lost = error is None and not hold.is_held()
+        hold.release()
+        if is_lost:
+            raise self._lost_error()
 
     def _check_self_deadlock(self) -> None:
         """Raise `LockTakenError` if the caller would wait forever for a lock that it holds."""
@@ -209,7 +220,7 @@ class Lock:
     def _exit_block(self, error: object, caller: FrameType) -> HeldLease | None:
         """Record that the caller left its `with` block, and return the lease to release, if any.
 
-        Raise `LockLostError` if the block no longer held the lock, unless that would mask `error`.
+        Raise `LockLostError` if the caller is in no block, unless that would mask `error`.
         """
         use = self._latest_block_in(_scope_of(caller)) or self._current_block()
         if use is None:
@@ -221,9 +232,6 @@ class Lock:
         for each in filter(None, (hold, hold.companion)):
             if self._parts.open_blocks.get((who, each.part, each.key)) is hold:
                 del self._parts.open_blocks[who, each.part, each.key]
-        if error is None and not hold.is_held():
-            hold.release()
-            raise self._lost_error()
         return hold
 
     def _latest_block_in(self, scope: object) -> _OpenBlock | None:

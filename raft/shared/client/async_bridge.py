@@ -1,8 +1,13 @@
 """Run the blocking calls of `raft.shared` from asyncio tasks.
 
 Each call gets its own thread. With a thread pool, tasks that wait for a lock could occupy every
-thread and prevent the lock's owner from releasing it. If a task is cancelled, anything that its
-call acquires is released again.
+thread and prevent the lock's owner from releasing it.
+
+A call's outcome belongs to its thread until the task has resumed and taken it. Completing an
+asyncio future does not pass it on, because the task can still be cancelled before it resumes. So
+the thread waits until the task has taken the outcome, the task has left the `await` without it, or
+the event loop has closed. In the last two cases, the thread releases what the call acquired. No
+cleanup runs on the event loop, where a second cancellation could skip it.
 """
 
 from __future__ import annotations
@@ -10,10 +15,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Generic, TypeVar
 
-from raft.runtime import start_thread
+from raft.runtime import THREADS, start_thread
+from raft.shared.client import cancellation
 
 T = TypeVar("T")
 
@@ -35,50 +42,105 @@ def current_task_or_thread() -> object:
     return asyncio.current_task() if in_event_loop() else threading.current_thread()
 
 
-async def in_thread(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
+class _Call(Generic[T]):
+    """One blocking call, shared by the task that awaits it and the thread that runs it."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._task = asyncio.current_task()
+        self._ready: asyncio.Future[None] = self._loop.create_future()  # only wakes the task
+        self._task_resumed = THREADS.gate()
+        self._is_taken = False  # final once `_task_resumed` is open, or the loop is closed
+        # The outcome. Both are emptied when the call ends, because tracebacks refer to this object.
+        self._values: list[T] = []
+        self._errors: list[BaseException] = []
+        self.cancellation = cancellation.Cancellation(self._loop.is_closed)
+
+    # ---- on the event loop ----
+
+    async def take_outcome(self) -> T:
+        """Wait for the thread, and return its result or raise its error."""
+        try:
+            await self._ready
+            self._is_taken = True
+        finally:
+            if not self._is_taken:
+                self.cancellation.cancel()
+            self._task_resumed.open()
+        if self._errors:
+            raise self._errors.pop()
+        return self._values.pop()
+
+    def _wake_task(self) -> None:
+        if not self._ready.done():
+            self._ready.set_result(None)
+
+    # ---- on the thread ----
+
+    def offer_outcome(self, work: Callable[[], T]) -> bool:
+        """Call `work`. Return True once the task has taken the outcome, False if it never will."""
+        try:
+            self._values.append(self.cancellation.run(work))
+        except BaseException as error:  # noqa: BLE001 - re-raised in the awaiting task
+            self._errors.append(error)
+        with suppress(RuntimeError):  # the event loop is closed
+            self._loop.call_soon_threadsafe(self._wake_task)
+        while not (self._loop.is_closed() or self._task_resumed.wait(cancellation.CHECK_INTERVAL)):
+            pass
+        if not self._is_taken:
+            self._values.clear()
+            self._errors.clear()
+        return self._is_taken
+
+    def is_task_stranded(self, wait_for_release: Callable[[float], bool]) -> bool:
+        """Block while the task holds a lease. Return True if its loop closes before it finishes.
+
+        Such a task never leaves its `async with` block. A task that finishes without a release has
+        passed the lease on, as the inner task of `asyncio.wait_for` does.
+        """
+        while not wait_for_release(cancellation.CHECK_INTERVAL):
+            is_closed = self._loop.is_closed()  # read first, because then the task cannot change
+            if self._task is None or self._task.done():
+                return False
+            if is_closed:
+                return True
+        return False
+
+
+async def in_thread(work: Callable[[], T], on_abandoned: Callable[[], object] = lambda: None) -> T:
     """Call `work` on a new thread and return its result.
 
-    If the task is cancelled or the event loop closes before `work` returns, pass the result to
-    `undo` instead.
+    The thread starts before the task first suspends, so a cancellation cannot prevent a release. It
+    only interrupts the queries of `work`. If the task does not get the result or the error, the
+    thread calls `on_abandoned` after `work`.
     """
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[T] = loop.create_future()
-
-    def answer(value: Any, error: BaseException | None) -> None:
-        if future.cancelled():
-            if error is None:
-                start_thread("raft-shared-undo", partial(undo, value))
-        elif error is None:
-            future.set_result(value)
-        else:
-            future.set_exception(error)
-
-    def run() -> None:
-        value, failure = None, None
-        try:
-            value = work()
-        except BaseException as error:  # noqa: BLE001 - re-raised in the awaiting task
-            failure = error
-        try:
-            loop.call_soon_threadsafe(answer, value, failure)
-        except RuntimeError:  # the event loop is closed
-            if failure is None:
-                undo(value)  # type: ignore[arg-type]  # `work` succeeded, so `value` is a T
-
-    start_thread("raft-shared-call", run)
-    return await future
+    call = _Call[T]()
+    start_thread("raft-shared-call", lambda: call.offer_outcome(work) or on_abandoned())
+    return await call.take_outcome()
 
 
 async def acquire_in_thread(
-    work: Callable[[Callable[[], bool]], T], undo: Callable[[T], object]
+    acquire: Callable[[Callable[[], bool]], T],
+    release: Callable[[T], object],
+    wait_for_release: Callable[[T, float], bool],
 ) -> T:
-    """Run a blocking acquire on a new thread, and abandon it if the task is cancelled.
+    """Acquire a lease on a new thread, which releases it unless the task gets it and can go on.
 
-    `work` receives a function that returns True once it should stop waiting. If `work` succeeds
-    despite the cancellation, its result is passed to `undo`.
+    `acquire` receives a function that returns True once it should stop waiting. `wait_for_release`
+    blocks for up to the given seconds, and returns True if the lease is no longer held.
     """
-    cancelled = threading.Event()
-    try:
-        return await in_thread(partial(work, cancelled.is_set), undo)
-    finally:
-        cancelled.set()
+    call = _Call[T]()
+    acquired: list[T] = []
+
+    def work() -> T:
+        acquired.append(acquire(call.cancellation.is_cancelled))
+        return acquired[0]
+
+    def run() -> None:
+        is_taken = call.offer_outcome(work)
+        for lease in acquired:
+            if not is_taken or call.is_task_stranded(partial(wait_for_release, lease)):
+                release(lease)
+
+    start_thread("raft-shared-call", run)
+    return await call.take_outcome()

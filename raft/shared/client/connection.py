@@ -36,6 +36,7 @@ from raft.logs import get_logger
 from raft.node import Raft
 from raft.runtime import THREADS, start_thread
 from raft.shared.client import async_bridge
+from raft.shared.client.cancellation import QueryCancelled, call_cancellably
 from raft.shared.client.discovery import (
     address_overrides,
     check_address,
@@ -274,7 +275,9 @@ class SharedConnection:
     def query(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
         """Run the named read-only query on the state machine and return its result."""
         query = V1_PREFIX + dump_value([name, *arguments])
-        return self.node.query(query, self.timeout, is_consistent=is_consistent)
+        return call_cancellably(
+            lambda: self.node.query(query, self.timeout, is_consistent=is_consistent)
+        )
 
     def is_legacy_namespace_empty(self, part: str) -> bool:
         """Return True if a namespace used by releases before 0.1.0 is empty.
@@ -323,7 +326,7 @@ class SharedConnection:
 
     def query_runs(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
         """Run a read-only query about durable-function runs and return its result."""
-        self._require_run_support()
+        call_cancellably(self._require_run_support)
         return self.query(name, *arguments, is_consistent=is_consistent)
 
     # ---- acquiring and releasing leases ----
@@ -367,7 +370,7 @@ class SharedConnection:
                             min(remaining, _ACQUIRE_RETRY_INTERVAL), part, "", waiters.version
                         )
             return None
-        except (NotAppliedError, LoopError):
+        except (NotAppliedError, LoopError, QueryCancelled):
             raise  # the acquire definitely did not take effect
         # The outcome is unknown: the acquire may have committed, or may commit later. Release the
         # lease in the background.
@@ -424,10 +427,14 @@ class SharedConnection:
 
         Errors are raised only if they are permanent.
         """
-        began = THREADS.monotonic()
-        try:
+
+        def poll() -> Any:
             node = self.node if query[0] in KEY_QUERIES else self._require_run_support()
             return node.query(V1_PREFIX + dump_value(query), timeout, is_consistent=is_consistent)
+
+        began = THREADS.monotonic()
+        try:
+            return call_cancellably(poll)
         except (RaftError, TimeoutError) as error:
             if self.is_permanent_error(error):
                 raise
@@ -471,7 +478,7 @@ class SharedConnection:
                 del self._open_watches[watch_key]
                 # If this thread was interrupted, make the other threads poll again.
                 own_future.respond(None)
-        return future.result()
+        return call_cancellably(future.result)
 
 
 def _check_keys(command: object) -> None:

@@ -117,10 +117,10 @@ class Watcher:
         changes = [DictChange(*row) for row in self._matching(rows)]
         if kind == "state":
             changes = self._differences(changes, version)
-        return Batch(
-            version,
-            [DictChange(key, data and unpack(key, data), *rest) for key, data, *rest in changes],
+        decoded = (
+            DictChange(key, data and unpack(key, data), at, why) for key, data, at, why in changes
         )
+        return Batch(version, list(decoded))
 
     def _differences(self, state: list[DictChange], version: int) -> list[DictChange]:
         """Return the changes that turn the known keys into `state`, which is at `version`.

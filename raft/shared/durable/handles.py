@@ -215,7 +215,7 @@ class Run(Generic[T]):
             if async_bridge.in_event_loop():
                 raise RuntimeError(
                     "the run has not ended, and waiting for it would block this thread's event"
-                    " loop. Write `await asyncio.to_thread(run.result)`"
+                    " loop. Write `await shared.aio.result(run)`"
                 )
             remaining = max(0.0, min(deadline - THREADS.elapsed(), _MAX_POLL_SECONDS))
             if (packed := self._parts.long_poll(remaining, "end", self.number)) is not None:

@@ -624,5 +624,5 @@ def test_result_does_not_pause_an_event_loop(shared):
     async def view(run):
         run.result()
 
-    with pytest.raises(RuntimeError, match="to_thread"):
+    with pytest.raises(RuntimeError, match=r"shared\.aio\.result"):
         asyncio.run(view(shared.durable(count_workers).start()))
