@@ -136,7 +136,7 @@ class AsyncQueue(_AsyncWrapper):
         work = await async_bridge.acquire_in_thread(
             partial(self._wrapped.take, wait),
             Work.put_back,
-            lambda work, seconds: work._lease.wait_until_released(seconds),
+            lambda work, seconds: work._lease.wait_for_release(seconds),
         )
         try:
             yield work

@@ -157,7 +157,7 @@ class Lock:
         """Acquire the lock without blocking the event loop."""
         self._check_self_deadlock()
         hold = await async_bridge.acquire_in_thread(
-            self.take, HeldLease.release, HeldLease.wait_until_released
+            self.take, HeldLease.release, HeldLease.wait_for_release
         )
         return self._enter_block(hold, sys._getframe(1))
 

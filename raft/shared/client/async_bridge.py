@@ -127,7 +127,7 @@ async def acquire_in_thread(
     """Acquire a lease on a new thread, which releases it unless the task gets it and can go on.
 
     `acquire` receives a function that returns True once it should stop waiting. `wait_for_release`
-    blocks for up to the given seconds, and returns True if the lease is no longer held.
+    blocks for up to the given seconds, and returns True once the lease has been released.
     """
     call = _Call[T]()
     acquired: list[T] = []

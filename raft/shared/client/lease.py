@@ -104,6 +104,10 @@ class HeldLease:
         """Return True if the owner has released the lease. Expiry does not count."""
         return self._released.is_set()
 
+    def wait_for_release(self, timeout: float) -> bool:
+        """Wait up to `timeout` seconds until `is_released` is true, and return its value."""
+        return self._released.wait(timeout)
+
     def is_inherited(self) -> bool:
         """Return True if this process is a forked child of the process that owns the lease."""
         return self._pid != os.getpid()

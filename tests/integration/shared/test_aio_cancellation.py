@@ -393,6 +393,24 @@ def test_a_lock_that_a_finished_task_passed_on_outlasts_its_loop(shared):
     assert leases(shared) == []
 
 
+def test_a_lost_lock_is_released_when_its_loop_closes(shared, monkeypatch):
+    async def scenario():
+        async with shared.lock("report", ttl=FOREVER) as held:
+            held._latest_lease.valid_until = 0.0
+            entered.append(held)
+            await asyncio.Event().wait()
+
+    loop, entered, coroutine = Stepper(monkeypatch), [], scenario()
+    task = loop.create_task(coroutine)
+    while not entered:
+        loop.step()
+    loop.close()
+    loop.finish(task)
+
+    assert leases(shared) == []
+    coroutine.close()
+
+
 def test_a_lost_lock_is_released_off_the_event_loop(shared, monkeypatch):
     on_loop = []
 
