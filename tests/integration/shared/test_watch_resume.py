@@ -137,7 +137,7 @@ def test_a_running_watch_and_a_copy_outlast_a_snapshot(node, flags, request, sta
         request.getfixturevalue("old_node")
     version = flags.set("sale", True)
     changes = flags.watch(since={"now": None, "zero": 0, "version": version}[start])
-    local = flags.copy()
+    local = Shared(node).dict("flags").copy()  # on one connection, they would share long polls
     flags.set("dark", True)
     assert "dark" in (each.key for each in changes)
 
