@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 REBUILD_ADVICE = (
-    "rebuild this node from its peers. First remove the server from the cluster, then empty its"
-    " directory, start it and add it again. An emptied server that is still a member could help"
-    " elect a leader that lacks acknowledged entries"
+    "rebuild this node from its peers. First remove the server from the cluster, then move its"
+    " directory aside, start it and add it again. An emptied server that is still a member could"
+    " help elect a leader that lacks acknowledged entries"
 )
 """Recovery advice that ends the error messages about a store that has lost data."""
 

@@ -91,7 +91,7 @@ class ReplicaComparer:
             " be deterministic. Fix the state machine. %s",
             server_id,
             index,
-            "Then remove that server, and add it again with an empty data directory"
+            "Then remove that server, move its data directory aside, and add it again"
             if is_alone
             else "Other servers differ too: find out which state is correct before you remove any",
         )

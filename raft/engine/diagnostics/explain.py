@@ -1,6 +1,7 @@
 """Implements `Raft.explain`: the problems that one node can see, and how to fix them.
 
-`raft doctor` prints these findings for operators.
+`raft doctor` prints these findings for operators. No finding advises deleting a server's data,
+because after an undetected rollback any server may hold the only copy of acknowledged writes.
 """
 
 from __future__ import annotations
@@ -160,7 +161,7 @@ def _address_problems(core: Core) -> Iterator[str]:
     if asker is not None and now.leader_id and now.configuration.server(asker.id) is None:
         yield (
             f"A machine at {asker.address} asks for votes as {asker.id}, which is not a member any"
-            " more. Stop the service there, and empty its data directory."
+            " more. Stop the service there, and move its data directory aside."
         )
 
 
@@ -187,7 +188,7 @@ def _duplicate_ids(core: Core, peers: list[Peer]) -> Iterator[str]:
         if advertised.get(peer.id) not in (None, asker.address):
             yield (
                 f"A machine at {asker.address} claims to be {peer.id}, which responds at"
-                f" {peer.address}. Stop the service there, and empty its data directory."
+                f" {peer.address}. Stop the service there, and move its data directory aside."
             )
 
 
@@ -323,7 +324,7 @@ def _peer_problems(core: Core, now: PublishedState) -> Iterator[str]:
             " is not deterministic."
         )
         if len(odd) == 1:
-            yield f"Then remove {odd[0]}, and add it again with an empty data directory."
+            yield f"Then remove {odd[0]}, move its data directory aside, and add it again."
         else:
             yield "Then find out whose state is right, before you remove any of them."
 

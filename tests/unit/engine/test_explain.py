@@ -232,7 +232,7 @@ def test_a_machine_that_was_replaced_is_named_and_not_the_member(
     assert core.incarnations.replaced_voters() == []
     assert explain(core) == is_named * [
         "A machine at 10.0.0.3:1 claims to be n3, which responds at n3:1. Stop the service"
-        " there, and empty its data directory."
+        " there, and move its data directory aside."
     ]
 
 
@@ -274,7 +274,7 @@ def test_a_leader_says_when_no_other_server_may_fail() -> None:
         (
             7,
             " of n2 differs from that of the others",
-            "Then remove n2, and add it again with an empty data directory.",
+            "Then remove n2, move its data directory aside, and add it again.",
         ),
         (
             6,

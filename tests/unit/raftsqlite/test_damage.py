@@ -94,7 +94,7 @@ def test_what_has_forgotten_something_must_be_removed_before_it_starts_empty(sto
     path.unlink()
 
     assert refuses(path, "has lost acknowledged entries or votes")
-    assert refuses(path, "First remove the server from the cluster, then empty its directory")
+    assert refuses(path, "First remove the server from the cluster, then move its directory")
 
 
 @pytest.mark.parametrize(
