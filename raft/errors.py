@@ -322,8 +322,8 @@ class LogGapError(RaftError):
 class CommittedConflictError(RaftError):
     """A leader sent an entry that conflicts with a committed entry, so this node rejected it.
 
-    Either two clusters were mixed up, or a disk lost writes that it had acknowledged. Rebuild the
-    server that disagrees with the others (see docs/backup.md).
+    Either two clusters were mixed up, or a disk lost writes that it had acknowledged. This node
+    may hold the only copy of those writes, so keep its data (see "Lost writes" in docs/backup.md).
     """
 
 

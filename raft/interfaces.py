@@ -13,7 +13,7 @@ unrelated method of the same name.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, NamedTuple, Protocol, runtime_checkable
 
 from raft.errors import LogNotFoundError
@@ -543,6 +543,34 @@ class WithLostSnapshots(Protocol):
         A node that has no other copy of the state up to such an entry does not become leader until
         it has received that state again.
         """
+
+
+@runtime_checkable
+class WithLostEntries(Protocol):
+    """A snapshot store with files in which a node detects and keeps lost writes.
+
+    Without them, a node detects a leader that lacks committed entries only while it runs or after a
+    clean shutdown, and it then rejects that leader.
+    """
+
+    def read_commit_record(self) -> bytes:
+        """Return the latest commit record, possibly with trailing bytes, or no bytes at all."""
+
+    def write_commit_record(self, record: bytes, *, durably: bool = False) -> None:
+        """Replace the commit record. Sync it only if `durably` is True.
+
+        The FSM thread writes a record before each batch, so this must be fast. A durable write may
+        run concurrently. The record has a checksum, so a torn write does no harm.
+        """
+
+    def close_commit_record(self) -> None:
+        """Release what the unsynced writes use. The FSM thread calls this as it exits."""
+
+    def save_lost_entries(self, name: str, lines: Iterable[bytes]) -> str:
+        """Durably store a new file with `name` in its name, and return its location, or raise."""
+
+    def lost_entry_files(self) -> Sequence[str]:
+        """Return the locations of the saved files that the operator has not moved. Never raises."""
 
 
 @runtime_checkable

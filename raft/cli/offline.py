@@ -28,7 +28,14 @@ from raft.engine.membership.configurations import configuration_of
 from raft.engine.state import HardState, load_cluster_id
 from raft.errors import RaftError, SnapshotError, StoreError, StoreLockedError
 from raft.folder import open_log_store
-from raft.interfaces import LogStore, SnapshotStore, StableStore, WithClose, WithIdentity
+from raft.interfaces import (
+    LogStore,
+    SnapshotStore,
+    StableStore,
+    WithClose,
+    WithIdentity,
+    WithLostEntries,
+)
 from raft.messages import RPCHeader
 from raft.service.peer_probe import ProbeResults, describe_missed_changes, probe_peers
 from raft.snapshots import FileSnapshotStore
@@ -85,6 +92,9 @@ def _inspect_stores(stores: Stores) -> dict[str, Any]:
         "damage": _integrity_error(store),
         "must_reach": read_former_log_end(store).index,
         "halted_at": halted_at(store),
+        "lost_entries": list(
+            snapshots.lost_entry_files() if isinstance(snapshots, WithLostEntries) else ()
+        ),
     }
 
 
@@ -226,6 +236,7 @@ def describe(report: Mapping[str, Any]) -> str:
         lines.append(report["damage"])
     if report["halted_at"]:
         lines.append(f"the state machine has halted the node at entry {report['halted_at']}")
+    lines += [f"lost writes, which may exist nowhere else: {f}" for f in report["lost_entries"]]
     return "\n".join(map(one_line, lines))
 
 

@@ -26,6 +26,7 @@ from raft.logs import get_logger
 from raft.messages import SnapshotReader
 from raft.runtime import THREADS, Runtime
 from raft.snapshots.crc64 import crc64
+from raft.snapshots.lost_entries import LostEntryFiles
 from raft.snapshots.metadata import (
     MAX_METADATA_BYTES,
     add_metadata_checksum,
@@ -67,7 +68,7 @@ _BLOCK_BYTES = 1 << 18  # bytes written and checksummed at a time
 _SYNC_INTERVAL_BYTES = 8 << 20
 
 
-class FileSnapshotStore:
+class FileSnapshotStore(LostEntryFiles):
     """A `SnapshotStore` that keeps the newest `retain` snapshots under `base`. Thread-safe.
 
     Opening the store removes unfinished snapshots that a crash left behind. A writer locks its
@@ -76,6 +77,8 @@ class FileSnapshotStore:
 
     Snapshots never use the last `keep_free` bytes or the last inodes of the file system, because
     the log is more important and is often on the same file system.
+
+    A node also keeps its commit record and any lost entries in `base` (see `LostEntryFiles`).
 
     Use `read_only` to inspect the store of a stopped node. Opening then removes nothing, and only
     `list` and `open` may be called.
@@ -94,6 +97,7 @@ class FileSnapshotStore:
             raise ValueError("must retain at least one snapshot")
         # Resolve the path now, because the application may change its working directory later.
         self._directory = Path(os.path.realpath(base)) / "snapshots"
+        super().__init__(self._directory.parent)
         self._retain = retain
         self._keep_free = keep_free
         self._runtime = runtime

@@ -13,6 +13,7 @@ from raft.engine.core import Core
 from raft.engine.diagnostics.divergence import find_diverged
 from raft.engine.diagnostics.network_hints import add_advice, is_unreachable
 from raft.engine.diagnostics.stats import certificate_seconds, describe_peers, revocations_seconds
+from raft.engine.disk_loss.lost_writes import describe_lost_writes
 from raft.engine.election_history import DISK_LOSS_REASON
 from raft.engine.fsm.divergence import RejectionReport
 from raft.engine.fsm.faults import safe_repr
@@ -48,6 +49,7 @@ def explain(core: Core, failure: BaseException | None = None) -> list[str]:
     if now.role is RaftState.SHUTDOWN:
         return [f"This node has stopped: {failure or 'it was shut down'}."]
     return [
+        *describe_lost_writes(core),
         *explain_address(core),
         *_address_problems(core),
         *_cluster_problems(core, now),
@@ -71,7 +73,8 @@ def _local_problems(core: Core) -> Iterator[str]:
 
 def describe_local_problems(core: Core) -> str:
     """Return the local problems that this server reports to the leader. Thread-safe, lock-free."""
-    return " ".join([*_address_problems(core), *_local_problems(core)])
+    # Lost writes come first, because a long text is truncated.
+    return " ".join([*describe_lost_writes(core), *_address_problems(core), *_local_problems(core)])
 
 
 def update_advertised_health(core: Core) -> None:

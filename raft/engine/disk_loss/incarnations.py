@@ -429,7 +429,7 @@ class Incarnations:
         )
         if self.is_distrusted(server_id):
             reason = "leader contradicts what is committed here"
-            advice = "Rebuild the server that the others contradict (`raft help backup`)"
+            advice = "Keep this server's data directory, and run `raft doctor`"
         self._context.emit(VoterReplacedObservation(server_id, expected, incarnation))
         self._context.logger.error(
             "%s: its votes and acknowledgements do not count. %s peer=%s expected=%s found=%s",

@@ -90,6 +90,8 @@ def load_state(core: Core) -> None:
         _handle_lost_snapshot(core, lost)
     core.corruption.clear_if_repaired()
     save_incarnation(core.stable, core.header.incarnation)
+    settled = NO_ENTRY if meta is None or meta.unsettled else meta.last
+    core.commit_history.load(core.header.incarnation, settled)
     core.halted_index = halted_at(core.stable)
     _apply_committed(core)
     is_alone = not core.membership.latest.has_other_voter(core.local_id)

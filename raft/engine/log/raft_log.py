@@ -155,6 +155,10 @@ class RaftLog:
         """Return True if the entries from `index` on are cached, so reading them needs no I/O."""
         return self._recent.get(index) is not None
 
+    def cached(self, index: int) -> Log | None:
+        """Return the entry at `index` if it is in memory. Takes no lock."""
+        return self._recent.get(index)
+
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`, or 0 for index 0.
 
@@ -311,6 +315,13 @@ class RaftLog:
             self._durable_index = logs[-1].index
             self._first_index = self._first_index or logs[0].index
             self._recent.shrink(self._memory_bytes, self._durable_index)
+
+    def truncate(self, first: int) -> None:
+        """Delete all entries from index `first` on, which must be after the snapshot."""
+        if first <= self._first_index:
+            self._before_empty(self._boundary)
+        self._store.delete_range(first, self._store.last_index())
+        self.reload()
 
     def set_snapshot_boundary(self, snapshot: EntryID) -> None:
         """Record the last entry of a durable snapshot, unless a newer snapshot is already known.

@@ -12,6 +12,7 @@ transport admits, as standard Raft always does (§5.1).
 from __future__ import annotations
 
 from raft.engine.core import Core
+from raft.engine.disk_loss.lost_writes import describe_lost_writes
 from raft.errors import NotAppliedError, RemoteError
 from raft.messages import RPC, AppendEntriesRequest, InstallSnapshotRequest
 from raft.types import EMPTY_CONFIGURATION, ServerID
@@ -40,10 +41,7 @@ def check_leader(core: Core, request: AppendEntriesRequest | InstallSnapshotRequ
     """Raise `RemoteError` if this node does not accept the request's sender as a leader."""
     sender = request.header.id
     if core.incarnations.is_distrusted(sender):
-        raise RemoteError(
-            f"the log of {sender} conflicts with entries committed on {core.local_id}: rebuild the"
-            " server that disagrees with the rest of the cluster (`raft help backup`)"
-        )
+        raise RemoteError(" ".join(describe_lost_writes(core)))
     if request.term == core.state.term and sender == core.state.leader()[1]:
         return  # keep following the current leader, even if its removal has since been committed
     if not is_trusted_sender(core, sender or _voter_id_by_address(core, request.header.address)):

@@ -322,6 +322,7 @@ class PeerReplicator:
         request = replace(
             _build_request(context, next_index, is_empty=True),
             notes=context.incarnation_records(server.id),
+            term_ranges=context.term_ranges(),
         )
         began = context.runtime.monotonic()
         response = context.transport.append_entries(

@@ -74,6 +74,7 @@ class SnapshotSender:
                 meta.configuration_index,
                 meta.size,
                 unsettled=meta.unsettled,
+                term_ranges=context.term_ranges(),
             )
             context.logger.info(
                 "sending snapshot id=%s peer=%s size=%d", meta.id, server.id, meta.size

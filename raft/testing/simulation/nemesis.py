@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Literal, TypeAlias
 
 from raft.testing.simulation.cluster import SimCluster
-from raft.testing.simulation.data_loss import DataLossTrials
+from raft.testing.simulation.data_loss import DataLossTrials, TrialSetup
 from raft.testing.simulation.elections import ElectionTrials
 from raft.testing.simulation.fault_limits import possible_configurations
 from raft.testing.simulation.faults import (
@@ -21,16 +21,18 @@ from raft.testing.simulation.faults import (
 from raft.testing.simulation.isolation import ResourceFaults, ServiceTrials
 from raft.testing.simulation.leader_faults import LeaderFaults
 from raft.testing.simulation.liveness import LivenessTrials
+from raft.testing.simulation.lost_writes import LostWritesTrial
 from raft.testing.simulation.membership_faults import MembershipFaults
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.rogue_servers import RogueServerFaults
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.upgrades import UpgradeTrials
 
-Topic: TypeAlias = Literal["", "service", "forgetting", "elections"]
+Topic: TypeAlias = Literal["", "service", "forgetting", "elections", "losing"]
 """Selects the modules that add faults.
 
 "service" adds `isolation` and `upgrades`, "forgetting" `data_loss`, and "elections" `elections`.
+"losing" ends the run with the trial in `lost_writes`.
 """
 
 _MAX_FAULT_INTERVAL = 1.0  # maximum seconds between two faults
@@ -151,6 +153,11 @@ class Nemesis:
             self._join()
             self._scheduler.sleep(_MAX_FAULT_INTERVAL)
         self.repair()
+
+    def lose_writes(self) -> None:
+        """Lose acknowledged writes through a rollback. No invariant can be checked afterwards."""
+        setup = TrialSetup(self._cluster, self._operations, self.repair)
+        self.counts["lose_writes"] = int(LostWritesTrial(self._cluster, setup).run())
 
     def _join(self) -> None:
         for task in [task for group in self._groups for task in group.tasks]:

@@ -8,6 +8,7 @@ that are in flight when a connection closes are still delivered.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, Protocol, cast
 
@@ -47,6 +48,9 @@ class Frame(NamedTuple):
     target_id: ServerID = ""
     is_large: bool = False  # True if the request carries entries or starts a snapshot transfer
     may_duplicate: bool = True  # False for forwarded commands, which must not be duplicated
+    # Bytes of `payload` that take no time to send. These are the leader's term ranges, whose size
+    # would otherwise shift the schedule of every recorded seed.
+    untimed_bytes: int = 0
 
     def request(self) -> Request:
         """Decode the frame as a request, or raise `ProtocolError`."""
@@ -285,7 +289,7 @@ class SimNetwork:
             else:
                 self.start(host, source, lambda: host.receive(frame, respond, reader))
 
-        way = self.transit_time(source.address, target, len(frame.payload))
+        way = self.transit_time(source.address, target, len(frame.payload) - frame.untimed_bytes)
         if self.duplication and self.scheduler.rng.random() < self.duplication:
             late = self.delay(target) * 4.0 ** (
                 1.0 + _LATE_DELAY_EXPONENT * self.scheduler.rng.random()
@@ -314,7 +318,14 @@ class SimNetwork:
             isinstance(request, AppendEntriesRequest) and bool(request.entries)
         )
         may_repeat = not isinstance(request, ForwardRequest)
-        return Frame(*encode_message(request), cluster_id, wanted, is_large, may_repeat)
+        frame = Frame(*encode_message(request), cluster_id, wanted, is_large, may_repeat)
+        if (
+            isinstance(request, AppendEntriesRequest | InstallSnapshotRequest)
+            and request.term_ranges
+        ):
+            _, timed = encode_message(replace(request, term_ranges=()))
+            return frame._replace(untimed_bytes=len(frame.payload) - len(timed))
+        return frame
 
     def pack_response(
         self,

@@ -138,7 +138,7 @@ def run_seed(
     scheduler = Scheduler(seed * 1000 + nodes)
     scenario = Scenario(scheduler, seed, nodes, seconds, about=about)
     scenario.cluster.has_durable_fsms = (
-        machine is None and seed // 2 % _DURABLE_FSM_SEED_PERIOD == 2
+        machine is None and about != "losing" and seed // 2 % _DURABLE_FSM_SEED_PERIOD == 2
     )
     if machine is not None:
         scenario.cluster.machines = (machine, machine)
@@ -177,6 +177,7 @@ class Scenario:
         self._seed = seed
         self._nodes = nodes
         self._seconds = seconds
+        self._about = about
         self._configure = _random_settings(scheduler, about=about)
         self.cluster = SimCluster(scheduler, self._configure)
         self.cluster.clock_drift = _MAX_CLOCK_DRIFT * scheduler.pick(2)
@@ -221,6 +222,8 @@ class Scenario:
         self._rotate_leadership()
         cluster.wait_for(self._is_settled, _RECOVERY_SECONDS, "equal logs")
         self._check_end()
+        if self._about == "losing":
+            self._nemesis.lose_writes()
 
     def result(self) -> Result:
         """Return the statistics of the finished run."""

@@ -60,6 +60,8 @@ def make_replication_context(
         post_urgent=core.inbox.handle_or_post,
         emit=core.emit,
         incarnation_records=notes,
+        # Ranges from before this start are sent only once replaying the log has confirmed them.
+        term_ranges=lambda: core.commit_history.ranges(upto=core.state.applied_index),
         metrics=core.metrics,
         lease_check_overdue=overdue,
     )

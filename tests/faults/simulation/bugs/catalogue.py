@@ -11,6 +11,7 @@ from tests.faults.simulation.bugs import (
     guests,
     leases,
     logs,
+    losing,
     majorities,
     members,
     reviewed,
@@ -21,6 +22,7 @@ from tests.faults.simulation.bugs import (
 # Runs about these topics look for some bugs, and usual runs for the others.
 TOPICS = dict.fromkeys(service.BUGS, "service") | dict.fromkeys(forgetting.BUGS, "forgetting")
 TOPICS |= dict.fromkeys(majorities.BUGS, "elections")
+TOPICS |= dict.fromkeys(losing.BUGS, "losing")
 
 BUGS = (
     *elections.BUGS,

@@ -138,6 +138,13 @@ RECORDED = {
     "old program restores a newer snapshot": (2, "invariant"),
     "old program passes a raised version": (6, "oracle"),
     "kept state forgets its version": (4, "oracle"),
+    # In runs about losing:
+    "committed entries are truncated silently": (0, "liveness"),
+    "snapshot replaces committed entries silently": (10, "invariant"),
+    "commit record is written only at shutdown": (1, "invariant"),
+    "unsaved entries are truncated": (24, "invariant"),
+    "ordinary truncation is reported as a loss": (5, "invariant"),
+    "healthy server is taken for an older copy": (0, "invariant"),
     # In runs about forgetting:
     "older copy is not noticed": (0, "invariant"),
     "older copy votes as before": (0, "invariant"),

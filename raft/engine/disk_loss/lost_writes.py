@@ -1,0 +1,226 @@
+"""Keeps committed entries that a leader lacks, and reports their loss.
+
+A leader lacks committed entries only if a disk was rolled back and no server noticed. A follower
+that has such entries first saves them to a file. If its state machine or snapshot already contains
+them, it then rejects the leader. Otherwise it follows the leader, which replaces the entries.
+
+Main thread only, unless a function says otherwise.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import NoReturn
+
+from raft.engine.core import Core
+from raft.engine.disk_loss.commit_history import (
+    Conflict,
+    TermRanges,
+    find_conflict,
+    range_at,
+    ranges_of,
+)
+from raft.errors import CommittedConflictError, LogNotFoundError, describe_error
+from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
+from raft.types import NO_INDEX, EntryID, Log, ServerID
+
+_MAX_FILES_NAMED = 3  # a report must fit into a message header
+
+
+def check_leader_history(
+    core: Core, request: AppendEntriesRequest | InstallSnapshotRequest
+) -> None:
+    """Save the committed entries that the request's sender lacks, before they can be replaced.
+
+    Raises `CommittedConflictError` if this server cannot follow that leader, or cannot save them.
+    """
+    conflict = _find_conflict_with(core, request)
+    if conflict is None:
+        return
+    last_held = _last_committed_in_log(core)
+    is_held = last_held >= conflict.first_lost
+    if is_in_effect(core, conflict.first_lost) or (is_held and not _can_discard(core, conflict)):
+        reject_leader(core, request, conflict.first_lost)
+    if is_held:
+        is_probe = isinstance(request, AppendEntriesRequest) and not request.entries
+        if is_probe and not conflict.reuses_term:
+            return  # nothing is replaced yet, and the entries will show where exactly the logs part
+        if not _save(core, conflict, last_held):
+            raise CommittedConflictError(" ".join(describe_lost_writes(core)))
+        if conflict.reuses_term:
+            _truncate(core, conflict.first_lost)
+    core.commit_history.forget_after(conflict.last_shared)
+    core.write("commit record", core.commit_history.store_durably)
+
+
+def _can_discard(core: Core, conflict: Conflict) -> bool:
+    """Return True if this server can save the lost entries, and then get rid of all of them."""
+    is_exact = conflict.last_shared + 1 == conflict.first_lost and core.corruption.is_intact()
+    return core.commit_history.files is not None and (is_exact or not conflict.reuses_term)
+
+
+def _truncate(core: Core, first: int) -> None:
+    """Delete the entries from `first` on, which replication would take for the leader's own."""
+    if first <= core.hard_state.log_end.index:
+        core.save_hard_state(core.hard_state, keeps_log=False)
+    core.write("truncation", lambda: core.raft_log.truncate(first))
+    core.incarnations.truncate(first)
+    core.membership.truncate(first)
+    core.publish_log()
+
+
+def is_in_effect(core: Core, index: int) -> bool:
+    """Return True if this process treats the entry at `index` as committed, and cannot undo that.
+
+    A configuration entry also counts as committed if a later one follows it, because membership
+    changes are made one at a time (thesis 4.1).
+    """
+    return index <= max(core.known_committed_index(), core.membership.committed_index)
+
+
+def _find_conflict_with(
+    core: Core, request: AppendEntriesRequest | InstallSnapshotRequest
+) -> Conflict | None:
+    """Compare the committed entries with everything that a request shows of its sender's log."""
+    history = core.commit_history
+    shown: TermRanges
+    if isinstance(request, InstallSnapshotRequest):
+        shown = range_at(EntryID(request.last_log_term, request.last_log_index))
+    elif request.term_ranges or not history.ends_by(request.prev_log_term, request.prev_log_index):
+        previous = EntryID(request.prev_log_term, request.prev_log_index)
+        shown = range_at(previous) + ranges_of(request.entries)
+    else:
+        return None
+    return find_conflict(history.ranges(), request.term_ranges + shown)
+
+
+def reject_leader(
+    core: Core, request: AppendEntriesRequest | InstallSnapshotRequest, index: int
+) -> NoReturn:
+    """Stop following a leader that lacks the committed entry at `index`, and save what it lacks.
+
+    This server keeps running. If servers halted instead, one leader with a wrong log could stop all
+    of them. Raises `CommittedConflictError`.
+    """
+    leader = request.header.id
+    conflict = _find_conflict_with(core, request)
+    if conflict is None or conflict.first_lost > index:
+        conflict = Conflict(index, min(conflict.last_shared, index - 1) if conflict else NO_INDEX)
+    core.write("incarnations", core.incarnations.distrust(leader))
+    core.set_leader("", "")
+    # The commit index that leaders have reported (the commit floor) may have come from this leader,
+    # so it cannot be trusted either.
+    core.commit_floor.clear(core.write)
+    core.incarnations.report_excluded_voter(leader, request.header.incarnation)
+    _save(core, conflict, max(index, core.known_committed_index(), _last_committed_in_log(core)))
+    raise CommittedConflictError(
+        f"entry {index} is committed on {core.local_id}, but leader {leader} lacks it."
+        f" {' '.join(describe_lost_writes(core))}"
+    )
+
+
+def _last_committed_in_log(core: Core) -> int:
+    """Return the last index at which the log has an entry that is known to be committed.
+
+    The commit record alone does not show that, because it may be older than the log.
+    """
+    ranges, end = core.commit_history.ranges(), core.raft_log.last_index()
+    if ranges and not core.corruption.is_intact():
+        return ranges[-1].last  # the entries after a corrupt one are still in the store
+    for each in reversed(ranges):
+        index = min(each.last, end)
+        try:
+            if core.raft_log.term_at(index) == each.term:
+                return index
+        except LogNotFoundError:
+            continue
+    return NO_INDEX
+
+
+def _save(core: Core, conflict: Conflict, last_committed: int) -> bool:
+    """Write the entries that the leader may lack to a file. Return True if that is durable."""
+    history = core.commit_history
+    files, name = history.files, f"{conflict.first_lost}-{last_committed}"
+    path, error = "", "its snapshot store cannot keep files" if files is None else ""
+
+    def save() -> None:
+        nonlocal path, error
+        logs = core.raft_log.scan_store(conflict.last_shared + 1)
+        lines = (_encode(log, _status(log, conflict, last_committed)) for log in logs)
+        try:
+            path = "" if files is None else files.save_lost_entries(name, lines)
+        except Exception as exc:  # noqa: BLE001 - reported; the log's own disk may be healthy
+            error = describe_error(exc)
+
+    core.write("lost entries", save)
+    is_new_error = error != history.save_error
+    history.on_save_ended(error)
+    if not error:
+        core.logger.error("leader lacks committed entries indexes=%s saved_in=%s", name, path)
+    elif is_new_error:
+        core.logger.error(
+            "leader lacks committed entries, which stay in the log because they cannot be saved"
+            " indexes=%s error=%s",
+            name,
+            error,
+        )
+    return not error
+
+
+def _status(log: Log, conflict: Conflict, last_committed: int) -> str:
+    if not log.is_intact():
+        return "corrupt"
+    if log.index < conflict.first_lost:
+        return "maybe_lost"
+    return "lost" if log.index <= last_committed else "maybe_committed"
+
+
+def _encode(log: Log, status: str) -> bytes:
+    """Return one line of a file of lost entries, as docs/backup.md describes it."""
+    fields = {
+        "index": log.index,
+        "term": log.term,
+        "status": status,
+        "type": log.type.name.lower() if log.is_intact() else "unknown",
+        "appended_at": log.appended_at,
+        "text": log.data.decode(errors="replace"),
+        "data": log.data.hex(),
+        "extensions": log.extensions.hex(),
+    }
+    return json.dumps(fields).encode() + b"\n"
+
+
+def describe_lost_writes(core: Core) -> Iterator[str]:
+    """Yield the findings about committed entries that a leader lacked. Thread-safe and lock-free.
+
+    They name this server, because leaders pass them on.
+    """
+    history, own = core.commit_history, core.local_id
+    files, rejected = history.saved_files(), _rejected_leaders(core)
+    lost = (
+        f"Acknowledged writes are lost: a leader lacked entries that were committed on {own}, so a"
+        " disk was probably rolled back."
+    )
+    if files:
+        more = ", ..." if len(files) > _MAX_FILES_NAMED else ""
+        yield (
+            f"{lost} {own} saved them in {', '.join(files[:_MAX_FILES_NAMED])}{more}. Repeat the"
+            " writes that you need, and then move the file out of that folder (`raft help backup`)."
+        )
+    if history.save_error:
+        yield (
+            f"{lost} {own} cannot save them: {history.save_error}. So it keeps them in its log, and"
+            " accepts no entries from that leader. Keep its data directory (`raft help backup`)."
+        )
+    if rejected:
+        yield (
+            f"{own} does not follow {' or '.join(rejected)}, whose log conflicts with entries"
+            f" committed on {own}. Keep the data directory of {own}, which may hold the only copy"
+            ' of acknowledged writes, and read "Lost writes" in `raft help backup`.'
+        )
+
+
+def _rejected_leaders(core: Core) -> list[ServerID]:
+    incarnations = core.incarnations
+    return [n.server_id for n in incarnations.records if incarnations.is_distrusted(n.server_id)]

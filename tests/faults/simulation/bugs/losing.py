@@ -1,0 +1,50 @@
+"""Seeded bugs that hide lost writes, or report a data loss that did not happen."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import bug
+
+BUGS = (
+    bug(
+        "committed entries are truncated silently",
+        "0.1.0: a restarted leader followed a successor that lacked its acknowledged writes",
+        "append_entries.receive_append_entries",
+        "    check_leader_history(core, request)\n",
+        "",
+    ),
+    bug(
+        "snapshot replaces committed entries silently",
+        "0.1.0: a snapshot did not show that its sender lacked acknowledged writes",
+        "SnapshotReceiver.begin",
+        "        check_leader_history(core, request)\n",
+        "",
+    ),
+    bug(
+        "commit record is written only at shutdown",
+        "a server that was killed does not know which of its entries were acknowledged",
+        "CommitHistory.before_apply",
+        "if self.files is None:",
+        "if True:",
+    ),
+    bug(
+        "unsaved entries are truncated",
+        "the file could not be created, and the only copy is deleted nonetheless",
+        "lost_writes._save",
+        "return not error",
+        "return True",
+    ),
+    bug(
+        "ordinary truncation is reported as a loss",
+        "entries that never committed are taken for acknowledged writes",
+        "Core.apply_committed",
+        "self.raft_log.cached(upto))",
+        "self.raft_log.cached(self.state.published().last_log.index))",
+    ),
+    bug(
+        "healthy server is taken for an older copy",
+        "its peers still know the epoch before its latest one",
+        "Epochs.is_unknown",
+        "epoch not in epochs and",
+        "epoch != epochs[-1] and",
+    ),
+)
