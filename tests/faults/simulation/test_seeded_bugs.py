@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.faults.simulation.bugs.catalogue import BUGS
-from tests.faults.simulation.bugs.recorded import RECORDED
+from tests.faults.simulation.bugs.recorded import NEWER_WRITES, RECORDED
 from tests.faults.simulation.bugs.run import search
 from tests.patching import Change, WrongCheckError
 
@@ -29,6 +29,13 @@ def test_every_bug_fits_the_sources(bug):
         change.check()
 
     assert bug.history
+
+
+def test_the_newer_writes_fit_the_sources():
+    for change in NEWER_WRITES:
+        change.check()
+
+        assert change.file.startswith("raft/engine/")
 
 
 def test_there_are_enough_bugs_and_each_has_a_name_of_its_own():

@@ -6,6 +6,19 @@ so a stale entry only makes it slower.
 
 from __future__ import annotations
 
+from tests.patching import Change
+
+# One more disk write shifts most schedules, and finding all seeds again takes over an hour. So the
+# search leaves out the writes that are newer than its seeds. Runs with `--elections` test these
+# writes, and keep them. Empty this tuple when you record the seeds of `--from-zero`.
+NEWER_WRITES = (
+    Change(
+        "Admission.confirm",
+        "return not self._is_stored and self.record.since > _BOOTSTRAP_INDEX",
+        "return False",
+    ),
+)
+
 RECORDED = {
     "vote record in memory only": (0, "invariant"),
     "term without its vote": (2, "invariant"),

@@ -14,13 +14,14 @@ import argparse
 import json
 import sys
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from tests.faults.simulation.bugs.catalogue import BUGS, TOPICS
 from tests.faults.simulation.bugs.model import Bug
-from tests.faults.simulation.bugs.recorded import RECORDED
-from tests.patching import AT_ONCE, Workshop, WrongCheckError, try_all
+from tests.faults.simulation.bugs.recorded import NEWER_WRITES, RECORDED
+from tests.patching import AT_ONCE, Edit, Workshop, WrongCheckError, try_all
 
 MOST_SEEDS = 300
 
@@ -46,18 +47,27 @@ class Found:
         )
 
 
-def search(shop: Workshop, bug: Bug, first: int, most: int, sound: set[tuple[int, str]]) -> Found:
+def search(
+    shop: Workshop,
+    bug: Bug,
+    first: int,
+    most: int,
+    sound: set[tuple[int, str]],
+    baseline: Sequence[Edit] = (),
+) -> Found:
     """Run seeds with a bug in place, and the one that finds it without the bug.
 
     `sound` has the seeds that passed without a bug, and what the run was about: many
-    bugs are found by the same seed.
+    bugs are found by the same seed. The edits in `baseline` are applied to both runs.
     """
     began, about = time.monotonic(), TOPICS.get(bug, "")
-    with shop.changed(bug.changes):
+    with shop.changed((*baseline, *bug.changes)):
         answer = _hunt(shop, first, most, about)
     seed = answer["seed"]
     if seed is not None and (seed, about) not in sound:
-        if _hunt(shop, seed, 1, about)["seed"] is not None:
+        with shop.changed(baseline):
+            without_bug = _hunt(shop, seed, 1, about)
+        if without_bug["seed"] is not None:
             raise WrongCheckError(
                 f"{bug}: seed {seed} fails without the bug, too: {answer['text']}"
             )
@@ -91,7 +101,8 @@ def main() -> int:
 
     def attempt(shop: Workshop, bug: Bug) -> Found:
         first = 0 if options.from_zero else RECORDED[bug.name][0]
-        return search(shop, bug, first, options.most, sound)
+        is_unchanged = options.from_zero or TOPICS.get(bug) == "elections"
+        return search(shop, bug, first, options.most, sound, () if is_unchanged else NEWER_WRITES)
 
     began = time.monotonic()
     found = 0
