@@ -7,6 +7,7 @@ python -m raft.testing.simulation --count 60 --service
 python -m raft.testing.simulation --count 60 --forgetting
 python -m raft.testing.simulation --count 60 --elections
 python -m raft.testing.simulation --count 60 --losing
+python -m raft.testing.simulation --count 60 --activation
 
 Exit status: 0 if all seeds passed, 1 if any seed failed.
 """
@@ -38,6 +39,7 @@ _TOPIC_HELP = {
     "forgetting": "also simulate disk rollbacks, data loss with two voters, and mistaken removals",
     "elections": "also simulate elections and handovers that only one particular server can win",
     "losing": "end each run with an undetectable rollback, and check that the lost writes are kept",
+    "activation": "also simulate the first use of new features while voters are silent",
 }
 _HASH_SEEDS = ("1", "2")  # PYTHONHASHSEED values used by --verify-determinism
 _MIN_SEEDS_FOR_COVERAGE = (

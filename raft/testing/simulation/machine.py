@@ -12,8 +12,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from raft.codec import dumps, loads
+from raft.compat.shared_format import shared_version_of
 from raft.errors import RaftError
-from raft.interfaces import FSMSnapshot, SnapshotSink, VersionedFSM
+from raft.interfaces import FSMSnapshot, PartsFSM, SnapshotSink, VersionedFSM
 from raft.messages import SnapshotReader
 from raft.testing.fsm import BatchingRecordingFSM, RecordingFSM
 from raft.types import NO_INDEX, Log
@@ -39,6 +40,7 @@ class Program(NamedTuple):
 
     version: int = 0  # FSM version; 0 means that the FSM is not a `VersionedFSM`
     has_sessions: bool = True  # whether the FSM is wrapped in `ExactlyOnce`, in runs with sessions
+    shared: int = 0  # newest version of `raft.shared`; 0 means that the FSM is not a `PartsFSM`
 
 
 def pack_state(mark: bytes, logs: Sequence[Log], padding_bytes: int = 0) -> bytes:
@@ -206,6 +208,44 @@ class VersionedMarkedFSM(MarkedFSM, VersionedFSM):
 
 class VersionedBatchingFSM(VersionedMarkedFSM, MarkedBatchingFSM):
     """A `VersionedMarkedFSM` that applies commands in batches."""
+
+
+class PartsMarkedFSM(MarkedFSM, PartsFSM):
+    """A `MarkedFSM` that stands in for `raft.shared`, and records its commands like any others."""
+
+    newest = 1
+    _enabled_version = 1
+
+    def use(self, version: int) -> None:
+        """Accept the commands of `version` and of all earlier versions."""
+        self._enabled_version = version
+
+    def apply(self, log: Log) -> int:
+        """Record a command. Reports a violation if its version has not been activated."""
+        is_replayed = self._is_durable and log.index <= self.last_index()
+        if shared_version_of(log.data) > self._enabled_version and not is_replayed:
+            self._on_violation(f"applied {log.data!r} under version {self._enabled_version}")
+        return super().apply(log)
+
+    def is_used(self) -> bool:
+        """Return True if the state holds a command of `raft.shared`."""
+        return any(log.data.startswith(b"\0") for log in self._logs)
+
+    def fault_of(self, command: bytes) -> str:
+        """Accept every command."""
+        return ""
+
+    def functions(self) -> dict[str, dict[str, Any]]:
+        """Report no durable functions."""
+        return {}
+
+    def highest_token(self, entries: int) -> int:
+        """Report that no fencing token was issued."""
+        return 0
+
+    def behind_restore(self, token: int, now: int) -> bytes:
+        """Request no command after a restore."""
+        return b""
 
 
 class MarkedSnapshot:

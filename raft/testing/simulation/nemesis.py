@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Literal, TypeAlias
 
+from raft.testing.simulation.activation import ActivationTrials
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.data_loss import DataLossTrials, TrialSetup
 from raft.testing.simulation.elections import ElectionTrials
@@ -28,11 +29,11 @@ from raft.testing.simulation.rogue_servers import RogueServerFaults
 from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.upgrades import UpgradeTrials
 
-Topic: TypeAlias = Literal["", "service", "forgetting", "elections", "losing"]
+Topic: TypeAlias = Literal["", "service", "forgetting", "elections", "losing", "activation"]
 """Selects the modules that add faults.
 
 "service" adds `isolation` and `upgrades`, "forgetting" `data_loss`, and "elections" `elections`.
-"losing" ends the run with the trial in `lost_writes`.
+"activation" adds `activation`, and "losing" ends the run with the trial in `lost_writes`.
 """
 
 _MAX_FAULT_INTERVAL = 1.0  # maximum seconds between two faults
@@ -53,6 +54,7 @@ class Nemesis:
         servers = ServerFaults(cluster)
         trials = LivenessTrials(cluster, self._operations, self._repair_all)
         self._upgrades: UpgradeTrials | None = None
+        self._activation: ActivationTrials | None = None
         self._groups: tuple[FaultGroup, ...] = (
             servers,
             NetworkFaults(cluster),
@@ -73,6 +75,9 @@ class Nemesis:
         elif about == "elections":
             # This group must be repaired before `ServerFaults` restarts the servers.
             self._groups = (ElectionTrials(cluster, self._operations, self.repair), *self._groups)
+        elif about == "activation":
+            self._activation = ActivationTrials(cluster, self._operations, self.repair)
+            self._groups += (self._activation,)
         elif about == "service":
             self._operations.backup_seconds = self._random_backup_seconds
             self._upgrades = UpgradeTrials(cluster, self._operations, self._repair_all)
@@ -137,6 +142,8 @@ class Nemesis:
         """Undo all faults, and finish any rolling upgrade."""
         if self._upgrades is not None:
             self._upgrades.finish()
+        if self._activation is not None:
+            self._activation.finish()
         self.repair()
 
     def end(self) -> None:

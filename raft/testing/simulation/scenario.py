@@ -142,7 +142,7 @@ def run_seed(
     )
     if machine is not None:
         scenario.cluster.machines = (machine, machine)
-    elif seed // 2 % _EXACTLY_ONCE_SEED_PERIOD == 1:
+    elif seed // 2 % _EXACTLY_ONCE_SEED_PERIOD == 1 or about == "activation":
         scenario.oracle.is_exactly_once = True
         # Wall clocks differ by up to two hours. Half of these runs use a session lifetime short
         # enough for that skew to expire sessions. In the other half, clients retry with operation
