@@ -118,6 +118,8 @@ def _cluster_problems(core: Core, now: PublishedState) -> Iterator[str]:
         )
     elif now.role is RaftState.LEADER:
         yield from _peer_problems(core, now)
+        if blocker := core.activation_blocker:
+            yield f"Commands that need a new feature are refused, because {blocker}."
         yield from _servers_never_added(core, now)
         yield from _servers_never_removed(core)
         yield from _functions_without_workers(core)

@@ -60,6 +60,7 @@ def load_state(core: Core) -> None:
     core.publish_cluster_id(load_cluster_id(core.stable))
     core.incarnations.load()
     core.epochs.load()
+    core.feature_records.load()
     meta, lost = _restore_newest(core)
     if meta is not None:
         last = meta.last

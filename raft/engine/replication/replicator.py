@@ -29,7 +29,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import NamedTuple
 
-from raft.engine.inbox_messages import LogCorrupted, NewerTermSeen
+from raft.engine.inbox_messages import LogCorrupted, NewerTermSeen, PeerFeaturesSeen
 from raft.engine.replication.heartbeat import HeartbeatSender, ReplicationContext
 from raft.engine.replication.pipeline import (
     InflightRequest,
@@ -323,6 +323,7 @@ class PeerReplicator:
             _build_request(context, next_index, is_empty=True),
             notes=context.incarnation_records(server.id),
             term_ranges=context.term_ranges(),
+            features=context.feature_records(),
         )
         began = context.runtime.monotonic()
         response = context.transport.append_entries(
@@ -332,6 +333,8 @@ class PeerReplicator:
         if self._is_newer_term(response.term, response.header):
             return
         self.heartbeats.record_contact(response.header, began)
+        if response.features:
+            context.post(PeerFeaturesSeen(context.term, response.header, response.features))
         if not response.success:
             # Every log matches at index 0, unless the peer holds a user's restored snapshot that
             # was never committed. Only a snapshot from the leader can replace that.

@@ -196,9 +196,11 @@ class Role:
             with measure(self.core.metrics, "raft.rpc.appendEntries"):
                 receive_append_entries(self.core, rpc, request)
         elif isinstance(request, RequestVoteRequest):
+            self.core.feature_records.record_vote_request(request, self.core.state.term)
             with measure(self.core.metrics, "raft.rpc.requestVote"):
                 receive_request_vote(self.core, rpc, request)
         elif isinstance(request, RequestPreVoteRequest):
+            self.core.feature_records.record_vote_request(request, self.core.state.term)
             with measure(self.core.metrics, "raft.rpc.requestPreVote"):
                 receive_request_pre_vote(self.core, rpc, request)
         elif isinstance(request, InstallSnapshotRequest):

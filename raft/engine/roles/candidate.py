@@ -201,6 +201,8 @@ class Candidate(Role):
             return
         if vote.round != self.round:
             return
+        if vote.header is not None:
+            core.feature_records.record_vote(vote.header, core.state.term)
         check_for_rollback(core, vote.incarnation_records)
         verdict = incarnations.verdict(vote.server_id, vote.incarnation)
         # A voter that was rebuilt without this server's knowledge refuses it like any other voter.

@@ -20,6 +20,7 @@ from raft.engine.inbox_messages import (
     LogCorrupted,
     Message,
     NewerTermSeen,
+    PeerFeaturesSeen,
     PeerIncarnationSeen,
     ReadBarrier,
     RestoreStored,
@@ -153,7 +154,7 @@ class Leader(Role):
             core, self.term, self.timers, self.transfers, self._continue_in_next_term
         )
         self.changes = MembershipChanges(
-            core, self.commitment, self.peers, dispatch, self._may_change_membership
+            core, self.commitment, self.peers, self.upgrades, dispatch, self._may_change_membership
         )
         self.handlers |= self._leader_handlers()
 
@@ -172,6 +173,7 @@ class Leader(Role):
             NewerTermSeen: self.on_newer_term,
             HeartbeatAcknowledged: self.on_heartbeat_response,
             PeerIncarnationSeen: self.reads.on_peer_identified,
+            PeerFeaturesSeen: self.upgrades.consent.on_peer_features,
         }
 
     # ---- entering and leaving ----
@@ -186,6 +188,7 @@ class Leader(Role):
             count(core.metrics, "raft.state.leader")
             core.announce_leadership(True)
             core.inbox.batcher = make_request_batcher(core.config.max_append_entries, core.runtime)
+        self.upgrades.consent.begin()
         self.peers.set_configuration(core.membership.latest)
         self.lease.renew(core.runtime.monotonic(), core.config.heartbeat_timeout)
         self._update_deadline()

@@ -10,7 +10,7 @@ from raft.engine.core import Core
 from raft.engine.inbox_messages import VoteReceived
 from raft.errors import ClusterMismatchError, NoThreadError, RaftError, RemoteError, describe_error
 from raft.interfaces import WithPreVote
-from raft.messages import Note, RequestPreVoteRequest, RequestVoteRequest
+from raft.messages import Note, RequestPreVoteRequest, RequestVoteRequest, RPCHeader
 from raft.metrics import measure
 from raft.runtime import Deadline
 from raft.types import NO_INDEX, Server
@@ -26,6 +26,7 @@ class Vote(NamedTuple):
     known: tuple[Note, ...] = ()
     is_copy: bool = False
     members_index: int | None = NO_INDEX
+    header: RPCHeader | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +88,7 @@ class VoteSender:
                 vote.reason,
                 vote.known,
                 vote.is_copy,
+                header=vote.header,
             )
         if isinstance(transport, WithPreVote):
             with measure(metrics, "raft.candidate.preElectSelf"):
@@ -101,5 +103,6 @@ class VoteSender:
                 pre_vote.known,
                 pre_vote.is_copy,
                 pre_vote.committed,
+                pre_vote.header,
             )
         return Vote(self.request.term, granted=True)

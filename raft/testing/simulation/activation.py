@@ -96,7 +96,11 @@ class ActivationTrials(ClientTrials):
             others = [server for server in voters if server not in canaries]
             self._expect_writes(others, "after an upgrade of a minority")
             self._request_transfer(canaries[0])
-            caller = self._driver_process.spawn("canary", partial(self._use_features, canaries[0]))
+
+            def call() -> None:
+                self._use_features(canaries[0])
+
+            caller = self._driver_process.spawn("canary", call)
             self._silence(canaries, others)
             caller.join()
             self._deploy(self._deployed)

@@ -22,6 +22,7 @@ from raft import (
 )
 from raft.encoding.values import dump_value
 from raft.engine.fsm.versions import VersionTracker
+from raft.engine.membership.feature_records import FEATURE_RECORDS_KEY, decode_feature_records
 from raft.messages import ForwardRequest
 from raft.sessions import ExactlyOnce
 from raft.shared import Shared, SharedMachine
@@ -84,6 +85,10 @@ def with_first_parts():
     machine = with_parts()
     machine.fsm.newest = 1
     return machine
+
+
+def double(number):
+    return 2 * number
 
 
 def patient(config):
@@ -371,7 +376,7 @@ def test_a_leader_of_an_early_release_gets_no_first_command_of_the_parts(monkeyp
         assert leader.node.last_index() == last
 
 
-def test_the_next_version_of_the_parts_begins_at_its_first_use_with_all_voters_there():
+def test_the_next_version_of_the_parts_begins_at_its_first_use_once_all_voters_know_it():
     with cluster_of(with_parts) as cluster:
         leader = cluster.leader()
         late, other = cluster.followers()
@@ -387,6 +392,31 @@ def test_the_next_version_of_the_parts_begins_at_its_first_use_with_all_voters_t
 
         status(late, "raft.shared: version 2")
         assert other.fsm.fsm.fsm.given == []
+
+
+@pytest.mark.parametrize("was_leader", [False, True])
+def test_the_first_function_starts_with_a_server_down_although_the_others_have_restarted(
+    was_leader,
+):
+    def has_stored_all(member):
+        core = member.node._core
+        others = {each.id for each in cluster.running() if each is not member}
+        noted = {note.server_id for note in core.incarnations.records}
+        stored = decode_feature_records(member.stable.get(FEATURE_RECORDS_KEY))[1]
+        return others <= noted & {i for i, record in stored.items() if record.shared}
+
+    with Cluster(make_fsm=with_parts) as cluster:
+        for member in cluster.running():
+            call(member)
+        wait_for(lambda: all(map(has_stored_all, cluster.running())))
+        cluster.stop(cluster.leader() if was_leader else cluster.followers()[0])
+        for member in cluster.running():
+            cluster.restart(member)
+        survivor = cluster.running()[0]
+
+        Shared(survivor.node, timeout=ANSWER).durable(double).start(21)
+
+        status(survivor, "raft.shared: version 3")
 
 
 def test_a_leader_that_has_not_applied_a_restore_does_not_count_on_a_version(monkeypatch):

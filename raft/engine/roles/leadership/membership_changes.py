@@ -16,6 +16,7 @@ from raft.engine.inbox_messages import Apply, ChangeConfiguration
 from raft.engine.membership.configurations import next_configuration
 from raft.engine.replication.commitment import Commitment
 from raft.engine.roles.leadership.peers import Peers
+from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.errors import (
     CatchUpError,
     CatchUpInProgressError,
@@ -58,12 +59,14 @@ class MembershipChanges:
         core: Core,
         commitment: Commitment,
         peers: Peers,
+        upgrades: Upgrades,
         dispatch: Callable[[Apply], int],
         may_change: Callable[[], bool],
     ) -> None:
         self._core = core
         self._commitment = commitment
         self._peers = peers
+        self._upgrades = upgrades
         self._dispatch = dispatch
         self._may_change = may_change
         self._queue: deque[ChangeConfiguration] = deque()
@@ -290,7 +293,7 @@ class MembershipChanges:
             return
         now = self._core.runtime.monotonic()
         header = self._peers.reachable_headers().get(server_id)
-        if header and (lacking := self._core.features.missing_on_peer(header)):
+        if header and (lacking := self._upgrades.missing_on_peer(header)):
             self._fail_catch_up(server_id, f"applies nothing, because its program lacks {lacking}")
         elif now - entry.round_started_at <= self._core.config.election_timeout:
             del self._catching_up[server_id]

@@ -64,6 +64,7 @@ def make_replication_context(
         term_ranges=lambda: core.commit_history.ranges(upto=core.state.applied_index),
         metrics=core.metrics,
         lease_check_overdue=overdue,
+        feature_records=lambda: core.feature_records.encoded,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.faults.simulation.bugs import (
+    activation,
     clients,
     commits,
     elections,
@@ -23,6 +24,7 @@ from tests.faults.simulation.bugs import (
 TOPICS = dict.fromkeys(service.BUGS, "service") | dict.fromkeys(forgetting.BUGS, "forgetting")
 TOPICS |= dict.fromkeys(majorities.BUGS, "elections")
 TOPICS |= dict.fromkeys(losing.BUGS, "losing")
+TOPICS |= dict.fromkeys(activation.BUGS, "activation")
 
 BUGS = (
     *elections.BUGS,

@@ -1,0 +1,45 @@
+"""Seeded bugs in the activation of features. The simulations with `--activation` find them."""
+
+from __future__ import annotations
+
+from tests.faults.simulation.bugs.model import Bug, bug
+from tests.patching import Change
+
+BUGS = (
+    Bug(
+        "silence is consent",
+        "one upgraded leader paused for a second, and both other servers stopped applying",
+        (
+            Change("Consent.find_objection", "if 2 * len(absent) >= len(headers):", "if False:"),
+            Change("Consent.find_objection", " or self._header_before_interruption(server_id)", ""),
+        ),
+    ),
+    bug(
+        "consent ends with the connection",
+        "a new cluster with one server down refused its first durable function",
+        "Consent._absent_objection",
+        "if not record.incarnation or verdict is not IncarnationVerdict.KNOWN:",
+        "if True:",
+    ),
+    bug(
+        "consent is not stored",
+        "the survivors restart, and no longer know what the silent voter supports",
+        "FeatureRecords._publish",
+        "if is_durable:",
+        "if False:",
+    ),
+    bug(
+        "consent outlasts a rollback",
+        "a voter that came back with an older program still counts as upgraded",
+        "FeatureRecords.record",
+        "_shared_version(header)",
+        "max(_shared_version(header), self.get(header.id).shared)",
+    ),
+    bug(
+        "wiped voter consents",
+        "a voter that came back with an empty disk agreed to a new version",
+        "Consent._has_lost_data",
+        "verdict = self._core.incarnations.verdict(server_id, incarnation)",
+        "return False",
+    ),
+)

@@ -1,0 +1,397 @@
+"""Test when a leader activates a feature, and who remembers what a silent voter has reported."""
+
+from dataclasses import replace
+
+import pytest
+
+from raft import VersionedFSM
+from raft.codec import decode_message, dumps, encode_message, loads
+from raft.engine.diagnostics.explain import explain
+from raft.engine.fsm.versions import Versions, parse_version_entry
+from raft.engine.inbox_messages import ChangeConfiguration
+from raft.engine.membership.configurations import ChangeKind
+from raft.engine.membership.feature_records import (
+    FeatureRecord,
+    decode_feature_records,
+    encode_feature_records,
+)
+from raft.engine.receivers.append_entries import receive_heartbeat
+from raft.engine.roles.candidate import Candidate
+from raft.engine.roles.leader import Leader
+from raft.engine.state import HardState
+from raft.errors import PeerUnreachableError, ProtocolError
+from raft.futures import IndexFuture
+from raft.messages import (
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    Note,
+    RequestPreVoteRequest,
+    RequestPreVoteResponse,
+    RequestVoteResponse,
+    RPCHeader,
+)
+from raft.runtime import Deadline
+from raft.sessions import OPERATION_PREFIX
+from raft.shared import SharedMachine
+from raft.testing.fsm import RecordingFSM
+from raft.testing.manual import ManualRuntime
+from raft.testing.script import Asked, ScriptedNode, entries, servers
+
+TERM = 5
+SESSIONS, PARTS, FUNCTIONS = 0, 1, 3  # the version of `raft.shared` that a command needs
+THREE, FIVE = servers("n1", "n2", "n3"), servers("n1", "n2", "n3", "n4", "n5")
+
+
+def program(name, shared=FUNCTIONS, own=0, disk=""):
+    """Return the header of a server. `shared=None` means that it also lacks `ExactlyOnce`."""
+    versions = () if shared is None else (shared, own)
+    return RPCHeader(
+        name,
+        f"{name}:1",
+        incarnation=disk or f"disk-{name}",
+        lacks_sessions=shared is None,
+        versions=versions,
+    )
+
+
+def records(term, **shared):
+    """Return the records of the leader of `term`, who heard these versions."""
+    rows = {i: FeatureRecord(term, 1, f"disk-{i}", version) for i, version in shared.items()}
+    return encode_feature_records(term, rows)
+
+
+def probe(term, features):
+    """Return the first request of leader n2, which knows the data directories of all servers."""
+    notes = tuple(Note(f"n{i}", f"disk-n{i}", 1) for i in range(2, 6))
+    return AppendEntriesRequest(program("n2"), term, 1, 1, notes=notes, features=features)
+
+
+def follower(configuration=THREE, heard=None, last_term=3):
+    """Return n1, restarted after the leader of term 3 has sent it the versions in `heard`."""
+    node = ScriptedNode(configuration=configuration, fsm=SharedMachine(RecordingFSM()))
+    node.ask(probe(3, records(3, **heard or {})))
+    logs = tuple(entries(2, terms=(last_term,)))
+    node.ask(AppendEntriesRequest(program("n2"), last_term, 1, 1, logs))
+    return node.restarted(fsm=SharedMachine(RecordingFSM()))
+
+
+class Versioned(RecordingFSM, VersionedFSM):
+    version = 2
+
+    def use_version(self, version):
+        pass
+
+
+class Led:
+    """n1 as leader. The peers in `headers` respond, with their feature records from `reports`."""
+
+    def __init__(self, *headers, node=None, reports=None):
+        self.node = node or follower()
+        self.core, self.runtime = self.node.core, self.node.runtime
+        self.headers, self.reports = {each.id: each for each in headers}, reports or {}
+        self.news = {}  # the feature records in a peer's next heartbeat response
+        self.node.transport.has_pipelines = False
+        self.node.transport.respond = self._respond
+        self.core.save_hard_state(HardState(max(TERM, self.core.state.term), "n1", "n1:1"))
+        self.leader = self.node.start(Leader)
+        self.runtime.advance(0.03)
+
+    def _respond(self, call):
+        request, name = call.request, call.server_id
+        if name not in self.headers:
+            return PeerUnreachableError("down")
+        features = request.features and self.reports.get(name, request.features)
+        if request.is_heartbeat():
+            features = self.news.pop(name, b"")
+        last = request.prev_log_index + len(request.entries)
+        return AppendEntriesResponse(
+            self.headers[name], request.term, last, True, features=features
+        )
+
+    def restart(self, header):
+        self.headers[header.id] = header
+        self.runtime.advance(0.03)
+
+    def silence(self, *names, seconds=0.15):
+        for name in names:
+            del self.headers[name]
+        self.runtime.advance(seconds)
+
+    def admit(self, shared):
+        """Return the reason why the leader rejects a command, or "" if it accepts it."""
+        command = b"\0raft.shared %d\n" % shared if shared else b"x"
+        return self.leader.upgrades.admit_command(self.core.header, OPERATION_PREFIX, command)
+
+    def change(self, kind, name, catch_up=False):
+        future, deadline = IndexFuture(self.node.host), Deadline(self.runtime, None)
+        message = ChangeConfiguration(kind, name, f"{name}:1", 0, future, deadline, catch_up)
+        self.core.inbox.submit(message, deadline)
+        self.runtime.advance(0.03)
+        return future
+
+    def own_version(self):
+        logs = self.core.raft_log.entries(1, self.core.raft_log.last_index(), 1 << 20)
+        return max((parse_version_entry(log) or Versions()).own for log in logs)
+
+
+# ---- a majority ----
+
+
+@pytest.mark.parametrize("needed", [SESSIONS, PARTS])
+@pytest.mark.parametrize("version", [None, FUNCTIONS])
+def test_a_leader_that_hears_no_majority_activates_nothing(needed, version):
+    led = Led(program("n2", version), program("n3", version))
+
+    led.silence("n2", "n3", seconds=0.025)
+
+    assert led.core.leadership is not None
+    assert led.admit(needed)
+
+
+def test_the_refusal_names_the_voters_that_are_missing_for_a_majority():
+    assert Led().admit(PARTS).endswith("they know raft.shared: start or repair n2, n3")
+
+
+@pytest.mark.parametrize("needed", [SESSIONS, PARTS])
+def test_an_old_voter_holds_a_feature_back_through_a_short_break_but_not_once_it_is_down(needed):
+    led = Led(program("n2"), program("n3", None))
+
+    led.silence("n3", seconds=0.03)
+    assert "n3 has not said that it knows" in led.admit(needed)
+
+    led.runtime.advance(0.1)
+    assert led.admit(needed) == ""
+
+
+def test_a_wiped_voter_is_no_part_of_the_majority():
+    assert "too few voters" in Led(program("n2", disk="empty")).admit(SESSIONS)
+
+
+# ---- every voter ----
+
+
+def test_a_voter_that_has_reported_a_version_to_this_leader_may_be_down():
+    led = Led(program("n2"), program("n3"), reports={"n2": b""})  # n2 runs release 0.1.0
+
+    led.silence("n3")
+
+    assert led.admit(FUNCTIONS) == ""
+
+
+def test_a_restarted_server_remembers_what_an_earlier_leader_has_heard():
+    assert Led(program("n2"), node=follower(heard={"n3": 3})).admit(FUNCTIONS) == ""
+
+
+def test_a_leader_learns_from_a_follower_what_it_has_missed():
+    assert Led(program("n2"), reports={"n2": records(3, n3=3)}).admit(FUNCTIONS) == ""
+
+
+def test_a_voter_that_was_never_heard_must_be_started_or_removed():
+    led = Led(program("n2"))
+    advice = "whether it knows version 3 of raft.shared: start it, or run `raft remove n3`"
+
+    assert led.admit(FUNCTIONS) == f"n3 is silent, and no server remembers {advice}"
+    led.runtime.advance(0.1)
+    assert advice in " ".join(explain(led.core))
+
+    led.change(ChangeKind.REMOVE_SERVER, "n3").result(0)
+    led.runtime.advance(0.1)
+    assert explain(led.core) == []
+    assert led.admit(FUNCTIONS) == ""
+
+
+@pytest.mark.parametrize(
+    ("returns_as", "reason"),
+    [
+        (program("n3", 2), "last said that it lacks version 3"),
+        (program("n3", None), "last said that it lacks version 3"),
+        (program("n3", disk="empty"), "n3 has lost its data"),
+    ],
+)
+def test_a_voter_that_came_back_changed_has_withdrawn_its_consent(returns_as, reason):
+    led = Led(program("n2"), program("n3"))
+
+    led.restart(returns_as)
+    assert led.admit(FUNCTIONS)
+
+    led.silence("n3")
+    assert reason in led.admit(FUNCTIONS)
+    assert reason in Led(program("n2"), node=next_term(led)).admit(FUNCTIONS)
+
+
+def next_term(led):
+    """Return the leader's server after a restart, in the next term."""
+    node = led.node.restarted(fsm=SharedMachine(RecordingFSM()), runtime=ManualRuntime())
+    node.core.adopt_term(TERM + 1)
+    return node
+
+
+def test_a_rollback_that_the_new_leader_has_missed_still_counts():
+    led = Led(program("n2"), node=follower(heard={"n3": 3}), reports={"n2": records(4, n3=2)})
+
+    assert "last said that it lacks" in led.admit(FUNCTIONS)
+
+
+def test_an_earlier_report_counts_only_once_a_majority_has_sent_its_records():
+    node, peers = follower(FIVE, heard={"n5": 3}), map(program, ("n2", "n3", "n4"))
+    led = Led(*peers, node=node, reports={"n3": b"", "n4": b""})
+
+    assert "too few voters confirm" in led.admit(FUNCTIONS)
+
+
+def test_reports_from_before_a_leader_that_kept_no_records_do_not_count():
+    node = follower(heard={"n3": 3}, last_term=4)
+    led = Led(program("n2"), node=node, reports={"n2": records(3, n3=3)})
+
+    assert "no server remembers" in led.admit(FUNCTIONS)
+
+
+def test_a_server_that_is_added_again_has_to_report_again():
+    led = Led(program("n2"), program("n3"))
+    led.reports["n2"] = led.core.feature_records.encoded
+    led.silence("n3")
+
+    led.change(ChangeKind.REMOVE_SERVER, "n3").result(0)
+    led.change(ChangeKind.ADD_VOTER, "n3").result(0)
+
+    assert "no server remembers" in led.admit(FUNCTIONS)
+
+
+def test_a_follower_tells_the_leader_of_a_rollback_that_it_sees_in_a_vote_request():
+    node = follower(heard={"n3": 3})
+    node.ask(probe(3, records(3, n3=3)))
+
+    def heartbeat():
+        asked = Asked(AppendEntriesRequest(program("n2"), 3))
+        receive_heartbeat(node.core, asked.rpc)
+        return asked.response.features
+
+    node.ask(RequestPreVoteRequest(program("n3", 2), 4, 1, 1))
+
+    assert heartbeat()
+    answer = node.ask(probe(3, records(3, n3=3))).response.features
+    assert decode_feature_records(answer)[1]["n3"].shared == 2
+    assert not heartbeat()
+
+
+def test_a_delayed_vote_request_from_before_an_upgrade_withdraws_nothing():
+    node = follower(heard={"n3": 3})
+
+    node.ask(RequestPreVoteRequest(program("n3", 2), 3, 1, 1))
+
+    assert node.core.feature_records.get("n3").shared == 3
+
+
+def test_a_leader_fetches_the_records_of_a_follower_that_has_news():
+    led = Led(program("n2"), node=follower(heard={"n3": 3}))
+
+    led.news["n2"] = led.reports["n2"] = records(TERM, n3=2)
+    led.runtime.advance(0.03)
+
+    assert "last said that it lacks" in led.admit(FUNCTIONS)
+
+
+def test_records_from_a_server_that_is_no_voter_are_ignored():
+    node = follower(heard={"n3": 2})
+
+    node.core.feature_records.exchange(records(9, n3=3), is_trusted=False)
+
+    assert node.core.feature_records.get("n3").shared == 2
+
+
+@pytest.mark.parametrize(
+    "value",
+    [7, [], [1, 2], [1, [["n2"]]], [1, [["n2", 1, 1, 5, 3]]], [-1, []], [1, [[[], 1, 1, "", 1]]]],
+)
+def test_malformed_records_are_rejected(value):
+    with pytest.raises(ProtocolError):
+        decode_feature_records(dumps(value))
+
+
+def test_records_keep_their_format_and_tolerate_later_fields():
+    assert records(3, n2=4) == dumps([3, [["n2", 3, 1, "disk-n2", 4]]])
+    later = dumps([3, [["n2", 3, 1, "disk-n2", 4, "more"]], "more"])
+
+    assert decode_feature_records(later) == decode_feature_records(records(3, n2=4))
+
+
+@pytest.mark.parametrize(
+    "old", [probe(3, b""), AppendEntriesResponse(program("n3"), 3, 1, True, run=7)]
+)
+def test_the_records_travel_in_a_last_field_that_earlier_releases_ignore(old):
+    new = replace(old, features=records(3, n2=4))
+    code, payload = encode_message(new)
+
+    assert loads(payload) == [*loads(encode_message(old)[1]), new.features]
+    assert decode_message(code, payload) == new
+
+
+# ---- promotions and restores ----
+
+
+def test_a_server_is_not_promoted_past_a_version_that_the_leader_has_yet_to_apply():
+    led = Led(program("n2"), program("n3"), program("n4", 2))
+    led.core.features.activate = lambda _: None
+    assert led.admit(FUNCTIONS) == ""
+
+    promotion = led.change(ChangeKind.ADD_VOTER, "n4", catch_up=True)
+
+    assert "its program lacks version 3" in str(promotion.error(0))
+
+
+@pytest.mark.parametrize(
+    ("peers", "heard", "reason"),
+    [
+        ([], {}, "too few voters"),
+        (["n2"], {"n3": 2}, "n3 lacks version 3"),
+        (["n2"], {}, None),
+    ],
+)
+def test_a_backup_with_a_new_feature_needs_a_majority_and_no_known_objection(peers, heard, reason):
+    led = Led(*map(program, peers), node=follower(heard=heard))
+    check, _ = led.leader.upgrades.plan_restore()
+
+    led.core.features.use(Versions(shared=FUNCTIONS))
+
+    assert reason in check() if reason else check() == ""
+
+
+# ---- the application's own version ----
+
+
+@pytest.mark.parametrize("version", [0, 1, 2])
+def test_a_new_cluster_begins_with_the_version_that_the_electors_of_its_leader_have(version):
+    node = ScriptedNode(fsm=Versioned())
+
+    def vote(call):
+        is_pre_vote = isinstance(call.request, RequestPreVoteRequest)
+        kind = RequestPreVoteResponse if is_pre_vote else RequestVoteResponse
+        if call.server_id == "n2":
+            return kind(program("n2", 0, version), call.request.term, True)
+        return None
+
+    node.transport.respond = vote
+    node.play(Candidate)
+    node.transport.respond = lambda _: None
+    node.start(Leader)
+
+    logs = node.core.raft_log.entries(1, node.core.raft_log.last_index(), 1 << 20)
+    assert max((parse_version_entry(log) or Versions()).own for log in logs) == version
+
+
+def test_the_own_version_waits_for_a_voter_that_is_silent_or_wiped():
+    node = ScriptedNode(log=entries(2, terms=(1,)), fsm=Versioned())
+    led = Led(program("n2", 0, 1), program("n3", 0, 2), node=node)
+    led.silence("n3")
+
+    led.restart(program("n2", 0, 2))
+    led.runtime.advance(0.1)
+    assert led.own_version() < 2
+
+    led.restart(program("n3", 0, 2, disk="empty"))
+    led.runtime.advance(0.1)
+    assert led.own_version() < 2
+
+    led.restart(program("n3", 0, 2))
+    led.runtime.advance(0.1)
+    assert led.own_version() == 2
