@@ -301,7 +301,8 @@ class Scenario:
         if server is None:
             return False
 
-        operation_id = command.decode() if self.has_operation_ids else ""
+        has_id = self.has_operation_ids and server.program.has_sessions
+        operation_id = command.decode() if has_id else ""
 
         def call(node: Raft) -> AppliedCommand:
             return _wait_for_result(node._call(command, node._deadline(4.0), operation_id), 0.0)
@@ -316,6 +317,8 @@ class Scenario:
             self._record_outcome(command, server, has_ended, outcome)
             again = (given or self._pick_server()) if operation_id else None
             if command not in self.oracle.commands.unknown or again is None:
+                break
+            if not again.program.has_sessions:  # it was rolled back since the first attempt
                 break
             server = again
         return has_ended and isinstance(outcome, AppliedCommand)
