@@ -94,11 +94,6 @@ def _describe_versions(core: Core) -> str:
     """Describe the versions in use. On the leader, also name the voters that block an upgrade."""
     used, members = core.features.in_use(), core.state.published().configuration
     known = {each.id: advertised_versions(each) for each in (core.header, *core.peer_headers())}
-    known |= {
-        peer.id: Versions()
-        for peer in core.peers()
-        if peer.counts is False and members.has_vote(peer.id)  # it has lost its data
-    }
     voters = {
         voter.id: known.get(voter.id, Versions(shared=core.feature_records.get(voter.id).shared))
         for voter in members.voters()

@@ -139,7 +139,8 @@ class ActivationTrials(ClientTrials):
             running = self._restart_some(voters, old, new)
         blockers = [server for server in voters if server.program != new]
         if not blockers and (wiped := self._wipe_one(voters, running)):
-            blockers, running = [wiped], [server for server in running if server is not wiped]
+            blockers = [] if wiped.is_up() else [wiped]
+            running = [server for server in running if server is not wiped]
         if senders := [server for server in running if server.program == new]:
             sender = self._pick_server(senders)
             if not blockers:

@@ -205,7 +205,6 @@ def test_a_voter_that_was_never_heard_must_be_started_or_removed():
     [
         (program("n3", 2), "last said that it lacks version 3"),
         (program("n3", None), "last said that it lacks version 3"),
-        (program("n3", disk="empty"), "n3 has lost its data"),
     ],
 )
 def test_a_voter_that_came_back_changed_has_withdrawn_its_consent(returns_as, reason):
@@ -217,6 +216,18 @@ def test_a_voter_that_came_back_changed_has_withdrawn_its_consent(returns_as, re
     led.silence("n3")
     assert reason in led.admit(FUNCTIONS)
     assert reason in Led(program("n2"), node=next_term(led)).admit(FUNCTIONS)
+
+
+def test_a_wiped_voter_consents_only_while_it_responds():
+    responding, silent = Led(program("n2"), program("n3")), Led(program("n2"), program("n3"))
+    for led in (responding, silent):
+        led.restart(program("n3", disk="empty"))
+
+    silent.silence("n3")
+
+    assert responding.admit(FUNCTIONS) == ""
+    assert "n3 has lost its data" in silent.admit(FUNCTIONS)
+    assert "n3 has lost its data" in Led(program("n2"), node=next_term(silent)).admit(FUNCTIONS)
 
 
 def next_term(led):
@@ -322,7 +333,9 @@ def test_the_records_travel_in_a_last_field_that_earlier_releases_ignore(old):
     new = replace(old, features=records(3, n2=4))
     code, payload = encode_message(new)
 
-    assert loads(payload) == [*loads(encode_message(old)[1]), new.features]
+    old_fields, new_fields = loads(encode_message(old)[1]), loads(payload)
+    assert new_fields[: len(old_fields)] == old_fields
+    assert new_fields[-1] == new.features
     assert decode_message(code, payload) == new
 
 
@@ -379,16 +392,12 @@ def test_a_new_cluster_begins_with_the_version_that_the_electors_of_its_leader_h
     assert max((parse_version_entry(log) or Versions()).own for log in logs) == version
 
 
-def test_the_own_version_waits_for_a_voter_that_is_silent_or_wiped():
+def test_the_own_version_waits_for_a_voter_that_is_silent():
     node = ScriptedNode(log=entries(2, terms=(1,)), fsm=Versioned())
     led = Led(program("n2", 0, 1), program("n3", 0, 2), node=node)
     led.silence("n3")
 
     led.restart(program("n2", 0, 2))
-    led.runtime.advance(0.1)
-    assert led.own_version() < 2
-
-    led.restart(program("n3", 0, 2, disk="empty"))
     led.runtime.advance(0.1)
     assert led.own_version() < 2
 

@@ -9,7 +9,7 @@ consent, and the leader activates a feature only under these conditions:
 3. For a new version of `raft.shared`, every unreachable voter supported it when it was last heard
    (`engine/membership/feature_records.py`).
 
-A voter that has lost its data never consents, until it is removed and added again.
+A voter that has lost its data is no part of the majority, and consents only while it responds.
 """
 
 from __future__ import annotations
@@ -89,32 +89,30 @@ class Consent:
         """Return why `needed` must not be activated now and what to do, or "" if it may be."""
         if not any(needed):
             return ""
-        headers = self._voter_headers()
+        headers = self.voter_headers()
         for server_id, reachable in headers.items():
             header = reachable or self._header_before_interruption(server_id)
             if reachable is not None and not reachable.id:
                 return f"{server_id} has not answered yet"
             if header is not None and (lacking := _missing_feature(header, needed)):
                 return f"{server_id} has not said that it knows {lacking}: {_UPGRADE_ADVICE}"
-        absent = [i for i, header in self.intact_voter_headers().items() if header is None]
+        absent = self._absent(headers)
         if 2 * len(absent) >= len(headers):
             return _describe_no_majority(absent, needed)
         if needed.shared > 1:
-            for server_id in absent:
-                if objection := self._absent_objection(server_id, headers[server_id], needed):
+            for server_id, header in headers.items():
+                if header is None and (objection := self._absent_objection(server_id, needed)):
                     return objection
         return ""
 
-    def _absent_objection(
-        self, server_id: ServerID, header: RPCHeader | None, needed: Versions
-    ) -> str:
-        """Return why an unreachable or wiped voter does not consent, or "" if it does."""
+    def _absent_objection(self, server_id: ServerID, needed: Versions) -> str:
+        """Return why an unreachable voter does not consent, or "" if it does."""
         record, what = self._core.feature_records.get(server_id), _describe(needed)
         verdict = self._core.incarnations.verdict(server_id, record.incarnation)
-        if header is not None or self._has_lost_data(server_id, record.incarnation):
+        if self._has_lost_data(server_id, record.incarnation):
             return (
-                f"{server_id} has lost its data, so it cannot agree to {what}: run `raft remove"
-                f" {server_id}`, and then add it again"
+                f"{server_id} has lost its data and is silent, so it cannot agree to {what}: start"
+                f" it, or run `raft remove {server_id}`"
             )
         advice = f"start it, or run `raft remove {server_id}`"
         if not record.incarnation or verdict is not IncarnationVerdict.KNOWN:
@@ -146,9 +144,9 @@ class Consent:
         # Right after the election, a voter's only response may be its vote.
         headers = {
             i: header if header is None or header.id or header.address else votes.get(i)
-            for i, header in self._voter_headers().items()
+            for i, header in self.voter_headers().items()
         }
-        absent = [i for i, h in headers.items() if not h or self._has_lost_data(i, h.incarnation)]
+        absent = self._absent(headers)
         records = {i: core.feature_records.get(i) for i in absent}
 
         def check() -> str:
@@ -167,14 +165,11 @@ class Consent:
 
     # ---- the voters' latest responses ----
 
-    def intact_voter_headers(self) -> dict[ServerID, RPCHeader | None]:
-        """Return each voter's latest header, or None if it is unreachable or has lost its data."""
-        return {
-            i: None if header is None or self._has_lost_data(i, header.incarnation) else header
-            for i, header in self._voter_headers().items()
-        }
+    def _absent(self, headers: dict[ServerID, RPCHeader | None]) -> list[ServerID]:
+        """Return the voters that are no part of a majority: unreachable or without their data."""
+        return [i for i, h in headers.items() if not h or self._has_lost_data(i, h.incarnation)]
 
-    def _voter_headers(self) -> dict[ServerID, RPCHeader | None]:
+    def voter_headers(self) -> dict[ServerID, RPCHeader | None]:
         """Return the latest header of each voter, or None for a voter that is unreachable."""
         core = self._core
         said = {core.local_id: core.header, **self._peers.reachable_headers()}

@@ -76,7 +76,7 @@ class Upgrades:
         if program.supported.own > (used := max(self._appended_versions.own, program.in_use().own)):
             known = min(
                 advertised_versions(said).own if said else 0
-                for said in self.consent.intact_voter_headers().values()
+                for said in self.consent.voter_headers().values()
             )
             if known > used:
                 self._append_version_entry(Versions(own=min(known, program.supported.own)))

@@ -36,7 +36,7 @@ BUGS = (
         "max(_shared_version(header), self.get(header.id).shared)",
     ),
     bug(
-        "wiped voter consents",
+        "wiped voter consents while it is down",
         "a voter that came back with an empty disk agreed to a new version",
         "Consent._has_lost_data",
         "verdict = self._core.incarnations.verdict(server_id, incarnation)",

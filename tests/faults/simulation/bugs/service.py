@@ -119,8 +119,8 @@ BUGS = (
         "silent voter does not hold a version back",
         "rabbitmq/ra #490: a majority was enough, and the others stopped serving",
         "Upgrades.on_tick",
-        "if said else 0 for said in self.consent.intact_voter_headers().values()",
-        "for said in self.consent.intact_voter_headers().values() if said",
+        "if said else 0 for said in self.consent.voter_headers().values()",
+        "for said in self.consent.voter_headers().values() if said",
     ),
     bug(
         "version is never raised",
