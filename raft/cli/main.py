@@ -45,6 +45,7 @@ from raft.cli.doctor import diagnose
 from raft.cli.help import show
 from raft.cli.lock.arguments import add_lock_arguments
 from raft.cli.lock.command import lock
+from raft.cli.lock.supervisor import propagate_ctrl_c
 from raft.cli.offline import (
     describe,
     has_corruption,
@@ -99,8 +100,12 @@ def main(
         logging.lastResort.setFormatter(JSONFormatter() if options.json else PrintableFormatter())
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")  # the locale may lack a key's characters
+    options.was_interrupted = False  # set if SIGINT ends this command, or the one that it runs
     with interrupt_on_stop_signals():
-        return _run_and_report(parser, options)
+        status = _run_and_report(parser, options)
+    if options.run is lock and options.was_interrupted and arguments is None:
+        propagate_ctrl_c()
+    return status
 
 
 def _check_double_dashes(parser: argparse.ArgumentParser, typed: Sequence[str]) -> None:
@@ -126,6 +131,7 @@ def _run_and_report(parser: argparse.ArgumentParser, options: argparse.Namespace
             return EXIT_OK
         _fail("interrupted: the node may still complete the request. See `raft status`", options)
         number = error.number if isinstance(error, Interrupted) else signal.SIGINT
+        options.was_interrupted = number == signal.SIGINT
         return EXIT_FAILED if number == signal.SIGINT else 128 + number
     except BrokenPipeError:  # the reader closed the pipe, as in `raft status | head -1`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import signal
 import sys
 
 from raft.cli.admin import CommandResult
@@ -24,7 +25,8 @@ def lock(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     began = THREADS.monotonic()
     try:
         with make(options.name, options.places, ttl=options.ttl, wait=options.wait) as held:
-            status = supervise(options.command, held, options.kill_after)
+            status, killed_by = supervise(options.command, held, options.kill_after)
+            options.was_interrupted = killed_by == signal.SIGINT
             return CommandResult("", {"status": status, "token": held.token}, status)
     except LockTakenError:
         text = f"could not acquire {options.name} within {THREADS.monotonic() - began:.0f} s"

@@ -114,8 +114,10 @@ class ProcessGroup:
                 terminal.give_to(os.getpid())
 
         try:
+            # The command needs the caller's descriptors, as for `<(...)` or make's jobserver. Those
+            # that Python has opened are closed on exec.
             self._process = subprocess.Popen(
-                command, env=environment, process_group=0, preexec_fn=prepare_child
+                command, env=environment, close_fds=False, process_group=0, preexec_fn=prepare_child
             )
         except OSError:
             if takes_terminal:

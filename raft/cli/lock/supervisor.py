@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from math import inf
+from typing import NamedTuple
 
 from raft.cli.lock.process_group import ProcessGroup, Terminal, Watchdog
 from raft.runtime import THREADS, QueueEmpty, SimpleQueue
@@ -36,7 +37,14 @@ _HANDLED_SIGNALS = (
 )
 
 
-def supervise(command: Sequence[str], lock: Lock, kill_after: float) -> int:
+class CommandExit(NamedTuple):
+    """How a command has ended."""
+
+    status: int
+    killed_by: int = 0  # the signal that killed the command, or 0
+
+
+def supervise(command: Sequence[str], lock: Lock, kill_after: float) -> CommandExit:
     """Run a command under a held lock, and return its exit status once its work has ended.
 
     Raise `LockLostError` if the command was stopped, or not started, because the lease ran out.
@@ -53,15 +61,31 @@ def supervise(command: Sequence[str], lock: Lock, kill_after: float) -> int:
             is_missing = isinstance(error, FileNotFoundError | NotADirectoryError) or not command[0]
             reason = error.strerror if command[0] else "the command is empty"
             _print_notice(f"{command[0] or repr('')}: {reason}")
-            return _EXIT_NOT_FOUND if is_missing else _EXIT_NOT_EXECUTABLE
+            return CommandExit(_EXIT_NOT_FOUND if is_missing else _EXIT_NOT_EXECUTABLE)
         try:
-            return _Supervisor(group, lease, terminal, kill_after).run(signals)
+            status = _Supervisor(group, lease, terminal, kill_after).run(signals)
+            return CommandExit(status, group.killed_by)
         except BaseException:
             while not group.is_empty():
                 group.send_signal(signal.SIGKILL)
                 THREADS.event().wait(_POLL_INTERVAL)
                 group.poll()
             raise
+
+
+def propagate_ctrl_c() -> None:
+    """End this process by SIGINT if it is in the foreground of a terminal; otherwise return.
+
+    After Ctrl-C, bash aborts a script only if the running command died of SIGINT. It takes an exit
+    status of 130 to mean that the command has handled the interrupt, and continues.
+    """
+    with closing(Terminal()) as terminal:
+        if terminal.is_ours():
+            for stream in filter(None, (sys.stdout, sys.stderr)):
+                with suppress(OSError):
+                    stream.flush()
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGINT)
 
 
 @contextmanager

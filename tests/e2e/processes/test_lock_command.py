@@ -214,3 +214,32 @@ def test_a_command_reads_the_terminal_and_obeys_ctrl_z_and_ctrl_c(site, tmp_path
     shell.expect("prompt>")
     shell.type("echo status $?\n")
     shell.expect("status 130")
+
+
+def test_the_command_inherits_the_callers_file_descriptors_and_no_others(site):
+    def run(prefix):
+        script = f"{prefix} sh -c 'cat <&7; ls /proc/self/fd' 7<<EOF\nhello\nEOF"
+        return subprocess.check_output(["sh", "-c", script], env=site.environment, timeout=PATIENCE)
+
+    assert run(shlex.join([*RAFT_LOCK, "--"])) == run("")
+
+
+@pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
+@pytest.mark.parametrize("has_terminal", [False, True], ids=["relayed", "direct"])
+def test_ctrl_c_also_ends_the_bash_script_that_runs_raft_lock(site, tmp_path, has_terminal):
+    reader = READER if has_terminal else READER.replace("input()", "signal.pause()")
+    (tmp_path / "reader.py").write_text(reader)
+    line = shlex.join([*RAFT_LOCK, "--ttl", "600", "--", sys.executable, f"{tmp_path}/reader.py"])
+    shell = Shell(site)
+    shell.type(shlex.join(["bash", "-c", f"{line}; touch {tmp_path}/continued"]) + "\n")
+    shell.expect("ready")
+    if has_terminal:
+        shell.type("first\n")
+        shell.expect("FIRST")
+
+    shell.type("\x03")
+
+    shell.expect("prompt>")
+    assert not (tmp_path / "continued").exists()
+    with site.shared.lock("report", wait=0):
+        pass
