@@ -136,6 +136,8 @@ class Runner:
             except LockTakenError:
                 seen = now  # another process runs the job for this period
             except (RaftError, TimeoutError) as error:
+                if self._parts.is_closed and self._parts.is_permanent_error(error):
+                    return
                 _log.warning(
                     "failed to acquire or keep job lease, retrying job=%s cause=%s",
                     self._name,

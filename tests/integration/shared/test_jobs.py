@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from freezegun import freeze_time
 
+from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError, NotAppliedError
 from raft.shared import Entry, LeaseLostError, Shared, SharedMachine, Turn
 from raft.shared.fsm.commands import DeleteKeys, HitMovingWindow
@@ -348,3 +349,18 @@ def test_who_asks_for_the_last_run_takes_no_turn_from_others(shared: Shared) -> 
     changes = shared._parts.query("watch", "lock/job each", "", version)[2]
     assert len(changes) == 1  # it was left by this test
     assert runner.stop(ANSWER)
+
+
+def test_a_runner_ends_when_its_connection_is_closed(tmp_path) -> None:
+    address = f"unix://{tmp_path}/s"
+    with Cluster(1, make_fsm=SharedMachine) as cluster, Endpoint(cluster.leader().node, address):
+        shared = Shared(address, timeout=ANSWER)
+        runner = shared.run_on_one("job", lambda turn: None, every=0.1)
+        try:
+            wait_for(runner.last, ANSWER)
+
+            shared.close()
+
+            wait_for(lambda: not runner._thread.is_alive(), ANSWER)
+        finally:
+            runner.stop()
