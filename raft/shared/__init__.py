@@ -158,7 +158,7 @@ class Shared:
         *,
         ttl: float = 15.0,
         wait: float | None = None,
-        on_lost: Callable[[], object] = lambda: None,
+        on_lost: Callable[[], object] | None = lambda: None,
     ) -> Lock:
         """Return a distributed lock for use in `with` or `async with`.
 
@@ -176,7 +176,7 @@ class Shared:
         *,
         ttl: float = 15.0,
         wait: float | None = None,
-        on_lost: Callable[[], object] = lambda: None,
+        on_lost: Callable[[], object] | None = lambda: None,
     ) -> Lock:
         """Return a lock that up to `most` owners may hold at a time. See `lock` for the options."""
         return Lock(self._parts, name, most, ttl, wait, on_lost, "semaphore")

@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from raft.errors import RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, calendar_time, reraise_if_thread_exit
+from raft.shared.client.callbacks import run_callback
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.lease import HeldLease
 from raft.shared.client.validation import check_seconds
@@ -192,7 +193,7 @@ class Runner:
 
     def _call_job(self, turn: Turn) -> str:
         try:
-            self._job(turn)
+            run_callback(self._job, turn)
         except BaseException as error:  # noqa: BLE001 - user code, which may call sys.exit
             reraise_if_thread_exit(error)
             if not isinstance(error, SystemExit) or error.code:

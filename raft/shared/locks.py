@@ -15,6 +15,7 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
+import warnings
 import weakref
 from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack
@@ -27,6 +28,7 @@ from typing import NamedTuple, Self
 from raft.errors import InvalidConfigError, NotAppliedError, RaftError
 from raft.runtime import THREADS
 from raft.shared.client import async_bridge
+from raft.shared.client.callbacks import check_callback, run_callback
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.lease import HeldLease, acquire_held_lease
 from raft.shared.client.validation import check_seconds, make_namespace
@@ -72,7 +74,7 @@ class Lock:
         most: int,
         ttl: float,
         wait: float | None,
-        on_lost: Callable[[], object] = lambda: None,
+        on_lost: Callable[[], object] | None = lambda: None,
         kind: str = "lock",
     ) -> None:
         if type(most) is not int or not 0 < most <= 10_000:
@@ -89,7 +91,19 @@ class Lock:
         self._parts = parts
         self._slots = most
         self._wait = wait
-        self._on_lost = on_lost
+        self._on_lost: Callable[[], object] = lambda: None
+        if on_lost is not None:
+            self._on_lost = partial(run_callback, on_lost)
+            try:
+                check_callback(on_lost)
+            except TypeError as error:
+                # Only a warning, because such a program works until it loses the lock.
+                warnings.warn(
+                    f"on_lost of {self.part} will fail when the lock is lost: {error}. Pass a"
+                    " function that takes no arguments",
+                    RuntimeWarning,
+                    stacklevel=3,
+                )
         self._open_blocks: list[_OpenBlock] = []
         # The lease of the most recently entered block, even after it has exited.
         self._latest_lease: HeldLease | None = None
@@ -291,8 +305,8 @@ class Lock:
     def _lost_error(self) -> LockLostError:
         return LockLostError(
             f"{self.part} may have another owner now. Either its lease was not renewed for"
-            f" {self.ttl:g} s because this process or its node stalled, or the lock was acquired"
-            " by a parent process before a fork"
+            f" {self.ttl:g} s because this process or its node stalled, or an operator freed it,"
+            " or it was acquired by a parent process before a fork"
         )
 
 
