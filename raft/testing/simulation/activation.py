@@ -185,4 +185,5 @@ class ActivationTrials(ClientTrials):
         self._scheduler.sleep(_REPORT_SECONDS)
         if self._scheduler.pick(2):
             victim.crash()
+            self._scheduler.sleep(_REPORT_SECONDS)  # until the leader knows that it is silent
         return victim
