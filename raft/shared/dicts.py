@@ -140,11 +140,13 @@ class SharedDict:
         so it must have no side effects. The key keeps its TTL, unless `ttl` is given.
         """
         while True:
-            old, version, expires_in = self.entry(key) or Entry(None, 0, None)
+            # Unlike `entry` and `set`, do not record the read: the caller never sees this version,
+            # and a watch that resumes from it must not count from now.
+            entry = self._query_entries("get", [key]).get(key)
+            old, version, expires_in = entry or Entry(None, 0, None)
             value = compute(old)
             new_ttl = ttl if ttl is not None or expires_in is None else max(expires_in, 0.001)
-            with suppress(VersionError):
-                self.set(key, value, ttl=new_ttl, if_version=version)
+            if self._set({key: value}, new_ttl, version)[0]:
                 return value
 
     def count(self, key: str, amount: int = 1, *, ttl: float | None = None) -> int:

@@ -247,3 +247,14 @@ def test_a_copy_that_was_forked_during_an_update_drops_deleted_keys(flags):
     local._restart_after_fork()
 
     wait_for(lambda: local == {}, ANSWER, "the deletion")
+
+
+def test_the_read_inside_change_does_not_hide_a_deletion(node, flags):
+    flags.set("old", True)
+    since = flags.set("sale", 1)
+    flags.delete("old")
+    load_snapshot(node)
+    flags.change("sale", lambda old: old + 1)
+
+    with pytest.raises(WatchExpiredError):
+        next(flags.watch(since=since))
