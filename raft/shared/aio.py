@@ -8,13 +8,17 @@ For example:
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from raft.futures import Future
+from raft.runtime import start_thread
 from raft.shared.client import async_bridge
+from raft.shared.client.cancellation import call_cancellably
 from raft.shared.client.watcher import Watcher
 from raft.shared.dicts import Counter, SharedDict
 from raft.shared.durable.handles import Run
@@ -34,13 +38,25 @@ class _AsyncWrapper:
 
 
 def _make_async(
-    method: Callable[Concatenate[S, P], T],
+    method: Callable[Concatenate[S, P], T], *, may_be_stale: bool = False
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     @wraps(method)
     async def call(self: _AsyncWrapper, /, *arguments: P.args, **named: P.kwargs) -> T:
-        return await async_bridge.in_thread(partial(method, self._wrapped, *arguments, **named))
+        work = partial(method, self._wrapped, *arguments, **named)
+        if may_be_stale and not self._wrapped._is_consistent:  # must not wait for a leader
+            return await async_bridge.in_thread(work)
+        starts = self._wrapped._parts.starting_watches.copy()
+        return await async_bridge.in_thread(partial(_after_watch_starts, starts, work))
 
     return call
+
+
+def _after_watch_starts(starts: dict[Future[Any], int], work: Callable[[], T]) -> T:
+    """Call `work` once the given watches have begun, so that they miss no change that follows."""
+    for start, pid in starts.items():
+        if pid == os.getpid():  # a forked child lacks the thread that completes the future
+            call_cancellably(start.result)
+    return work()
 
 
 class _AsyncWatch(AsyncGenerator[DictChange, None]):
@@ -49,12 +65,38 @@ class _AsyncWatch(AsyncGenerator[DictChange, None]):
     Threads only fetch changes. The task advances the watcher, so a cancellation loses no change.
     """
 
-    def __init__(self, start: Callable[[], Watcher]) -> None:
-        self._start = start
+    def __init__(self, source: SharedDict, prefix: str, since: int | None) -> None:
+        self._source = source
+        self._prefix = prefix
         self._watcher: Watcher | None = None
+        if since is not None:
+            self._watcher = source._start_watcher(prefix, since)
+        # Completes when `_watcher` or `_start_error` is set.
+        self._started: Future[None] | None = None
+        self._start_error: Exception | None = None
         self._changes: deque[DictChange] = deque()
         self._is_waiting = False
         self._is_closed = False
+        # Without an event loop, this may be import time, when the node need not be running.
+        if since is None and async_bridge.in_event_loop():
+            self._start()
+
+    def _start(self) -> Future[None]:
+        """Begin to read the start position, once. A cancellation does not interrupt that read."""
+        if self._started is None:
+            self._started = Future()
+            self._source._parts.starting_watches[self._started] = os.getpid()
+            start_thread("raft-shared-watch", partial(self._read_position, self._started))
+        return self._started
+
+    def _read_position(self, started: Future[None]) -> None:
+        try:
+            self._watcher = self._source._start_watcher(self._prefix, None)
+        except Exception as error:  # noqa: BLE001 - re-raised by the first iteration
+            self._start_error = error
+        finally:
+            del self._source._parts.starting_watches[started]
+            started.respond(None)
 
     async def asend(self, value: None) -> DictChange:
         if self._is_waiting:
@@ -62,8 +104,11 @@ class _AsyncWatch(AsyncGenerator[DictChange, None]):
         self._is_waiting = True
         try:
             while not (self._changes or self._is_closed):
+                if self._start_error is not None:
+                    raise self._start_error
                 if self._watcher is None:
-                    self._watcher = await async_bridge.in_thread(self._start)
+                    await async_bridge.in_thread(partial(call_cancellably, self._start().result))
+                    continue
                 batch = await async_bridge.in_thread(self._watcher.poll)
                 self._changes += self._watcher.advance(batch)
         except Exception:
@@ -84,10 +129,10 @@ class _AsyncWatch(AsyncGenerator[DictChange, None]):
 class AsyncDict(_AsyncWrapper):
     """Async version of `SharedDict`. The result of `copy` is local, so read it without `await`."""
 
-    get = _make_async(SharedDict.get)
-    get_many = _make_async(SharedDict.get_many)
-    entry = _make_async(SharedDict.entry)
-    items = _make_async(SharedDict.items)
+    get = _make_async(SharedDict.get, may_be_stale=True)
+    get_many = _make_async(SharedDict.get_many, may_be_stale=True)
+    entry = _make_async(SharedDict.entry, may_be_stale=True)
+    items = _make_async(SharedDict.items, may_be_stale=True)
     set = _make_async(SharedDict.set)
     add = _make_async(SharedDict.add)
     update = _make_async(SharedDict.update)
@@ -101,11 +146,14 @@ class AsyncDict(_AsyncWrapper):
     def watch(
         self, prefix: str = "", *, since: int | None = None
     ) -> AsyncGenerator[DictChange, None]:
-        """Yield changes, as `SharedDict.watch` does, starting at the first iteration.
+        """Yield changes, as `SharedDict.watch` does.
+
+        Without `since`, the watch begins in the background, and later awaited calls wait for that.
+        If no event loop is running, it begins at the first iteration.
 
         After a cancelled wait, such as a timeout around `anext`, the watch goes on where it was.
         """
-        return _AsyncWatch(partial(self._wrapped._start_watcher, prefix, since))
+        return _AsyncWatch(self._wrapped, prefix, since)
 
 
 class AsyncCounter(_AsyncWrapper):

@@ -281,6 +281,7 @@ class Counter:
     """A cluster-wide atomic counter, created by `Shared.counter`. Thread-safe."""
 
     def __init__(self, parts: SharedConnection, name: str) -> None:
+        self._parts = parts
         self._dict = SharedDict(parts, make_namespace("counter", name))
 
     def add(self, amount: int = 1) -> int:

@@ -181,6 +181,8 @@ class SharedConnection:
         """The durable functions defined through this connection, by name."""
         self.version_reads: OrderedDict[tuple[str, int], float] = OrderedDict()
         """For recently read entries, by namespace and version: when the latest read was sent."""
+        self.starting_watches: dict[Future[Any], int] = {}
+        """The async watches that are reading their start position, each with its process id."""
         self._open_watches: dict[tuple[object, ...], Future[Any]] = {}
         self._wait_queues: dict[tuple[int, str], WaitQueue] = {}
         # Maps a legacy namespace to whether it is empty, and to when that cached result expires.

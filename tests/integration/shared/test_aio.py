@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Iterator
 from itertools import pairwise
 
 import pytest
 
+from raft.errors import NotAppliedError
 from raft.shared import LockTakenError, Shared, SharedMachine
+from raft.shared.client.watcher import Watcher
 from raft.testing.cluster import Cluster
 
 ANSWER = 20.0  # seconds
@@ -103,5 +106,61 @@ def test_the_parts_can_be_awaited(shared: Shared) -> None:
         async with mails.take(wait=ANSWER) as mail:
             assert (mail.value, mail.tries) == ("a", 2)
         assert await mails.size() == 0
+
+    asyncio.run(main())
+
+
+def hold_watch_starts(monkeypatch) -> threading.Event:
+    """Keep new watches from reading their start position until the returned event is set."""
+    may_start, read_state = threading.Event(), Watcher.read_state
+
+    def read_later(watcher):
+        assert may_start.wait(ANSWER)
+        return read_state(watcher)
+
+    monkeypatch.setattr(Watcher, "read_state", read_later)
+    return may_start
+
+
+def test_a_watch_begins_before_the_next_awaited_call(shared: Shared, monkeypatch) -> None:
+    may_start, prices = hold_watch_starts(monkeypatch), shared.aio.dict("prices")
+
+    async def main() -> None:
+        changes = prices.watch()
+        write = asyncio.create_task(prices.set("tea", 3))
+        assert await shared.aio.dict("prices", is_consistent=False).get("tea") is None
+        may_start.set()
+        await write
+        await prices.set("milk", 1)
+        assert (await asyncio.wait_for(anext(changes), ANSWER)).key == "tea"
+
+    asyncio.run(main())
+
+
+def test_a_watch_keeps_its_start_if_the_first_wait_is_cancelled(shared: Shared) -> None:
+    prices = shared.aio.dict("prices")
+    changes = prices.watch()
+
+    async def main() -> None:
+        first = asyncio.create_task(anext(changes))
+        await asyncio.sleep(0)
+        first.cancel()
+        await prices.set("tea", 3)
+        assert (await asyncio.wait_for(anext(changes), ANSWER)).key == "tea"
+
+    asyncio.run(main())
+
+
+def test_a_watch_that_cannot_begin_raises_at_its_first_iteration(shared, monkeypatch) -> None:
+    def fail(_):
+        raise NotAppliedError("no leader")
+
+    monkeypatch.setattr(Watcher, "read_state", fail)
+
+    async def main() -> None:
+        changes = shared.aio.dict("prices").watch()
+        assert await shared.aio.counter("invoice").add() == 1
+        with pytest.raises(NotAppliedError):
+            await anext(changes)
 
     asyncio.run(main())
