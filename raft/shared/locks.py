@@ -112,13 +112,16 @@ class Lock:
 
     def take(self, is_over: Callable[[], bool] = lambda: False) -> HeldLease:
         """Acquire the lock and return its lease. Raise `LockTakenError` after `wait` seconds."""
+        return self._take(async_bridge.bind_to_loop(self._on_lost), is_over)
+
+    def _take(self, on_lost: Callable[[], object], is_over: Callable[[], bool]) -> HeldLease:
         deadline = THREADS.elapsed() + (inf if self._wait is None else self._wait)
         while True:
             hold = self._acquire_slot(self.part, deadline, is_over)
             if not self._legacy_namespace:
-                hold.start_renewal(self._on_lost)
+                hold.start_renewal(on_lost)
                 return hold
-            if self._add_legacy_lease(hold, deadline, is_over):
+            if self._add_legacy_lease(hold, on_lost, deadline, is_over):
                 return hold
 
     def _acquire_slot(self, part: str, deadline: float, is_over: Callable[[], bool]) -> HeldLease:
@@ -128,7 +131,11 @@ class Lock:
         return hold
 
     def _add_legacy_lease(
-        self, hold: HeldLease, deadline: float, is_over: Callable[[], bool]
+        self,
+        hold: HeldLease,
+        on_lost: Callable[[], object],
+        deadline: float,
+        is_over: Callable[[], bool],
     ) -> bool:
         """Acquire the companion of `hold`. Release both and return False if `hold` was lost."""
         # Empty until the caller has the lock. The first lease to be lost pops the callback.
@@ -136,10 +143,10 @@ class Lock:
 
         def report_loss() -> None:
             try:
-                on_lost = callbacks.pop()
+                callback = callbacks.pop()
             except IndexError:
                 return
-            on_lost()
+            callback()
 
         try:
             hold.start_renewal(report_loss)
@@ -149,7 +156,7 @@ class Lock:
             hold.release()
             raise
         if hold.is_held():
-            callbacks.append(self._on_lost)
+            callbacks.append(on_lost)
             if hold.is_held():  # otherwise the loss may have been reported before the append
                 return True
         hold.release()
@@ -170,8 +177,9 @@ class Lock:
     async def __aenter__(self) -> Self:
         """Acquire the lock without blocking the event loop."""
         self._check_self_deadlock()
+        take = partial(self._take, async_bridge.bind_to_loop(self._on_lost))
         hold = await async_bridge.acquire_in_thread(
-            self.take, HeldLease.release, HeldLease.wait_for_release
+            take, HeldLease.release, HeldLease.wait_for_release
         )
         return self._enter_block(hold, sys._getframe(1))
 

@@ -13,6 +13,7 @@ cleanup runs on the event loop, where a second cancellation could skip it.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,6 +24,8 @@ from raft.runtime import THREADS, start_thread
 from raft.shared.client import cancellation
 
 T = TypeVar("T")
+
+_callback_tasks: set[asyncio.Task[object]] = set()  # an event loop refers to tasks only weakly
 
 
 def in_event_loop() -> bool:
@@ -40,6 +43,35 @@ def current_task_or_thread() -> object:
     Return the thread object rather than its id, because thread ids are reused.
     """
     return asyncio.current_task() if in_event_loop() else threading.current_thread()
+
+
+def bind_to_loop(callback: Callable[[], object]) -> Callable[[], None]:
+    """Return a function through which another thread calls `callback` for the current event loop.
+
+    `callback` runs on that thread. If it returns a coroutine, the coroutine runs on the loop, or on
+    the thread if no loop is running.
+    """
+    loop = asyncio.get_running_loop() if in_event_loop() else None
+
+    def call() -> None:
+        result = callback()
+        if loop is not None and loop.is_running():
+            with suppress(RuntimeError):  # the event loop has just closed
+                # Wake the loop in any case: an idle loop does not notice that another thread has
+                # called `Task.cancel` or `Event.set`.
+                loop.call_soon_threadsafe(_start_if_coroutine, result)
+                return
+        if inspect.iscoroutine(result):
+            asyncio.run(result)
+
+    return call
+
+
+def _start_if_coroutine(result: object) -> None:
+    if inspect.iscoroutine(result):
+        task = asyncio.create_task(result)
+        _callback_tasks.add(task)
+        task.add_done_callback(_callback_tasks.discard)
 
 
 class _Call(Generic[T]):

@@ -11,7 +11,7 @@ from itertools import pairwise
 import pytest
 
 from raft.errors import NotAppliedError
-from raft.shared import LockTakenError, Shared, SharedMachine
+from raft.shared import LockLostError, LockTakenError, Shared, SharedMachine
 from raft.shared.client.watcher import Watcher
 from raft.testing.cluster import Cluster
 
@@ -164,3 +164,37 @@ def test_a_watch_that_cannot_begin_raises_at_its_first_iteration(shared, monkeyp
             await anext(changes)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", ["lock", "semaphore"])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_on_lost_reaches_an_idle_event_loop(shared: Shared, kind, is_async) -> None:
+    async def main() -> None:
+        loop, lost = asyncio.get_running_loop(), asyncio.Event()
+        loop.set_debug(False)  # debug mode refuses `lost.set` from another thread
+
+        async def stop() -> None:
+            assert asyncio.get_running_loop() is loop
+            lost.set()
+
+        on_lost = stop if is_async else lost.set
+        async with getattr(shared, kind)("report", ttl=3600, on_lost=on_lost) as held:
+            held._latest_lease.valid_until = 0.0
+            deadline = loop.time() + ANSWER
+            await asyncio.wait_for(lost.wait(), ANSWER)
+            assert loop.time() < deadline
+
+    with pytest.raises(LockLostError):
+        asyncio.run(main())
+
+
+def test_an_async_on_lost_runs_without_an_event_loop(shared: Shared) -> None:
+    lost = threading.Event()
+
+    async def stop() -> None:
+        lost.set()
+
+    lease = shared.lock("report", ttl=3600, on_lost=stop).take()
+    lease.valid_until = 0.0
+
+    assert lost.wait(ANSWER)
