@@ -8,6 +8,9 @@ asyncio future does not pass it on, because the task can still be cancelled befo
 the thread waits until the task has taken the outcome, the task has left the `await` without it, or
 the event loop has closed. In the last two cases, the thread releases what the call acquired. No
 cleanup runs on the event loop, where a second cancellation could skip it.
+
+A thread that has nothing to release ends without that wait. Otherwise a burst of calls would keep
+thousands of threads alive, which take the GIL from the event loop that they are waiting for.
 """
 
 from __future__ import annotations
@@ -98,6 +101,7 @@ class _Call(Generic[T]):
         finally:
             if not self._is_taken:
                 self.cancellation.cancel()
+                self._drop_outcome()
             self._task_resumed.open()
         if self._errors:
             raise self._errors.pop()
@@ -107,21 +111,30 @@ class _Call(Generic[T]):
         if not self._ready.done():
             self._ready.set_result(None)
 
+    def _drop_outcome(self) -> None:
+        self._values.clear()
+        self._errors.clear()
+
     # ---- on the thread ----
 
-    def offer_outcome(self, work: Callable[[], T]) -> bool:
-        """Call `work`. Return True once the task has taken the outcome, False if it never will."""
+    def post_outcome(self, work: Callable[[], T]) -> None:
+        """Call `work`, and wake the task without waiting for it."""
         try:
             self._values.append(self.cancellation.run(work))
         except BaseException as error:  # noqa: BLE001 - re-raised in the awaiting task
             self._errors.append(error)
         with suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(self._wake_task)
+        if self.cancellation.is_cancelled():
+            self._drop_outcome()
+
+    def offer_outcome(self, work: Callable[[], T]) -> bool:
+        """Call `work`. Return True once the task has taken the outcome, False if it never will."""
+        self.post_outcome(work)
         while not (self._loop.is_closed() or self._task_resumed.wait(cancellation.CHECK_INTERVAL)):
             pass
         if not self._is_taken:
-            self._values.clear()
-            self._errors.clear()
+            self._drop_outcome()
         return self._is_taken
 
     def is_task_stranded(self, wait_for_release: Callable[[float], bool]) -> bool:
@@ -139,7 +152,7 @@ class _Call(Generic[T]):
         return False
 
 
-async def in_thread(work: Callable[[], T], on_abandoned: Callable[[], object] = lambda: None) -> T:
+async def in_thread(work: Callable[[], T], on_abandoned: Callable[[], object] | None = None) -> T:
     """Call `work` on a new thread and return its result.
 
     The thread starts before the task first suspends, so a cancellation cannot prevent a release. It
@@ -147,7 +160,10 @@ async def in_thread(work: Callable[[], T], on_abandoned: Callable[[], object] = 
     thread calls `on_abandoned` after `work`.
     """
     call = _Call[T]()
-    start_thread("raft-shared-call", lambda: call.offer_outcome(work) or on_abandoned())
+    if on_abandoned is None:
+        start_thread("raft-shared-call", partial(call.post_outcome, work))
+    else:
+        start_thread("raft-shared-call", lambda: call.offer_outcome(work) or on_abandoned())
     return await call.take_outcome()
 
 

@@ -13,7 +13,7 @@ import pytest
 from raft.errors import NotAppliedError
 from raft.shared import LockLostError, LockTakenError, Shared, SharedMachine
 from raft.shared.client.watcher import Watcher
-from raft.testing.cluster import Cluster
+from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds
 
@@ -198,3 +198,18 @@ def test_an_async_on_lost_runs_without_an_event_loop(shared: Shared) -> None:
     lease.valid_until = 0.0
 
     assert lost.wait(ANSWER)
+
+
+def test_a_finished_call_does_not_keep_its_thread_while_the_loop_is_busy(shared: Shared) -> None:
+    def compute(_):
+        callers.append(threading.current_thread())
+        return 1
+
+    async def main() -> None:
+        change = asyncio.create_task(shared.aio.dict("prices").change("tea", compute))
+        await asyncio.sleep(0)
+        wait_for(lambda: callers and not callers[0].is_alive(), ANSWER, "the thread to end")
+        assert await change == 1
+
+    callers: list[threading.Thread] = []
+    asyncio.run(main())
