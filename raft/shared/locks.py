@@ -28,7 +28,7 @@ from typing import NamedTuple, Self
 from raft.errors import InvalidConfigError, NotAppliedError, RaftError
 from raft.runtime import THREADS
 from raft.shared.client import async_bridge
-from raft.shared.client.callbacks import check_callback, run_callback
+from raft.shared.client.callbacks import check_callback
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.lease import HeldLease, acquire_held_lease
 from raft.shared.client.validation import check_seconds, make_namespace
@@ -93,7 +93,7 @@ class Lock:
         self._wait = wait
         self._on_lost: Callable[[], object] = lambda: None
         if on_lost is not None:
-            self._on_lost = partial(run_callback, on_lost)
+            self._on_lost = on_lost
             try:
                 check_callback(on_lost)
             except TypeError as error:
