@@ -17,8 +17,9 @@ from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 from raft.codec import MAX_TERM_RANGES, MAX_UINT64, pack_term_ranges, unpack_term_ranges
+from raft.engine.log.raft_log import RaftLog
 from raft.engine.state import read_value
-from raft.errors import ProtocolError
+from raft.errors import LogCorruptError, LogNotFoundError, ProtocolError
 from raft.interfaces import SnapshotStore, StableStore, WithLostEntries
 from raft.logs import Logger
 from raft.messages import TermRange
@@ -102,6 +103,16 @@ def find_conflict(own: TermRanges, other: TermRanges) -> Conflict | None:
     )
 
 
+def _sample_log(log: RaftLog, ranges: TermRanges) -> TermRanges:
+    """Summarize the entries that `log` has where `ranges` begin and end."""
+    indexes = {min(index, log.last_index()) for r in ranges for index in (r.first, r.last)}
+    found: list[Log] = []
+    for index in sorted(indexes):
+        with suppress(LogNotFoundError, LogCorruptError):
+            found += log.entries(index, 1, 1)
+    return ranges_of(found)
+
+
 class CommitHistory:
     """The ranges of entries that this server knows to be committed.
 
@@ -127,7 +138,7 @@ class CommitHistory:
         self._has_files = False  # spares `saved_files` the directory listing
         self.save_error = ""  # why the latest attempt to save lost entries failed
 
-    def load(self, incarnation: str, snapshot: EntryID) -> None:
+    def load(self, incarnation: str, snapshot: EntryID, log: RaftLog) -> None:
         """Read the commit record at startup. `snapshot` ends the newest committed snapshot."""
         self.set_incarnation(incarnation)
         if self.files is None:
@@ -138,9 +149,10 @@ class CommitHistory:
         stored, known = self._decode(record), range_at(snapshot)
         # A record that ends before the snapshot has missed the time in which that was installed.
         is_current = stored and stored[-1].last >= snapshot.index
-        self._inherited = (
-            merge(stored, known) if is_current and not find_conflict(stored, known) else known
-        )
+        # A record that the log contradicts describes another history. Older files may have been
+        # copied over the directory, and releases up to 0.1.0 do not update the record.
+        is_valid = is_current and not find_conflict(stored, known + _sample_log(log, stored))
+        self._inherited = merge(stored, known) if is_valid else known
 
     def set_incarnation(self, incarnation: str) -> None:
         """Set the id of the data directory that future records belong to."""

@@ -92,7 +92,7 @@ def load_state(core: Core) -> None:
     core.corruption.clear_if_repaired()
     save_incarnation(core.stable, core.header.incarnation)
     settled = NO_ENTRY if meta is None or meta.unsettled else meta.last
-    core.commit_history.load(core.header.incarnation, settled)
+    core.commit_history.load(core.header.incarnation, settled, core.raft_log)
     core.halted_index = halted_at(core.stable)
     _apply_committed(core)
     is_alone = not core.membership.latest.has_other_voter(core.local_id)

@@ -277,6 +277,29 @@ def test_a_commit_record_that_is_older_than_the_log_raises_no_alarm(restarted, t
     assert node.core.commit_history.ranges() == (TermRange(1, 1, 3), TermRange(2, 4, 6))
 
 
+@pytest.mark.parametrize("terms", [(2, 2, 2), (2, 2), (3, 3, 3)])
+def test_a_commit_record_that_the_log_contradicts_is_ignored(tmp_path, terms):
+    """The log was restored from older files, and 0.1.0 ran on it without updating the record."""
+
+    def commit(folder, terms, appended_at):
+        node = ScriptedNode(snapshots=FileSnapshotStore(tmp_path / folder))
+        logs = [Log(i, term, appended_at=appended_at).sealed() for i, term in enumerate(terms, 2)]
+        node.ask(append(terms[-1], (1, 1), logs, commit=logs[-1].index))
+        return node
+
+    before, node = commit("before", (2, 2, 2), 100), commit("after", terms, 200)
+    history = before.core.commit_history
+    history.set_incarnation(node.core.header.incarnation)
+    history.store_at_shutdown()
+    (tmp_path / "before/raft.committed").replace(tmp_path / "after/raft.committed")
+    node, last = node.restarted(), len(terms) + 1
+    ranges = (TermRange(1, 1, 1), TermRange(terms[-1], 2, last, 200))
+
+    assert node.core.commit_history.ranges() == ()
+    assert node.ask(append(4, (last, terms[-1]), ranges=ranges)).response.success
+    assert "lost" not in findings(node)
+
+
 def test_commands_are_applied_if_the_commit_record_cannot_be_written(tmp_path):
     (tmp_path / "raft.committed").mkdir()
 
