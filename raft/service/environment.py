@@ -60,10 +60,16 @@ def read_server(environment: Mapping[str, str]) -> ServerSettings:
     folder = folder or f"data/{name}"
     literal = environment.get("FOLDER", "").strip()
     if literal != read_variable(environment, "FOLDER") and _has_data(literal):
+        advice = f"stop the node, and move it to {folder}"
+        if _has_data(folder):  # as after a rollback to 0.1.0, which started with an empty directory
+            advice = (
+                f"{folder} has data too, which this node ignores. Compare both with `raft inspect`,"
+                " and keep the right one there"
+            )
         _log.warning(
             "FOLDER is in quotes, and an earlier release stored the data in a directory with those"
-            " quotes in its name. Still using it: stop the node, and move it to %s path=%s",
-            *(folder, os.path.abspath(literal)),
+            " quotes in its name. Still using it: %s path=%s",
+            *(advice, os.path.abspath(literal)),
         )
         folder = literal
     return ServerSettings(name, members, folder)

@@ -218,6 +218,16 @@ def test_data_in_a_directory_with_quotes_stays_in_use(n2, caplog):
 
 
 @pytest.mark.usefixtures("in_tmp_path")
+def test_data_in_both_directories_is_named_without_advice_to_overwrite_it(n2, caplog):
+    deployed(n2["FOLDER"])
+    deployed(quoted := f'"{n2["FOLDER"]}"')
+
+    assert read_server(n2 | {"FOLDER": quoted}).folder == quoted
+    assert f"{n2['FOLDER']} has data too" in caplog.text
+    assert "move it" not in caplog.text
+
+
+@pytest.mark.usefixtures("in_tmp_path")
 def test_a_server_with_quotes_in_its_id_keeps_that_id(caplog):
     deployed('data/"n1"')
 
