@@ -19,6 +19,7 @@ import warnings
 import weakref
 from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack
+from contextvars import ContextVar
 from copy import copy
 from functools import partial
 from math import inf
@@ -37,6 +38,12 @@ from raft.shared.client.validation import check_seconds, make_namespace
 # before reporting a self-deadlock.
 _HANDOVER_TIMEOUT = 15.0
 _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+
+# The leases of the blocks that were entered in this context. New tasks and `asyncio.to_thread`
+# inherit it. A block may exit in another context, so entries are pruned at the next entry instead.
+_context_leases: ContextVar[tuple[weakref.ref[HeldLease], ...]] = ContextVar(
+    "raft.shared leases", default=()
+)
 
 
 class LockTakenError(NotAppliedError, TimeoutError):
@@ -59,9 +66,10 @@ class Lock:
     """A lock or a semaphore, for `with` or `async with`. `Shared.lock` creates one.
 
     Any number of threads and tasks may share one object, and each waits for its turn. The lock is
-    not reentrant. `token` and `check` refer to the caller's own block. Outside a block, they refer
-    to the latest one. `with lock as held` yields a separate object that stays tied to that block,
-    so a thread that is given `held` never sees the token of a later owner.
+    not reentrant. `token` and `check` refer to the caller's own block, or else to the open block
+    in which its task or `asyncio.to_thread` call was started, or else to the latest block.
+    `with lock as held` yields a separate object that stays tied to that block, so a thread that is
+    given `held` never sees the token of a later owner.
     """
 
     ttl: float
@@ -235,6 +243,8 @@ class Lock:
         for each in filter(None, (hold, hold.companion)):
             self._parts.open_blocks[who, each.part, each.key] = hold
         self._latest_lease = hold
+        unreleased = (each for each in _leases_of_context() if not each.is_released())
+        _context_leases.set(tuple(map(weakref.ref, (*unreleased, hold))))
         use = copy(self)
         use._open_blocks, use._latest_lease = [_OpenBlock(None, hold, None)], hold
         return use
@@ -267,6 +277,9 @@ class Lock:
     def _current_block(self) -> _OpenBlock | None:
         me, uses = async_bridge.current_task_or_thread(), tuple(self._open_blocks)
         own = tuple(use for use in uses if use.holder == me)
+        if not own:
+            inherited = _leases_of_context()
+            own = tuple(use for use in uses if use.hold in inherited)
         found = own or uses
         return found[-1] if found else None
 
@@ -316,6 +329,11 @@ class Lock:
             f" {self.ttl:g} s because this process or its node stalled, or an operator freed it,"
             " or it was acquired by a parent process before a fork"
         )
+
+
+def _leases_of_context() -> set[HeldLease]:
+    """Return the leases of the blocks that the caller has entered, or was started in."""
+    return {hold for reference in _context_leases.get() if (hold := reference()) is not None}
 
 
 def _scope_of(caller: FrameType) -> object:

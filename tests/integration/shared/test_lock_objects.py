@@ -226,3 +226,64 @@ def test_check_outside_a_block_does_not_blame_a_renewal(shared):
     for each in (lock, held):
         with pytest.raises(LockLostError, match="was released"):
             each.check()
+
+
+def test_work_started_in_a_block_gets_the_token_of_that_block(shared):
+    slots = shared.semaphore("mailer", 2)
+
+    async def read_token():
+        return slots.token
+
+    async def work(both_inside):
+        async with slots as held:
+            await both_inside.wait()
+            in_task = await asyncio.create_task(read_token())
+            in_thread = await asyncio.to_thread(lambda: slots.token)
+            await both_inside.wait()
+            assert in_task == in_thread == held.token
+
+    async def main():
+        both_inside = asyncio.Barrier(2)
+        await asyncio.gather(work(both_inside), work(both_inside))
+
+    asyncio.run(main())
+
+
+def test_work_started_under_a_lost_lock_does_not_pass_for_the_next_owner(shared):
+    lock = shared.lock("report", wait=ANSWER)
+
+    async def next_owner(is_inside):
+        async with lock:
+            is_inside.set()
+            await asyncio.Event().wait()
+
+    async def main():
+        is_inside = asyncio.Event()
+        async with lock as held:
+            await asyncio.to_thread(held._latest_lease.release)
+            other = asyncio.create_task(next_owner(is_inside))
+            await is_inside.wait()
+            checks = asyncio.to_thread(lock.is_held), asyncio.to_thread(lambda: lock.token)
+            assert await asyncio.gather(*checks) == [False, held.token]
+            other.cancel()
+
+    with pytest.raises(LockLostError):
+        asyncio.run(main())
+
+
+def test_a_task_that_outlives_its_block_follows_the_latest_block(shared):
+    lock = shared.lock("report")
+
+    async def monitor(go):
+        await go.wait()
+        return lock.is_held(), lock.token
+
+    async def main():
+        go = asyncio.Event()
+        async with lock:
+            task = asyncio.create_task(monitor(go))
+        async with lock as second:
+            go.set()
+            assert await task == (True, second.token)
+
+    asyncio.run(main())
