@@ -8,6 +8,7 @@ For example:
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
@@ -77,6 +78,7 @@ class _AsyncWatch(AsyncGenerator[DictChange, None]):
         self._changes: deque[DictChange] = deque()
         self._is_waiting = False
         self._is_closed = False
+        self._wakeup: asyncio.Future[None] | None = None  # of the latest wait
         # Without an event loop, this may be import time, when the node need not be running.
         if since is None and async_bridge.in_event_loop():
             self._start()
@@ -98,6 +100,11 @@ class _AsyncWatch(AsyncGenerator[DictChange, None]):
             del self._source._parts.starting_watches[started]
             started.respond(None)
 
+    async def _wait_for(self, read: Callable[[], T]) -> T:
+        """Call `read` on a thread. Raise `StopAsyncIteration` if the watch is closed meanwhile."""
+        self._wakeup = asyncio.get_running_loop().create_future()
+        return await async_bridge.in_thread(read, wakeup=self._wakeup)
+
     async def asend(self, value: None) -> DictChange:
         if self._is_waiting:
             raise RuntimeError("another task is waiting for this watch: give each task its own")
@@ -107,9 +114,9 @@ class _AsyncWatch(AsyncGenerator[DictChange, None]):
                 if self._start_error is not None:
                     raise self._start_error
                 if self._watcher is None:
-                    await async_bridge.in_thread(partial(call_cancellably, self._start().result))
+                    await self._wait_for(partial(call_cancellably, self._start().result))
                     continue
-                batch = await async_bridge.in_thread(self._watcher.poll)
+                batch = await self._wait_for(self._watcher.poll)
                 self._changes += self._watcher.advance(batch)
         except Exception:
             self._is_closed = True
@@ -123,6 +130,8 @@ class _AsyncWatch(AsyncGenerator[DictChange, None]):
     async def athrow(self, kind: Any, error: Any = None, trace: Any = None) -> DictChange:
         """Close the watch and raise the exception. The inherited `aclose` calls this."""
         self._is_closed = True
+        if (wakeup := self._wakeup) and not (wakeup.done() or wakeup.get_loop().is_closed()):
+            wakeup.set_exception(StopAsyncIteration())
         return await super().athrow(kind, error, trace)
 
 

@@ -80,10 +80,12 @@ def _start_if_coroutine(result: object) -> None:
 class _Call(Generic[T]):
     """One blocking call, shared by the task that awaits it and the thread that runs it."""
 
-    def __init__(self) -> None:
+    def __init__(self, wakeup: asyncio.Future[None] | None = None) -> None:
         self._loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()
-        self._ready: asyncio.Future[None] = self._loop.create_future()  # only wakes the task
+        self._ready = (
+            self._loop.create_future() if wakeup is None else wakeup
+        )  # only wakes the task
         self._task_resumed = THREADS.gate()
         self._is_taken = False  # final once `_task_resumed` is open, or the loop is closed
         # The outcome. Both are emptied when the call ends, because tracebacks refer to this object.
@@ -152,14 +154,22 @@ class _Call(Generic[T]):
         return False
 
 
-async def in_thread(work: Callable[[], T], on_abandoned: Callable[[], object] | None = None) -> T:
+async def in_thread(
+    work: Callable[[], T],
+    on_abandoned: Callable[[], object] | None = None,
+    *,
+    wakeup: asyncio.Future[None] | None = None,
+) -> T:
     """Call `work` on a new thread and return its result.
 
     The thread starts before the task first suspends, so a cancellation cannot prevent a release. It
     only interrupts the queries of `work`. If the task does not get the result or the error, the
     thread calls `on_abandoned` after `work`.
+
+    `wakeup` is a new future for the task to wait on. Setting an exception on it abandons the call
+    as a cancellation does, and raises that exception in the task.
     """
-    call = _Call[T]()
+    call = _Call[T](wakeup)
     if on_abandoned is None:
         start_thread("raft-shared-call", partial(call.post_outcome, work))
     else:

@@ -213,3 +213,21 @@ def test_a_finished_call_does_not_keep_its_thread_while_the_loop_is_busy(shared:
 
     callers: list[threading.Thread] = []
     asyncio.run(main())
+
+
+def test_closing_a_watch_ends_the_task_that_waits_for_it(shared: Shared) -> None:
+    async def main() -> None:
+        prices = shared.aio.dict("prices")
+        watch, has_change = prices.watch(), asyncio.Event()
+
+        async def follow() -> None:
+            async for _ in watch:
+                has_change.set()
+
+        follower = asyncio.create_task(follow())
+        await prices.set("tea", 3)
+        await has_change.wait()  # the follower is waiting again before this task resumes
+        await watch.aclose()
+        await asyncio.wait_for(follower, ANSWER)
+
+    asyncio.run(main())
