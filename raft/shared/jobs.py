@@ -94,11 +94,14 @@ class Runner:
     def stop(self, timeout: float | None = None) -> bool:
         """Stop running the job in this process, so that another process can take over.
 
-        Return False if the job is still running after `timeout` seconds.
+        Return False if the job is still running after `timeout` seconds. If the job itself calls
+        this, return False at once.
         """
         self._stopping.set()
         if not self._holds_lease:
             return True  # the thread holds no lease, and will not start another run
+        if THREADS.current() is self._thread:
+            return False
         self._thread.join(timeout)
         return not self._thread.is_alive()
 

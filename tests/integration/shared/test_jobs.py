@@ -364,3 +364,21 @@ def test_a_runner_ends_when_its_connection_is_closed(tmp_path) -> None:
             wait_for(lambda: not runner._thread.is_alive(), ANSWER)
         finally:
             runner.stop()
+
+
+def test_a_job_can_stop_itself(shared: Shared) -> None:
+    has_runner, seen = threading.Event(), []
+
+    def job(turn: Turn) -> None:
+        has_runner.wait(ANSWER)
+        try:
+            seen.append((runner.stop(), turn.is_over()))
+        except RuntimeError as error:
+            seen.append(error)
+
+    runner = shared.run_on_one("once", job, every=0.05)
+    has_runner.set()
+    wait_for(lambda: seen)
+
+    assert runner.stop()
+    assert (seen, runner.last()) == ([(False, True)], "done")
