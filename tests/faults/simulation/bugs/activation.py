@@ -35,11 +35,20 @@ BUGS = (
         "_shared_version(header)",
         "max(_shared_version(header), self.get(header.id).shared)",
     ),
-    bug(
+    Bug(
         "wiped voter consents while it is down",
-        "a voter that came back with an empty disk agreed to a new version",
-        "Consent._has_lost_data",
-        "verdict = self._core.incarnations.verdict(server_id, incarnation)",
-        "return False",
+        "the record of a voter's empty data directory counted as its consent",
+        (
+            Change(
+                "Consent._absent_objection",
+                "if self._has_lost_data(server_id, record.incarnation):",
+                "if False:",
+            ),
+            Change(
+                "Consent._absent_objection",
+                "if not record.incarnation or verdict is not IncarnationVerdict.KNOWN:",
+                "if not record.incarnation:",
+            ),
+        ),
     ),
 )
