@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.faults.simulation.bugs.catalogue import BUGS
-from tests.faults.simulation.bugs.recorded import NEWER_WRITES, RECORDED
+from tests.faults.simulation.bugs.recorded import NEWER_DISK_ACCESSES, RECORDED
 from tests.faults.simulation.bugs.run import search
 from tests.patching import Change, WrongCheckError
 
@@ -31,8 +31,8 @@ def test_every_bug_fits_the_sources(bug):
     assert bug.history
 
 
-def test_the_newer_writes_fit_the_sources():
-    for change in NEWER_WRITES:
+def test_the_newer_disk_accesses_fit_the_sources():
+    for change in NEWER_DISK_ACCESSES:
         change.check()
 
         assert change.file.startswith("raft/engine/")

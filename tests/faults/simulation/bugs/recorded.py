@@ -8,15 +8,16 @@ from __future__ import annotations
 
 from tests.patching import Change
 
-# One more disk write shifts most schedules, and finding all seeds again takes over an hour. So the
-# search leaves out the writes that are newer than its seeds. Runs with `--elections` test these
-# writes, and keep them. Empty this tuple when you record the seeds of `--from-zero`.
-NEWER_WRITES = (
+# One more disk access shifts most schedules, and finding all seeds again takes over an hour. So the
+# search leaves out the reads and writes that are newer than its seeds, except with `--elections`.
+# `make simulate` keeps them. Empty this tuple when you record the seeds of `--from-zero`.
+NEWER_DISK_ACCESSES = (
     Change(
         "Admission.confirm",
         "return not self._is_stored and self.record.since > _BOOTSTRAP_INDEX",
         "return False",
     ),
+    Change("CommitHistory.load", "known + _sample_log(log, stored)", "known"),
 )
 
 RECORDED = {

@@ -20,7 +20,7 @@ from typing import Any
 
 from tests.faults.simulation.bugs.catalogue import BUGS, TOPICS
 from tests.faults.simulation.bugs.model import Bug
-from tests.faults.simulation.bugs.recorded import NEWER_WRITES, RECORDED
+from tests.faults.simulation.bugs.recorded import NEWER_DISK_ACCESSES, RECORDED
 from tests.patching import AT_ONCE, Edit, Workshop, WrongCheckError, try_all
 
 MOST_SEEDS = 300
@@ -102,7 +102,9 @@ def main() -> int:
     def attempt(shop: Workshop, bug: Bug) -> Found:
         first = 0 if options.from_zero else RECORDED[bug.name][0]
         is_unchanged = options.from_zero or TOPICS.get(bug) == "elections"
-        return search(shop, bug, first, options.most, sound, () if is_unchanged else NEWER_WRITES)
+        return search(
+            shop, bug, first, options.most, sound, () if is_unchanged else NEWER_DISK_ACCESSES
+        )
 
     began = time.monotonic()
     found = 0
