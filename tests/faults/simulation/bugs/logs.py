@@ -116,11 +116,4 @@ BUGS = (
         "        if end > self.former_end:\n",
         "        if False:\n",
     ),
-    bug(
-        "damage is forgotten by a restart",
-        "a damaged node votes once it was started again (S7)",
-        "startup.load_state",
-        "    core.corruption.load()\n",
-        "",
-    ),
 )

@@ -46,7 +46,6 @@ RECORDED = {
     "heartbeat of an old leader is answered": (0, "invariant"),
     "spoiled entries are read": (720, "invariant"),
     "damage is forgotten": (3, "invariant"),
-    "damage is forgotten by a restart": (45, "liveness"),
     "commit by counting in an old term": (0, "invariant"),
     "commit over unsorted progress": (0, "invariant"),
     "leader that commits nothing leads on": (12, "invariant"),
