@@ -6,7 +6,7 @@ The library's own messages and records use `raft.codec`, which accepts far fewer
 from __future__ import annotations
 
 import hashlib
-from datetime import date, datetime
+from datetime import UTC, date, datetime
 from typing import Any
 
 import cbor2
@@ -124,3 +124,8 @@ _MAX_DEPTH = 1000  # maximum nesting depth to scan; cbor2 rejects anything this 
 _BYTES, _TEXT, _ARRAY, _MAP, _TAG = 2, 3, 4, 5, 6  # CBOR major types
 _SET_TAG = 258
 _INDEFINITE_LENGTH = 31  # CBOR additional information that marks an indefinite-length item
+
+
+# Make cbor2 look up the date classes now. It remembers them, and if its first date were decoded
+# under freezegun, it would return freezegun's classes for the rest of the process.
+load_value(dump_value([datetime(2000, 1, 1, tzinfo=UTC), date(2000, 1, 1)]))

@@ -55,3 +55,18 @@ def test_waiting_for_a_predicate_or_a_locked_store_ends(tmp_path):
         wait_for(lambda: False, 0.01)
     with SQLiteStore(tmp_path / "raft.db"), pytest.raises(StoreLockedError):
         SQLiteStore(tmp_path / "raft.db", lock_timeout=0.01)
+
+
+FIRST_DECODED_WHILE_FROZEN = """
+import datetime
+from freezegun import freeze_time
+from raft.encoding.values import dump_value, load_value
+data = dump_value([datetime.datetime.now(datetime.UTC), datetime.date.today()])
+with freeze_time():
+    load_value(data)
+assert [type(each) for each in load_value(data)] == [datetime.datetime, datetime.date]
+"""
+
+
+def test_dates_are_real_again_after_freeze_time():
+    subprocess.run([sys.executable, "-c", FIRST_DECODED_WHILE_FROZEN], check=True, timeout=25)
