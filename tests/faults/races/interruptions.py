@@ -492,6 +492,13 @@ def snapshots(kind: type[Any], make: Callable[[Path], Any]) -> Make:
             calls |= {"reap_snapshots": store.reap_snapshots, "lost": lambda: store.lost}
             calls |= {"check_room": lambda: store.check_room(1), "publish": lambda: take(store)}
             calls |= {"scratch": lambda: store.scratch(1).close()}
+            calls |= {
+                "write_commit_record": lambda: store.write_commit_record(b"record"),
+                "read_commit_record": store.read_commit_record,
+                "close_commit_record": store.close_commit_record,
+                "save_lost_entries": lambda: store.save_lost_entries("1-2", [b"{}\n"]),
+                "lost_entry_files": store.lost_entry_files,
+            }
         return World(kind.__name__, kind, calls, go_on)
 
     return world
