@@ -103,11 +103,13 @@ def run(address, capfd, monkeypatch):
             name, options.address
         ),
         "main._parser": cache(_parser),
+        "runs.Worker": stop,
+        "runs.configure_logging": lambda **_: None,
+        "runs.sys.path": list(sys.path),
         "serve._default_node": stop,
         "serve._limit_malloc_arenas": lambda: None,
         "serve.configure_logging": lambda **_: None,
         "serve.sys.setswitchinterval": lambda _: None,
-        "serve.sys.path": list(sys.path),
     }.items():
         monkeypatch.setattr(f"raft.cli.{name}", replacement)
     monkeypatch.setattr("logging.lastResort", None)

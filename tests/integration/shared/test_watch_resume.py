@@ -11,6 +11,7 @@ from raft.endpoint import Endpoint
 from raft.shared import Shared, SharedMachine, VersionError, WatchExpiredError
 from raft.shared.fsm import watches
 from raft.shared.fsm.queries import KEY_QUERIES
+from raft.shared.fsm.watches import Horizon
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds
@@ -175,7 +176,10 @@ def test_the_version_of_an_old_key_counts_from_its_read(
         monkeypatch.setattr("raft.shared.client.watcher._LEGACY_READ_GRACE", ANSWER)
     flags.set("sale", True)
     overflow_history(Shared(node))
-    load_snapshot(node)
+    with monkeypatch.context() as patch:
+        # The watch may expire if the node's response takes longer than the time since the restore.
+        patch.setattr(watches, "Horizon", lambda version, at: Horizon(version, at - ANSWER))
+        load_snapshot(node)
 
     assert take(flags.watch(since=read(flags).version), 1) == [("sale", "merged")]
 
