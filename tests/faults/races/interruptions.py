@@ -20,6 +20,7 @@ import logging
 import random
 import sys
 import tempfile
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -518,11 +519,17 @@ WORLDS: list[Make] = [
 ]
 
 
+def wait_for_abandoned_work() -> None:
+    """Wait for the threads of interrupted calls, which may still create files."""
+    wait_for(lambda: all(each.name != "raft-aside" for each in threading.enumerate()))
+
+
 def walk_all(share: float, seed: int = 0, only: str = "") -> Found:
     """Interrupt all calls of all classes."""
     found, left_out = Found(), {}
     for make in WORLDS:
         with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+            stack.callback(wait_for_abandoned_work)
             world = make(stack, Path(folder))
             walk(world, found, random.Random(seed), share, only)
             left_out[world.kind] = left_out.get(world.kind, world.missing()) & world.missing()
