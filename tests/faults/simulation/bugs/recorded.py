@@ -147,7 +147,7 @@ RECORDED = {
     "consent ends with the connection": (6, "liveness"),
     "consent is not stored": (2, "liveness"),
     "consent outlasts a rollback": (23, "liveness"),
-    "wiped voter consents while it is down": (1, "liveness"),
+    "wiped voter consents while it is down": (17, "liveness"),
     "old replica stops all writes": (66, "liveness"),
     "version is raised for the leader alone": (1, "liveness"),
     "silent voter does not hold a version back": (1, "liveness"),
