@@ -1,4 +1,4 @@
-"""What a client remembers so that its node can release the process's leases when it exits.
+"""Tracks a client's sessions, so that its node can release their leases when the process exits.
 
 A lease belongs to the session in which it was acquired, and the node releases it by the session's
 name. See `raft.ipc.departures` for the node's side.

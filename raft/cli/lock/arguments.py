@@ -39,6 +39,7 @@ def add_lock_arguments(parser: argparse.ArgumentParser) -> None:
     text = "seconds from SIGTERM to SIGKILL (default: until 10 s after the command has exited)"
     parser.add_argument("--kill-after", type=float, default=inf, metavar="SECONDS", help=text)
     parser.add_argument("command", nargs="+", help="command to run and its arguments, after --")
+    # argparse has no hook before a subparser reads its words, so the method is replaced.
     parser.parse_known_args = partial(_parse, parser)  # type: ignore[method-assign,assignment]
 
 

@@ -32,7 +32,7 @@ _MAX_ITEMS = 8 * 1024  # maximum CBOR items in the encoded records; one record t
 
 
 class FeatureRecord(NamedTuple):
-    """What a server last reported. The default values mean that nothing is known."""
+    """A server's last reported version of `raft.shared`. The defaults mean unknown."""
 
     term: int = NO_TERM  # the term in which the report arrived
     sequence: int = 0  # orders the reports of one term

@@ -44,7 +44,7 @@ def _describe_no_majority(absent: list[ServerID], needed: Versions) -> str:
 
 
 class Consent:
-    """What the voters have reported about their features, during one term. Main thread only."""
+    """Tracks the features that the voters support, during one term. Main thread only."""
 
     def __init__(self, core: Core, peers: Peers) -> None:
         self._core = core
