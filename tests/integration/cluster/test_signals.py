@@ -56,13 +56,13 @@ def on_alarm(number, frame):
         node.state, node.last_index, node.read_barrier, node.snapshot, node.last_contact,
         lambda: node.apply(b"z"), lambda: node.apply(b"z").result(5), lambda: use(node)])
     use_at_random()
-    signal.setitimer(signal.ITIMER_REAL, random.uniform(0.00005, 0.001))
+    if calls < COUNT:  # the main thread cannot stop the timer: a pending handler would restart it
+        signal.setitimer(signal.ITIMER_REAL, random.uniform(0.00005, 0.001))
 
 signal.signal(signal.SIGALRM, on_alarm)
 signal.setitimer(signal.ITIMER_REAL, 0.001)
 while calls < COUNT:
     use(node)
-signal.setitimer(signal.ITIMER_REAL, 0)
 node.shutdown().result(5)
 print("done", node.failure)
 """
