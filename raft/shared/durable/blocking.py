@@ -1,0 +1,25 @@
+"""Tells a worker when one of its steps blocks in `Run.result`.
+
+The awaited run may need a thread of the same worker. Without a spare thread, as many such steps as
+the worker has threads would wait forever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
+
+WaitHandler = Callable[[int], AbstractContextManager[None]]
+
+wait_handler: ContextVar[WaitHandler | None] = ContextVar("raft.shared wait handler", default=None)
+"""Set by a worker for the duration of each attempt."""
+
+
+def waiting_for_run(number: int) -> AbstractContextManager[None]:
+    """Return a context manager for a block that waits for the run `number` to end.
+
+    It does nothing outside a worker's attempt. It raises `StepError` if too many steps are waiting.
+    """
+    handler = wait_handler.get()
+    return nullcontext() if handler is None else handler(number)
