@@ -14,10 +14,12 @@ from raft.engine.forwarding.forwarder import Forwarder
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.read_index import FollowerReads
 from raft.engine.fsm.runner import FsmRunner
+from raft.engine.membership.feature_records import FeatureRecords
 from raft.errors import NotLeaderError
 from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
 from raft.messages import RPC, RPCHeader
 from raft.node import Raft
+from raft.types import ServerID
 
 
 class NodeInternals(Protocol):
@@ -30,6 +32,7 @@ class NodeInternals(Protocol):
     forwarder: Forwarder  # forwards commands to the leader
     follower_reads: FollowerReads  # runs read barriers on a follower
     fsm: FsmRunner  # runs queries against the state machine
+    feature_records: FeatureRecords  # the versions of `raft.shared` that the members support
     log_store: LogStore  # the endpoint must not write to it
     snapshots: SnapshotStore
     fsm_layers: tuple[FSM, ...]  # the state machine, followed by the ones that it wraps
@@ -43,3 +46,18 @@ class NodeInternals(Protocol):
 def internals_of(node: Raft) -> NodeInternals:
     """Return the node's internal components, limited to those that the endpoint may use."""
     return node._core
+
+
+def supported_shared_versions(node: Raft) -> dict[ServerID, int | None]:
+    """Return the newest version of `raft.shared` that each voter has reported, or None if unknown.
+
+    The node answers from its own records, so this never waits for another server.
+    """
+    internals, versions = internals_of(node), dict[ServerID, int | None]()
+    for voter in node.get_configuration().result().voters():
+        record = internals.feature_records.get(voter.id)
+        if voter.id == internals.header.id:
+            versions[voter.id] = next(iter(internals.header.versions), 0)
+        else:
+            versions[voter.id] = record.shared if record.incarnation else None
+    return versions

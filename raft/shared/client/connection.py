@@ -32,6 +32,7 @@ from raft.errors import (
     TransportShutdownError,
 )
 from raft.futures import Future
+from raft.ipc.node_internals import supported_shared_versions
 from raft.logs import get_logger
 from raft.node import Raft
 from raft.runtime import THREADS, start_thread
@@ -48,6 +49,7 @@ from raft.shared.client.validation import check_key
 from raft.shared.fsm.commands import (
     V1_PREFIX,
     AcquireLease,
+    EnableV4,
     HitMovingWindow,
     HitSlidingWindow,
     Increment,
@@ -58,7 +60,7 @@ from raft.shared.fsm.commands import (
     encode,
 )
 from raft.shared.fsm.queries import KEY_QUERIES
-from raft.types import one_line
+from raft.types import ServerID, one_line
 
 _log = get_logger(__name__)
 
@@ -83,6 +85,10 @@ _LEGACY_CHECK_TTL = 60.0
 _MAX_PREFIX_WATCHES = 8
 _MAX_VERSION_READS = 10_000  # size limit of `SharedConnection.version_reads`
 _MAX_SUMMARY_NAMESPACES = 8  # maximum number of namespaces named in the one-line size summary
+# Seconds to wait for the leader to activate version 4. The leader holds a command back for as long
+# as a voter objects, so this limits the delay if the node's records of the voters are out of date.
+_ACTIVATION_TIMEOUT = 2.0
+_ACTIVATION_RETRY_INTERVAL = 10.0  # seconds for which a failed activation is not tried again
 
 _clients: dict[str, RaftClient] = {}
 _nodes_with_shared_state: weakref.WeakSet[Raft | RaftClient] = weakref.WeakSet()
@@ -187,6 +193,7 @@ class SharedConnection:
         self._wait_queues: dict[tuple[int, str], WaitQueue] = {}
         # Maps a legacy namespace to whether it is empty, and to when that cached result expires.
         self._legacy_empty_cache: dict[str, tuple[bool, float]] = {}
+        self._next_activation_at = 0.0  # a `THREADS.elapsed` time
 
     def forget_node(self) -> None:
         """Drop the cached node and the state learned from it, so that the next call reconnects."""
@@ -330,6 +337,69 @@ class SharedConnection:
         """Run a read-only query about durable-function runs and return its result."""
         call_cancellably(self._require_run_support)
         return self.query(name, *arguments, is_consistent=is_consistent)
+
+    # ---- version 4 of the commands ----
+
+    def has_version_4(self, *, activate: bool = True) -> bool:
+        """Return True if version 4 commands may be sent. Never waits for a voter to be upgraded.
+
+        If all voters are known to support version 4, this activates it, unless `activate` is false.
+        The cluster can then no longer be rolled back to 0.1.0, so ask only when about to use it.
+        The answer is not cached, because restoring a backup may deactivate the version.
+        """
+        is_enabled = self._is_v4_enabled()
+        if is_enabled is not False or not activate or THREADS.elapsed() < self._next_activation_at:
+            return bool(is_enabled)
+        if any((version or 0) < 4 for version in self._voter_versions().values()):
+            return False
+        try:
+            self.apply_run_command(EnableV4(), within=_ACTIVATION_TIMEOUT)
+        except TimeoutError:
+            self._next_activation_at = THREADS.elapsed() + _ACTIVATION_RETRY_INTERVAL
+            return False
+        return True
+
+    def try_version_4(self) -> None:
+        """Activate version 4 if all voters support it, and ignore any failure."""
+        with suppress(RaftError, TimeoutError):
+            self.has_version_4()
+
+    def require_version_4(self, feature: str) -> None:
+        """Activate version 4, or raise `NotAppliedError` with the server that prevents it."""
+        if is_enabled := self._is_v4_enabled():
+            return
+        problem = f"{feature} needs a release after 0.1.0 on this host's node and on all voters"
+        if is_enabled is None:
+            name = self.node.stats().get("server_id", "the node")
+            raise NotAppliedError(f"{problem}: upgrade {name}")
+        versions = self._voter_versions()
+        if outdated := [name for name, each in versions.items() if each is not None and each < 4]:
+            raise NotAppliedError(f"{problem}: upgrade {', '.join(outdated)}")
+        try:
+            # If a voter's version is unknown here, the leader will probably refuse, and say why.
+            within = _ACTIVATION_TIMEOUT if None in versions.values() else None
+            self.apply_run_command(EnableV4(), within=within)
+        except TimeoutError as error:
+            raise EnqueueTimeoutError(f"{problem}, but {error}") from None
+
+    def _is_v4_enabled(self) -> bool | None:
+        """Return whether version 4 is in use, or None if the node is too old to know of it."""
+        try:
+            # The second query waits for a leader, from which the node learns the voters' versions.
+            is_enabled: bool = self.query_runs("v4", is_consistent=False) or self.query_runs("v4")
+        except InvalidConfigError:
+            raise
+        except ValueError:
+            return None
+        except ResultTimeoutError as error:
+            raise EnqueueTimeoutError(f"timed out before the request was sent: {error}") from None
+        return is_enabled
+
+    def _voter_versions(self) -> Mapping[ServerID, int | None]:
+        node = self.node
+        if isinstance(node, RaftClient):
+            return dict(node._request_with_retry(self.timeout, "shared_versions"))
+        return supported_shared_versions(node) if isinstance(node, Raft) else {}
 
     # ---- acquiring and releasing leases ----
 

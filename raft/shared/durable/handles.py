@@ -1,14 +1,15 @@
-"""Handles through which any process can inspect, await, signal, cancel or retry a run."""
+"""Handles through which any process can inspect, await, signal, cancel, retry or delete a run."""
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from math import inf
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from raft.encoding.results import Raised, decode_result
-from raft.encoding.values import load_value
+from raft.encoding.values import dump_value, load_value
 from raft.errors import InvalidConfigError, RaftError, ResultTimeoutError
 from raft.runtime import THREADS
 from raft.shared.client import async_bridge
@@ -17,16 +18,32 @@ from raft.shared.client.validation import Value, check_count, check_delay, nanos
 from raft.shared.durable.context import current_context
 from raft.shared.durable.execution import FAILED_RUN_RETENTION, Attempt
 from raft.shared.durable.results import RunFailedError, RunNotFoundError, pack_error, pack_result
-from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX
-from raft.shared.fsm.commands import CancelRun, RetryRun, SignalRun
-from raft.shared.fsm.run_commands import RESULT_SIGNAL_PREFIX
+from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX, step_key
+from raft.shared.fsm.commands import (
+    CancelRun,
+    DeleteKeys,
+    DeleteRun,
+    InterruptRun,
+    RetryRun,
+    SendMessage,
+    SignalRun,
+    SignalWaitingRun,
+    StopRun,
+)
+from raft.shared.fsm.machine import SharedFullError
+from raft.shared.fsm.run_commands import (
+    CANCELLED_MESSAGE,
+    MAX_RUN_BYTES,
+    MAX_STEPS,
+    RESULT_SIGNAL_PREFIX,
+    RUN_IDS_PREFIX,
+)
 from raft.shared.fsm.run_store import READY, RUNNING, STATES, WAITING, RunRecord
 from raft.types import check_name
 
 T = TypeVar("T")
 
 _MAX_POLL_SECONDS = 60.0  # maximum seconds that one long poll for a result may last
-_CANCELLED_MESSAGE = "the run was cancelled"
 
 
 class StepInfo(NamedTuple):
@@ -148,9 +165,13 @@ def list_records(parts: SharedConnection, function: str, state: str, limit: int)
 class Run(Generic[T]):
     """A handle to a run of a durable function. See `Function.start` and `Function.run`."""
 
-    def __init__(self, parts: SharedConnection, number: int) -> None:
+    def __init__(
+        self, parts: SharedConnection, number: int, *, function: str = "", id: str = ""
+    ) -> None:
         self._parts = parts
         self.number = number
+        # Known if the run was found by its id, which may outlive the run's record.
+        self._function_name, self._id = function, id
 
     def __repr__(self) -> str:
         return f"<Run {self.number}>"
@@ -225,25 +246,97 @@ class Run(Generic[T]):
         """Send the value that the run's `wait_for(name)` returns. The run need not be waiting yet.
 
         Returns False if the run has ended, already has an answer with this name, or has reached its
-        size limit.
+        size limit. It also returns False if `wait_for(name)` has timed out, and the run now sleeps
+        or waits for something else. In that case, a later `wait_for(name)` still gets the value.
         """
         check_name("the name of an answer", name)
-        packed = pack_result("the answer", value)
-        return self._parts.apply_run_command(
-            SignalRun(self.number, ANSWER_SIGNAL_PREFIX + name, packed)
-        )
+        fields = self.number, ANSWER_SIGNAL_PREFIX + name, pack_result("the answer", value)
+        is_late = self._has_stopped_waiting(name)
+        try:
+            is_stored = self._parts.apply_run_command(SignalRun(*fields))
+        except SharedFullError:
+            if not self._parts.has_version_4():
+                raise
+            is_stored = self._parts.apply_run_command(SignalWaitingRun(*fields))
+        return is_stored and not is_late
 
-    def cancel(self) -> bool:
+    def _has_stopped_waiting(self, name: str) -> bool:
+        # A query instead of a new command, so that an ordinary answer does not activate version 4.
+        arguments = self.number, ANSWER_SIGNAL_PREFIX + name, f"wait_for {name}"
+        try:
+            return bool(self._parts.query_runs("late", *arguments, is_consistent=False))
+        except (ValueError, ResultTimeoutError):  # a node of 0.1.0 lacks the query
+            return False
+
+    def send(self, name: str, value: Value = True, *, id: str | int = "") -> bool:
+        """Add a message to those that the run's `receive(name)` returns, in order.
+
+        A message is dropped if the run already has one with this `name` and `id`, so it is safe to
+        retry a call that has an `id`. Inside a durable function, the call is recorded as a step.
+
+        Returns True once the message is stored, and False if the run has ended.
+
+        Raises:
+            SharedFullError: the run or the cluster is full, and the run is not waiting for this
+                message.
+            NotAppliedError: a server is too old for messages.
+        """
+        check_name("the name of a message", name)
+        key = str(id) if type(id) is int else id
+        if key != "":
+            check_name("the id of a message", key)
+        packed = pack_result("the message", value)
+        if isinstance(attempt := current_context.get(), Attempt):
+            return bool(
+                attempt.step(f"send {name}", lambda: self._send(name, packed, key or step_key()))
+            )
+        return self._send(name, packed, key)
+
+    def _send(self, name: str, packed: bytes, id: str | int) -> bool:
+        self._parts.require_version_4("send()")
+        key = hashlib.sha256(dump_value([name, id])).digest()[:16] if id else b""
+        is_stored = self._parts.apply_run_command(SendMessage(self.number, name, packed, key))
+        if is_stored is None:
+            raise SharedFullError(
+                f"run {self.number} is full: a run holds at most {MAX_STEPS:,} messages and"
+                f" answers, and {MAX_RUN_BYTES >> 20} MiB. Start another run for further messages"
+            )
+        return is_stored
+
+    def cancel(self, *, cleanup: bool = False) -> bool:
         """Cancel the run, which then counts as failed. Returns False if it has already ended.
 
-        A step that is in progress finishes, but no further step starts.
+        A step that is in progress finishes and is recorded, but no further step starts. The run
+        counts toward its function's `most` until that step has ended.
+
+        With `cleanup`, the function instead gets `asyncio.CancelledError` once, at its current wait
+        or its next step. Its `finally` blocks may then run steps and wait, and the run fails when
+        the error leaves the function. This raises `NotAppliedError` if a server is too old for it.
         """
-        fields = (
-            pack_error(RaftError(_CANCELLED_MESSAGE)),
-            _CANCELLED_MESSAGE,
-            nanoseconds(FAILED_RUN_RETENTION),
-        )
-        return self._parts.apply_run_command(CancelRun(self.number, *fields))
+        result = pack_error(RaftError(CANCELLED_MESSAGE))
+        fields = self.number, result, CANCELLED_MESSAGE, nanoseconds(FAILED_RUN_RETENTION)
+        if cleanup:
+            self._parts.require_version_4("cancel(cleanup=True)")
+            return self._parts.apply_run_command(InterruptRun(*fields))
+        command = StopRun(*fields) if self._parts.has_version_4() else CancelRun(*fields)
+        return self._parts.apply_run_command(command)
+
+    def delete(self, *, free_id: bool = False) -> bool:
+        """Delete a run that has ended, with its arguments, steps and result.
+
+        The run's id still starts no second run, unless you pass `free_id`. A new run with the same
+        id gets the same step keys.
+
+        Returns False if there is nothing to delete, or if the run has not ended. A cancelled run
+        ends when its last step does. Raises `NotAppliedError` if a server is too old for this.
+        """
+        self._parts.require_version_4("delete()")
+        if self._parts.apply_run_command(DeleteRun(self.number, bool(free_id))):
+            return True
+        if not (free_id and self._id) or self._parts.query_runs("result", self.number) != b"":
+            return False
+        ids = RUN_IDS_PREFIX + self._function_name  # the run is gone, but its id may remain
+        return bool(self._parts.apply(DeleteKeys(ids, [self._id], if_version=self.number)))
 
     def repeat(self, after: int | str | None = None) -> bool:
         """Immediately resume a run that has failed, or is waiting for a retry or matching code.

@@ -37,6 +37,7 @@ from raft.shared.fsm.commands import (
     RUNS_PREFIX,
     V1_PREFIX,
     AdvanceClock,
+    CommandType,
     DeleteKeys,
     HitMovingWindow,
     RaiseVersion,
@@ -59,7 +60,7 @@ _MAX_TICK_INTERVAL = 10 * 10**9  # maximum nanoseconds between log entries while
 
 
 class SharedFullError(NotAppliedError):
-    """The shared state has reached its size limit. Delete some keys to free space."""
+    """The shared state has reached its size limit. Delete some keys or runs to free space."""
 
     is_answer = True
 
@@ -116,11 +117,10 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             if command_type is None:
                 raise ValueError(f"the shared parts have no command {name!r:.100}")
             if command_type.needs_space and self._total_bytes() + len(log.data) > _MAX_STATE_BYTES:
-                raise SharedFullError(
-                    f"all {_MAX_STATE_BYTES >> 20} MiB are taken: delete some keys"
-                )
+                self._reject_unless_exempt(command_type, arguments)
             command = command_type.decode(arguments)
-            result = command.apply(self.runs if prefix == RUNS_PREFIX else keyspace)
+            on_runs = command_type.on_runs or prefix == RUNS_PREFIX
+            result = command.apply(self.runs if on_runs else keyspace)
             if isinstance(command, ReleaseLeases):
                 command.apply_to_workers(self.runs)
             return result
@@ -128,6 +128,16 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             self._process_expirations()  # the command may have set a TTL or delay of zero
             self.run_queries.notify_waiters()
             keyspace.history.notify_watchers(keyspace.version)
+
+    def _reject_unless_exempt(self, command_type: CommandType, arguments: list[Any]) -> None:
+        """Raise `SharedFullError`, unless the command is one that a full state still accepts."""
+        is_exempt = command_type.is_exempt
+        if is_exempt is not None and is_exempt(command_type.decode(arguments), self.runs):
+            return
+        advice = "delete some keys"
+        if self.runs.store.bytes > self.keyspace.bytes:
+            advice += ", or runs that have ended: runs take most of the space"
+        raise SharedFullError(f"all {_MAX_STATE_BYTES >> 20} MiB are taken: {advice}")
 
     def _process_expirations(self) -> None:
         self.runs.fire_timers()

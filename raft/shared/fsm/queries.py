@@ -219,6 +219,20 @@ class RunQueries:
 
     # ---- inspection ----
 
+    def is_v4_enabled(self) -> bool:
+        return self._store.is_v4_enabled
+
+    def has_stopped_waiting(self, number: int, signal: str, alarm: str) -> bool:
+        """Return True if a run's wait for `signal` has timed out, and it waits for something else.
+
+        `alarm` is the step that records the timeout. A run that is executing may be about to wait
+        for the signal again, and so may one whose wait has timed out more than once.
+        """
+        run = self._store.runs.get(number)
+        if run is None or not run.alarm or run.awaits == signal:
+            return False
+        return sum(name == alarm for name, _, _ in run.steps) == 1
+
     def get_run(self, number: int) -> list[Any] | None:
         """Return the fields of a run's record, or None if the run is unknown."""
         run = self._store.runs.get(number)
@@ -291,5 +305,7 @@ RUN_QUERIES: dict[str, Callable[..., Any]] = {
     "result": RunQueries.result,
     "run": RunQueries.get_run,
     "runs": RunQueries.list_runs,
+    "v4": RunQueries.is_v4_enabled,
+    "late": RunQueries.has_stopped_waiting,
     "functions": RunQueries.function_stats,
 }

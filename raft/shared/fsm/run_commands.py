@@ -1,20 +1,26 @@
 """Applies the log commands of durable functions, whose records are defined in `commands.py`.
 
 Times are integer nanoseconds on the log clock. Every constant in this module affects the outcome of
-commands. The constants are therefore part of version 3 of the command set, and must never change.
+commands. The constants are therefore part of the command set, and must never change.
+
+A version 3 command decides as it did in 0.1.0, except on state that only a version 4 command can
+create: a failed run that has a worker, `RunRecord.cancel_pending`, and `RunStore.is_v4_enabled`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import count
 from typing import Any
 
+from raft.encoding.results import pack_answer
 from raft.encoding.values import dump_value, load_value
 from raft.shared.fsm.keyspace import MISSING_ITEM, Item, Keyspace
 from raft.shared.fsm.run_store import (
     DONE,
     FAILED,
     FINAL_STATES,
+    PUBLIC_FIELD_COUNT,
     READY,
     RUNNING,
     WAITING,
@@ -32,10 +38,18 @@ RUN_IDS_PREFIX = "runs/"
 RESULT_SIGNAL_PREFIX = "run "  # prefix of the signal name that delivers another run's result
 # Passed as the namespace of `ReleaseLeases` to mean that the owner's workers may have died.
 UNREACHABLE_MARKER = RUN_IDS_PREFIX
+CANCEL_STEP = "cancel requested"
+"""The name of the step that marks where a run was cancelled with cleanup.
 
-_MAX_FINISHED_RUNS = (
-    10_000  # finished runs retained per function, counted separately for done and failed
-)
+No function has a step of this name, so a worker of 0.1.0 stops there and leaves the run to others.
+The step's result lists the signals that the run had at that time.
+"""
+CANCELLED_MESSAGE = "the run was cancelled"
+
+# Finished runs retained per function, counted separately for done and failed. Once version 4 is
+# enabled, the limit no longer applies to failed runs.
+_MAX_FINISHED_RUNS = 10_000
+_MAX_MESSAGE_KEY_BYTES = 32  # small enough to count as part of the overhead of a signal
 # Prefix of the namespaces that store each schedule's last scheduled time and the run for it.
 _SCHEDULES_PREFIX = "schedules/"
 # A stored schedule time more than this many nanoseconds in the future came from a leader with a
@@ -53,17 +67,24 @@ def check_arguments(types: tuple[Any, ...], arguments: Sequence[Any]) -> None:
         raise ValueError("the arguments are not those of this command")
 
 
+def message_signal(name: str, number: int) -> str:
+    """Return the name of the signal that holds a run's message. `number` counts from 1 per name."""
+    return f"message {name} {number}"
+
+
 class RunCommandHandler:
     """Applies the commands of durable functions, each atomically. Used only on the FSM thread."""
 
     def __init__(self, keyspace: Keyspace) -> None:
-        self._keyspace = keyspace  # provides the log clock, version and caller, and stores run ids
+        self.keyspace = keyspace  # provides the log clock, version and caller, and stores run ids
         self.store = RunStore()
         # `RunQueries.notify_waiters` consumes the next two attributes after each command, to
         # complete long polls. This one counts the events that may have made a run available to an
         # idle worker.
         self.pending_wakeups = 0
         self.finished_runs: list[RunRecord] = []  # runs that the current command has finished
+        # Called with a run when its `has_ended` becomes true. The callbacks must be deterministic.
+        self.on_run_ended: list[Callable[[RunRecord], None]] = []
 
     # ---- commands from clients ----
 
@@ -83,7 +104,7 @@ class RunCommandHandler:
         `key` is an idempotency key. If it is already in use, return the existing run's number when
         `digest` matches, and 0 when the arguments differ.
         """
-        keyspace = self._keyspace
+        keyspace = self.keyspace
         if (existing := keyspace.find(RUN_IDS_PREFIX + function, key)) is not MISSING_ITEM:
             return existing.version if existing.value == digest else 0
         if key:
@@ -103,7 +124,7 @@ class RunCommandHandler:
         0. A new schedule only records the time, so its first run is at the next scheduled time. No
         run is started while the schedule's previous run is still waiting for its first worker.
         """
-        keyspace, part = self._keyspace, _SCHEDULES_PREFIX + function
+        keyspace, part = self.keyspace, _SCHEDULES_PREFIX + function
         if scheduled_at > keyspace.clock.stamp:
             return scheduled_at - keyspace.clock.stamp
         stored = keyspace.find(part, schedule)
@@ -147,13 +168,81 @@ class RunCommandHandler:
         self._transition(run, FAILED, keep, result=result, error=error)
         return True
 
+    def stop_run(self, number: int, result: bytes, error: str, keep: int) -> bool:
+        """Mark a run as failed, but leave it with its worker until the current step has ended.
+
+        Until then the run counts toward its function's concurrency limit, and cannot be retried.
+        """
+        run = self.store.runs.get(number)
+        if run is None or run.state in FINAL_STATES:
+            return False
+        self._transition(run, FAILED, keep, result=result, error=error, worker=run.worker)
+        return True
+
+    def interrupt_run(self, number: int, result: bytes, error: str, keep: int) -> bool:
+        """Ask a run to clean up, by adding `CANCEL_STEP` to its steps, at most once.
+
+        If the run is executing, the step is added when its current step has ended. A run that has
+        never begun has nothing to clean up, and fails at once.
+        """
+        run = self.store.runs.get(number)
+        if run is None or run.state in FINAL_STATES or not run.began:
+            return self.cancel_run(number, result, error, keep)
+        if any(name == CANCEL_STEP for name, _, _ in run.steps):
+            return True
+        if run.state == RUNNING:
+            self.store.put(run._replace(cancel_pending=True))
+        else:
+            self._transition(run._replace(cancel_pending=True), run.state)
+        return True
+
+    def send_message(self, number: int, name: str, value: bytes, key: bytes) -> bool | None:
+        """Deliver a message as the next numbered signal of `name`, unless `key` was used before.
+
+        Return False if the run is unknown or has ended, and None if it has reached its limits.
+        """
+        if len(key) > _MAX_MESSAGE_KEY_BYTES:
+            raise ValueError("the key of a message is too long")
+        run = self.store.runs.get(number)
+        if run is not None and key in run.message_keys:
+            return True
+        if run is None or run.state in FINAL_STATES:
+            return False
+        if not self.signal_run(number, _next_message_signal(run, name), value):
+            return None
+        if key:
+            self.store.put(self.store.runs[number]._replace(message_keys=(*run.message_keys, key)))
+        return True
+
+    def awaits_signal(self, number: int, name: str) -> bool:
+        """Return True if a run is waiting for the signal `name`."""
+        run = self.store.runs.get(number)
+        return run is not None and bool(name) and run.awaits == name
+
+    def awaits_message(self, number: int, name: str, key: bytes) -> bool:
+        """Return True if a run is waiting for this message, or has already received it."""
+        run = self.store.runs.get(number)
+        return run is not None and (
+            key in run.message_keys or run.awaits == _next_message_signal(run, name)
+        )
+
+    def delete_run(self, number: int, free_id: bool) -> bool:
+        """Delete a run that has ended. Its id expires as usual, or at once if `free_id` is set."""
+        run = self.store.runs.get(number)
+        if run is None or not run.has_ended:
+            return False
+        self.store.delete(number)
+        if free_id:
+            self.keyspace.delete_keys(RUN_IDS_PREFIX + run.function, [run.id], number)
+        return True
+
     def retry_run(self, number: int, steps_to_keep: int | None) -> bool:
         """Make a run ready immediately, keeping its first `steps_to_keep` steps (all if None).
 
-        Return False if the run is unknown, running, done, sleeping or waiting for a signal.
+        Return False if the run is unknown, executing, done, sleeping or waiting for a signal.
         """
         run = self.store.runs.get(number)
-        if run is None or run.state in (RUNNING, DONE) or run.awaits or run.alarm:
+        if run is None or run.worker or run.state == DONE or run.awaits or run.alarm:
             return False
         answers = {name: v for name, v in run.answers.items() if not self._is_stale_result(name, v)}
         self._set_id_ttl(run, None)
@@ -198,7 +287,7 @@ class RunCommandHandler:
             check_arguments((str, int), list(pair))
         if number >= 0:
             raise ValueError("the number of a worker is below 0")
-        session = self._keyspace.caller_session
+        session = self.keyspace.caller_session
         for other in self.workers_of(session.partition(b"/")[0]) if node_process else ():
             if other.home not in (0, node_process):
                 self._shorten_lease(other)
@@ -211,9 +300,9 @@ class RunCommandHandler:
             run = self.store.runs[run_number]
             if (
                 run_number not in active_runs
-                and run.heard + MIN_OWNERSHIP_NS <= self._keyspace.clock.now
+                and run.heard + MIN_OWNERSHIP_NS <= self.keyspace.clock.now
             ):
-                self._transition(run, READY)
+                self._release(run)
 
     def claim_run(self, number: int) -> list[Any] | bool:
         """Assign the next ready run to a worker, and return the fields of the run's record.
@@ -232,9 +321,9 @@ class RunCommandHandler:
             RUNNING,
             worker=number,
             by=worker.about,
-            began=run.began or self._keyspace.version,
-            taken=self._keyspace.version,
-            heard=self._keyspace.clock.now,
+            began=run.began or self.keyspace.version,
+            taken=self.keyspace.version,
+            heard=self.keyspace.clock.now,
             tries=run.tries + 1,
             offers=run.offers + 1,
         )
@@ -245,16 +334,25 @@ class RunCommandHandler:
 
         A step that is already recorded is left unchanged. An empty `name` only renews the lease.
         Return False if `token` is stale, which means that the worker has lost the run.
+
+        After a cancel during the step, the step is recorded, but the worker then loses the run.
         """
         run = self._get_owned_run(number, token)
         if run is None:
             return False
         self._renew_lease(self.store.workers[run.worker])
         if name and position == len(run.steps):
-            steps = (*run.steps, (name, self._keyspace.version, value))
-            run = run._replace(steps=steps, tries=1, offers=1, error="")
-        self.store.put(run._replace(heard=self._keyspace.clock.now))
-        return True
+            steps = (*run.steps, (name, self.keyspace.version, value))
+            error = run.error if run.state == FAILED else ""
+            run = run._replace(steps=steps, tries=1, offers=1, error=error)
+        if run.state == FAILED:
+            self._release(run)
+        elif run.cancel_pending:  # the worker has not begun another try
+            self._release(run._replace(tries=run.tries - 1, offers=run.offers - 1))
+        else:
+            self.store.put(run._replace(heard=self.keyspace.clock.now))
+            return True
+        return False
 
     def report_run(
         self,
@@ -274,6 +372,9 @@ class RunCommandHandler:
             raise ValueError("this is no report of a run")
         run = self._get_owned_run(number, token)
         if run is None:
+            return False
+        if run.state == FAILED:
+            self._release(run)
             return False
         run = run._replace(tries=tries, result=result, error=error)
         if state != WAITING:
@@ -304,7 +405,7 @@ class RunCommandHandler:
             # Wake another worker, in case this one was woken for a run that it never claimed.
             self.pending_wakeups += 1
             for each in sorted(self.store.runs_by_worker.get(number, ())):
-                self._transition(self.store.runs[each], READY)
+                self._release(self.store.runs[each])
 
     def release_workers(self, owner: object, part: object) -> None:
         """Apply a `ReleaseLeases` command to the workers of a client session or a server.
@@ -331,24 +432,45 @@ class RunCommandHandler:
     def fire_timers(self) -> None:
         """Process expired timers: wake waiting runs, delete finished runs, remove dead workers."""
         store = self.store
-        while (first := store.timers.first()) and first[0] <= self._keyspace.clock.now:
+        while (first := store.timers.first()) and first[0] <= self.keyspace.clock.now:
             run = store.runs.get(first[1])
             if run is None:
                 self.remove_worker(first[1])
             elif run.state in FINAL_STATES:
-                store.delete(run.number)
+                self._drop(run)
             else:
-                slept = [(run.alarm, self._keyspace.version, b"")] if run.alarm else []
+                slept = [(run.alarm, self.keyspace.version, b"")] if run.alarm else []
                 self._transition(run, READY, steps=(*run.steps, *slept))
 
     # ---- helpers ----
 
     def _get_owned_run(self, number: int, token: int) -> RunRecord | None:
+        """Return the run if its worker holds `token`. The run is running, or was just cancelled."""
         run = self.store.runs.get(number)
-        return run if run is not None and (run.state, run.version) == (RUNNING, token) else None
+        return run if run is not None and run.worker and run.taken == token else None
+
+    def _release(self, run: RunRecord) -> None:
+        """Take a run from its worker. It becomes ready again, unless it was cancelled."""
+        if run.state == RUNNING:
+            self._transition(run, READY)
+            return
+        run = run._replace(worker=0)
+        self.store.put(run)
+        self.pending_wakeups += 1
+        self._announce_end(run)
+
+    def _drop(self, run: RunRecord) -> None:
+        """Delete a finished run that is no longer retained."""
+        if run.worker:
+            self._release(run)
+        self.store.delete(run.number)
+
+    def _announce_end(self, run: RunRecord) -> None:
+        for callback in self.on_run_ended:
+            callback(run)
 
     def _renew_lease(self, worker: WorkerRecord) -> None:
-        now = self._keyspace.clock.now
+        now = self.keyspace.clock.now
         self.store.put_worker(worker._replace(heard=now, due=now + worker.ttl))
 
     def _count_event(self, run: RunRecord, event: str) -> None:
@@ -357,8 +479,18 @@ class RunCommandHandler:
     def _transition(
         self, run: RunRecord, state: str, delay: int | None = None, **fields: Any
     ) -> None:
-        """Move a run to a new state. This invalidates the token of the worker that owned it."""
-        keyspace = self._keyspace
+        """Move a run to a new state. Its worker loses it, unless `fields` names that worker.
+
+        A run with a pending cancel does not wait. It becomes ready, so that it can clean up.
+        """
+        keyspace = self.keyspace
+        if run.cancel_pending:
+            run = run._replace(cancel_pending=False)
+            if state not in FINAL_STATES:
+                # The cleanup gets its own tries, but a crash on the last try still fails the run.
+                fields = {"tries": 0, "offers": 0} if state == WAITING else {}
+                marker = CANCEL_STEP, keyspace.version, pack_answer(sorted(run.answers))
+                run, state, delay = run._replace(steps=(*run.steps, marker)), READY, None
         due = 0 if delay is None else max(1, keyspace.clock.now + delay)
         changes: Mapping[str, Any] = {"worker": 0, "awaits": "", "alarm": "", **fields}
         self.pending_wakeups += (state == READY) + (run.state == RUNNING)
@@ -373,23 +505,31 @@ class RunCommandHandler:
         self.finished_runs.append(run)
         for listener in run.listeners:
             self.signal_run(listener, f"{RESULT_SIGNAL_PREFIX}{run.number}", run.result)
+        if run.has_ended:
+            self._announce_end(run)
         ended = self.store.by_function[run.function].by_state[run.state]
-        if len(ended) > _MAX_FINISHED_RUNS and (oldest := ended.first()):
-            self.store.delete(oldest[1])
+        is_limited = run.state == DONE or not self.store.is_v4_enabled
+        if is_limited and len(ended) > _MAX_FINISHED_RUNS and (oldest := ended.first()):
+            self._drop(self.store.runs[oldest[1]])
 
     def _set_id_ttl(self, run: RunRecord, ttl: int | None) -> None:
         if run.id:
             seconds = None if ttl is None else ttl / 1e9
-            self._keyspace.set_ttl(RUN_IDS_PREFIX + run.function, run.id, run.number, seconds)
+            self.keyspace.set_ttl(RUN_IDS_PREFIX + run.function, run.id, run.number, seconds)
 
 
 def copy_run_fields(run: RunRecord) -> list[Any]:
-    """Return a run's fields as a list that shares no mutable state with the stored record.
+    """Return a run's public fields as a list that shares no mutable state with the stored record.
 
     A caller in the same process receives the list itself, and could otherwise modify replicated
     state.
     """
-    return [*run[:-1], dict(run.answers)]
+    return [*run[: PUBLIC_FIELD_COUNT - 1], dict(run.answers)]
+
+
+def _next_message_signal(run: RunRecord, name: str) -> str:
+    signals = (message_signal(name, number) for number in count(1))
+    return next(signal for signal in signals if signal not in run.answers)
 
 
 def _parse_result_signal(signal_name: str) -> int:

@@ -13,6 +13,10 @@ from raft.encoding.values import dump_value, load_value
 READY, RUNNING, WAITING, DONE, FAILED = STATES = "ready", "running", "waiting", "done", "failed"
 FINAL_STATES = DONE, FAILED
 
+PUBLIC_FIELD_COUNT = 23
+"""The number of `RunRecord` fields that clients receive. Clients of 0.1.0 accept no other."""
+
+_V4_ROW = 0  # the number of the snapshot row that says that version 4 is in use
 _RUN_OVERHEAD_BYTES = 1000  # estimated bytes of memory per run, in addition to its data
 _STEP_OVERHEAD_BYTES = 200  # estimated bytes of memory per step or signal, in addition to its data
 _HEAP_SLACK = 100  # stale entries tolerated in a heap before it is rebuilt
@@ -47,6 +51,15 @@ class RunRecord(NamedTuple):
     listeners: tuple[int, ...] = ()  # runs to signal with this run's result
     steps: tuple[tuple[str, int, bytes], ...] = ()  # name, version and result of each step
     answers: Mapping[str, bytes] = {}  # received signals by name; never modified in place
+    # Only version 4 commands set the remaining fields. Clients never see them, and snapshots omit
+    # them while they are empty.
+    cancel_pending: bool = False  # a cancel with cleanup is waiting for the current step to end
+    message_keys: tuple[bytes, ...] = ()  # the idempotency keys of the received messages
+
+    @property
+    def has_ended(self) -> bool:
+        """True if the run is done or failed, and no worker is still executing its code."""
+        return self.state in FINAL_STATES and not self.worker
 
     def estimated_size(self) -> int:
         """Return the run's estimated memory use in bytes."""
@@ -121,6 +134,7 @@ class FunctionIndex:
 
     def __init__(self) -> None:
         self.by_state = {state: IndexedHeap() for state in STATES}
+        self.cancelling: set[int] = set()  # cancelled runs whose last step is still executing
         self.events: Counter[str] = Counter()  # for metrics; local to this server
 
 
@@ -130,6 +144,7 @@ class RunStore:
     def __init__(self) -> None:
         self.runs: dict[int, RunRecord] = {}
         self.workers: dict[int, WorkerRecord] = {}
+        self.is_v4_enabled = False  # set by the `EnableV4` command
         # The remaining attributes are derived from the records, so that no command has to scan
         # them.
         self.bytes = 0
@@ -143,9 +158,9 @@ class RunStore:
         old = self.runs.get(run.number)
         self.runs[run.number] = run
         self.bytes += run.estimated_size() - (old.estimated_size() if old else 0)
-        if old is not None and (old.state, old.version) == (run.state, run.version):
-            return
         if old is not None:
+            if (old.state, old.version, old.worker) == (run.state, run.version, run.worker):
+                return
             self._remove_from_indexes(old)
         index = self.by_function.get(run.function) or self.by_function.setdefault(
             run.function, FunctionIndex()
@@ -157,6 +172,8 @@ class RunStore:
             self.timers.put(run.number, run.due)
         if run.worker:
             self.runs_by_worker[run.worker].add(run.number)
+            if run.state != RUNNING:
+                index.cancelling.add(run.number)
 
     def delete(self, number: int) -> None:
         """Delete a run and its index entries."""
@@ -170,6 +187,7 @@ class RunStore:
         self.by_function[run.function].by_state[run.state].discard(run.number)
         self.timers.discard(run.number)
         if run.worker:
+            self.by_function[run.function].cancelling.discard(run.number)
             self.runs_by_worker[run.worker].remove(run.number)
             if not self.runs_by_worker[run.worker]:
                 del self.runs_by_worker[run.worker]
@@ -188,7 +206,7 @@ class RunStore:
             head
             for function, limit in functions.items()
             if (index := self.by_function.get(function)) and (head := index.by_state[READY].first())
-            if not 0 < limit <= len(index.by_state[RUNNING])
+            if not 0 < limit <= len(index.by_state[RUNNING]) + len(index.cancelling)
         ]
         return min(heads)[1] if heads else 0
 
@@ -198,14 +216,28 @@ class RunStore:
         The returned function can be called from any thread. Each row starts with an integer, which
         distinguishes it from a keyspace row, which starts with a string.
         """
-        records: list[WorkerRecord | RunRecord] = [*self.workers.values(), *self.runs.values()]
-        return lambda: ([record.number, dump_value(record)] for record in records)
+        workers, runs = list(self.workers.values()), list(self.runs.values())
+        is_v4_enabled = self.is_v4_enabled
+
+        def rows() -> Iterator[list[Any]]:
+            if is_v4_enabled:
+                yield [_V4_ROW, b""]
+            for worker in workers:
+                yield [worker.number, dump_value(worker)]
+            for run in runs:
+                has_v4_fields = any(run[PUBLIC_FIELD_COUNT:])
+                yield [run.number, dump_value(run if has_v4_fields else run[:PUBLIC_FIELD_COUNT])]
+
+        return rows
 
     def restore_row(self, number: int, data: bytes) -> None:
-        """Restore one run or worker from a snapshot row."""
-        if number < 0:
+        """Restore one of the rows that `snapshot_rows` yields."""
+        if number == _V4_ROW:
+            self.is_v4_enabled = True
+        elif number < 0:
             self.put_worker(WorkerRecord(*load_value(data)))
-            return
-        *fields, listeners, steps, answers = load_value(data)
-        run = RunRecord._make([*fields, tuple(listeners), tuple(map(tuple, steps)), answers])
-        self.put(run)
+        else:
+            run = RunRecord(*load_value(data))
+            steps = tuple((name, version, value) for name, version, value in run.steps)
+            listeners, message_keys = tuple(run.listeners), tuple(run.message_keys)
+            self.put(run._replace(steps=steps, listeners=listeners, message_keys=message_keys))

@@ -286,7 +286,7 @@ def test_the_model_agrees_through_time_and_restores(seed):
     [
         (
             "RunCommandHandler._get_owned_run",
-            "(run.state, run.version) == (RUNNING, token)",
+            "run.worker and run.taken == token",
             "run.state == RUNNING",
         ),
         ("RunCommandHandler._finish_run", "in run.listeners", "in ()"),
