@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import inspect
 import os
+import signal
 import socket
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from datetime import UTC, datetime
 from functools import partial
 from math import inf
@@ -31,8 +34,10 @@ from raft.runtime import (
 )
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, nanoseconds
+from raft.shared.durable.blocking import wait_handler
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.functions import Function, functions_for_node
+from raft.shared.durable.results import StepError
 from raft.shared.fsm.commands import (
     ClaimRun,
     RemoveWorker,
@@ -59,6 +64,7 @@ _SCHEDULE_CHECK_INTERVAL = (
 _FROZEN_SCHEDULE_CHECK_INTERVAL = 0.02
 _DEREGISTER_TIMEOUT = 2.0  # seconds that a stopping worker spends trying to deregister
 _WARNING_INTERVAL = 10.0  # minimum seconds between warnings that the cluster is unavailable
+_MAX_SPARE_THREADS = 256  # threads that replace those whose steps wait in `Run.result`
 # A random id that distinguishes this process from earlier processes that ran the same node.
 _PROCESS_NONCE = 1 + int.from_bytes(os.urandom(7), "big")
 
@@ -82,17 +88,22 @@ class Worker:
         """The permanent error that stopped the worker, if any, such as a closed connection."""
         self._stopping = threading.Event()
         self._throttle = Throttle(THREADS, _WARNING_INTERVAL)
+        self._reset_state()
         self._start_threads()
-        after_fork_in_child(self._restart_after_fork)
+        after_fork_in_child(self._after_fork)
 
-    def _start_threads(self) -> None:
+    def _reset_state(self) -> None:
         self._worker_id = -1 - int.from_bytes(os.urandom(7), "big")
         self._registered = threading.Event()  # set once the cluster has registered the worker
         self._deregistered = threading.Event()
         self._poll_lock = threading.Lock()  # only one thread at a time polls for a run
-        self._state_changed = threading.Condition()  # guards `_active_runs`
+        self._state_changed = threading.Condition()  # guards the next three attributes
         # Thread id -> run number, or 0 while the thread is claiming a run.
         self._active_runs: dict[int, int] = {}
+        self._blocked: Counter[Attempt] = Counter()  # calls of `Run.result` that are waiting
+        self._spare_threads = 0
+
+    def _start_threads(self) -> None:
         _log.info(
             "started worker for durable functions threads=%d functions=%s",
             *(self._threads, ",".join(self.functions)),
@@ -102,7 +113,7 @@ class Worker:
         for number in range(self._threads):
             start_thread(f"raft-worker-{number}", self._run_loop)
 
-    def _restart_after_fork(self) -> None:
+    def _after_fork(self) -> None:
         """Restart the worker's threads in a forked child.
 
         Stay stopped if the worker was stopping, or if the fork came from a durable function,
@@ -110,16 +121,18 @@ class Worker:
         """
         callers = [each.frame.f_globals.get("__name__", "") for each in inspect.stack(0)]
         is_helper = any(name.startswith(("multiprocessing.", "subprocess")) for name in callers)
-        should_restart = not (is_helper or Attempt.__module__ in callers or self._stopping.is_set())
+        is_in_attempt = wait_handler.get() is not None
+        should_restart = not (is_helper or is_in_attempt or self._stopping.is_set())
+        if is_in_attempt:
+            # A server's handler only notes the signal, so `Pool.terminate` would wait forever.
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            wait_handler.set(None)
         self._stopping = threading.Event()
+        self._reset_state()
         if should_restart:
             self._start_threads()
         else:  # mark the worker as stopped, so that `stop` returns at once in the child
-            self._state_changed, self._active_runs, self._deregistered = (
-                threading.Condition(),
-                {},
-                self._stopping,
-            )
+            self._deregistered = self._stopping
 
     def stop(self, timeout: float | None = 25.0) -> bool:
         """Stop starting new steps, and wait up to `timeout` seconds for running steps to finish.
@@ -182,13 +195,24 @@ class Worker:
                 # started.
                 self.functions = self.functions | functions_for_node(self._parts)
                 self._renew_lease()
-                with self._state_changed:
-                    self._state_changed.wait_for(self._has_stopped, _WORKER_LEASE_TTL / 3)
+                self._wait_for_next_heartbeat()
             except (RaftError, TimeoutError) as error:
                 self._handle_cluster_error(error)
         with suppress(RaftError, TimeoutError):  # on failure, the lease simply expires
             self._parts.apply_run_command(RemoveWorker(self._worker_id), within=_DEREGISTER_TIMEOUT)
         self._deregistered.set()
+
+    def _wait_for_next_heartbeat(self) -> None:
+        began = THREADS.elapsed()
+        with self._state_changed:
+            self._state_changed.wait_for(self._has_stopped, _WORKER_LEASE_TTL / 3)
+        if (seconds := THREADS.elapsed() - began) > _WORKER_LEASE_TTL:
+            _log.warning(
+                "worker missed its heartbeats, so other workers may have taken its runs. The"
+                " process was paused, or a call held the interpreter lock (GIL): run such a call in"
+                " a process pool seconds=%.0f",
+                seconds,
+            )
 
     # ---- schedules ----
 
@@ -236,6 +260,8 @@ class Worker:
         while not self._stopping.is_set():
             try:
                 with self._poll_lock:
+                    if self._retire_surplus_thread():
+                        return
                     attempt = self._wait_for_run()
                 if attempt is not None:
                     self._execute_runs(attempt)
@@ -251,7 +277,7 @@ class Worker:
         ):
             return None
         with self._state_changed:
-            if self._stopping.is_set():
+            if not self._may_claim():
                 return None
             self._active_runs[threading.get_ident()] = 0
         attempt = None
@@ -261,6 +287,10 @@ class Worker:
             if attempt is None:
                 self._mark_idle()
         return attempt
+
+    def _may_claim(self) -> bool:
+        """Return False if the worker is stopping, or has more threads than it now needs."""
+        return not self._stopping.is_set() and self._spare_threads <= len(self._blocked)
 
     def _mark_idle(self) -> None:
         with self._state_changed:
@@ -272,17 +302,22 @@ class Worker:
         try:
             while attempt is not None:
                 _call_between_run_hooks()
-                report = attempt.execute()
+                # A copy of the context keeps one run's context variables from the next run.
+                report = copy_context().run(self._execute, attempt)
                 _call_between_run_hooks()
                 attempt = self._report_outcome(report)
         finally:
             self._mark_idle()
 
+    def _execute(self, attempt: Attempt) -> ReportRun | None:
+        wait_handler.set(partial(self._replace_blocked_thread, attempt))
+        return attempt.execute()
+
     def _report_outcome(self, report: ReportRun | None) -> Attempt | None:
         """Report a run's outcome, with retries. Return the next claimed run, if any."""
         while True:
             try:
-                if not self._stopping.is_set():
+                if self._may_claim():
                     return self._claim_run(report)
                 if report is not None:
                     self._parts.apply_run_command(report)
@@ -303,7 +338,11 @@ class Worker:
             return None
         run = RunRecord(*result)
         self._active_runs[threading.get_ident()] = run.number
-        function = self.functions[run.function]
+        return self._make_attempt(run, self.functions[run.function], requested_at)
+
+    def _make_attempt(
+        self, run: RunRecord, function: Function[..., Any], requested_at: float
+    ) -> Attempt:
         return Attempt(
             run,
             function,
@@ -312,6 +351,43 @@ class Worker:
             self._handle_cluster_error,
             self._stopping.is_set,
         )
+
+    # ---- spare threads ----
+
+    @contextmanager
+    def _replace_blocked_thread(self, attempt: Attempt, awaited: int) -> Iterator[None]:
+        """Let a spare thread execute runs while a step of `attempt` waits for the run `awaited`."""
+        with self._state_changed:
+            self._blocked[attempt] += 1
+            needs_spare = self._spare_threads < min(len(self._blocked), _MAX_SPARE_THREADS)
+            self._spare_threads += needs_spare
+            is_starved = len(self._blocked) >= self._threads + _MAX_SPARE_THREADS
+        try:
+            if needs_spare:
+                start_thread("raft-worker-spare", self._run_loop)
+            if is_starved:
+                self._check_served_elsewhere(awaited)
+            yield
+        finally:
+            with self._state_changed:
+                self._blocked -= Counter([attempt])
+
+    def _check_served_elsewhere(self, number: int) -> None:
+        """Raise `StepError` if a run may need one of this worker's threads, which all wait."""
+        row = self._parts.query_runs("run", number)
+        if row is not None and RunRecord(*row).function in self.functions:
+            raise StepError(
+                f"more than {_MAX_SPARE_THREADS} steps of this worker are waiting in result(), so"
+                f" no thread is left for run {number}. Call start() and result() in the durable"
+                " function itself, where waiting needs no thread"
+            )
+
+    def _retire_surplus_thread(self) -> bool:
+        """Return True if the calling thread must end, because a blocked step has resumed."""
+        with self._state_changed:
+            is_surplus = self._spare_threads > len(self._blocked)
+            self._spare_threads -= is_surplus
+        return is_surplus
 
 
 def _call_between_run_hooks() -> None:
