@@ -156,7 +156,7 @@ class Function(Generic[P, T]):
         entries = self._parts.query("get", RUN_IDS_PREFIX + self.name, [key])
         if not entries:
             raise RunNotFoundError(f"{self.name} has no run with the id {key!r}")
-        return Run(self._parts, entries[key][1])
+        return Run(self._parts, entries[key][1], function=self.name, id=key)
 
     # ---- used by `Starter` and by workers ----
 
@@ -217,7 +217,8 @@ class Starter(Generic[P, T]):
                 return self._send(self._id or step_key(), digest, data, parent)
 
             return Run(function._parts, attempt.step(f"start {function.name}", start))
-        return Run(function._parts, self._send(self._id, digest, data, 0))
+        number = self._send(self._id, digest, data, 0)
+        return Run(function._parts, number, function=function.name, id=self._id)
 
     def _send(self, key: str, digest: bytes, data: bytes, parent: int) -> int:
         function = self._function

@@ -15,6 +15,7 @@ from raft.runtime import THREADS
 from raft.shared.client import async_bridge
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import Value, check_count, check_delay, nanoseconds
+from raft.shared.durable.blocking import waiting_for_run
 from raft.shared.durable.context import current_context
 from raft.shared.durable.execution import FAILED_RUN_RETENTION, Attempt
 from raft.shared.durable.results import RunFailedError, RunNotFoundError, pack_error, pack_result
@@ -165,6 +166,8 @@ def list_records(parts: SharedConnection, function: str, state: str, limit: int)
 class Run(Generic[T]):
     """A handle to a run of a durable function. See `Function.start` and `Function.run`."""
 
+    _is_unrecorded = False  # started without an id by a thread that no durable function controls
+
     def __init__(
         self, parts: SharedConnection, number: int, *, function: str = "", id: str = ""
     ) -> None:
@@ -239,7 +242,9 @@ class Run(Generic[T]):
                     " loop. Write `await shared.aio.result(run)`"
                 )
             remaining = max(0.0, min(deadline - THREADS.elapsed(), _MAX_POLL_SECONDS))
-            if (packed := self._parts.long_poll(remaining, "end", self.number)) is not None:
+            with waiting_for_run(self.number):
+                packed = self._parts.long_poll(remaining, "end", self.number)
+            if packed is not None:
                 return cast(bytes, packed)
 
     def answer(self, name: str, value: Value = True) -> bool:

@@ -45,7 +45,7 @@ from raft.shared.fsm.commands import (
     ReportRun,
     StartScheduledRun,
 )
-from raft.shared.fsm.run_store import RunRecord
+from raft.shared.fsm.run_store import FAILED, RunRecord
 
 _log = get_logger(__name__)
 
@@ -315,6 +315,8 @@ class Worker:
 
     def _report_outcome(self, report: ReportRun | None) -> Attempt | None:
         """Report a run's outcome, with retries. Return the next claimed run, if any."""
+        if report is not None and report.state == FAILED:
+            self._parts.try_version_4()  # version 3 drops a function's oldest failed runs
         while True:
             try:
                 if self._may_claim():

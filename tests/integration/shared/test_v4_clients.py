@@ -1,0 +1,297 @@
+"""Test the calls of `Run` that use version 4, its activation, and the fallback to version 3."""
+
+import tempfile
+import threading
+from collections import Counter
+
+import pytest
+
+from raft.client import RaftClient
+from raft.endpoint import Endpoint
+from raft.errors import NotAppliedError
+from raft.ipc.node_internals import supported_shared_versions
+from raft.shared import (
+    RunFailedError,
+    RunNotFoundError,
+    Shared,
+    SharedFullError,
+    SharedMachine,
+    step,
+    wait_for,
+)
+from raft.shared.fsm.queries import RUN_QUERIES
+from raft.testing.cluster import Cluster
+from raft.testing.cluster import wait_for as until
+from tests.integration.cluster.test_programs import cluster_of, deploy
+
+TIMEOUT = 20.0  # seconds
+
+NEW_CALLS = [
+    lambda run: run.send("user", "hello"),
+    lambda run: run.cancel(cleanup=True),
+    lambda run: run.delete(),
+]
+
+
+@pytest.fixture
+def shared():
+    with Cluster(1, make_fsm=SharedMachine) as cluster:
+        shared = Shared(cluster.leader().node, timeout=TIMEOUT)
+        yield shared
+        shared.close()
+
+
+def idle():
+    pass
+
+
+def version_3_machine():
+    machine = SharedMachine()
+    machine.fsm.newest = 3
+    return machine
+
+
+def active_version(node):
+    return node.stats()["fsm_versions"].removeprefix("raft.shared: version ")
+
+
+def await_versions(node, *expected):
+    until(lambda: Counter(supported_shared_versions(node).values()) == Counter(expected))
+
+
+def await_status(run, why):
+    until(lambda: run.look().why == why, what=why)
+
+
+def messages(shared, run):
+    return list(shared._parts.query_runs("run", run.number)[-1])
+
+
+# ---- activation ----
+
+
+def test_a_new_cluster_activates_version_4_when_a_client_of_a_follower_first_asks():
+    with cluster_of(SharedMachine) as cluster, tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        node, address = cluster.followers()[0].node, f"unix://{folder}/raft.sock"
+        await_versions(node, 4, 4, 4)
+        with Endpoint(node, address), RaftClient(address) as client:
+            parts = Shared(client, timeout=TIMEOUT)._parts
+
+            assert not parts.has_version_4(activate=False)
+            assert parts.has_version_4()
+            assert parts.has_version_4(activate=False)
+            assert active_version(node) == "4"
+
+
+def test_runs_that_need_nothing_new_leave_a_rollback_possible(shared):
+    @shared.durable
+    def sell():
+        step(idle)
+        return wait_for("approved")
+
+    with shared.work(1):
+        run = sell.start()
+        assert run.answer("approved", "yes")
+        assert run.result(TIMEOUT) == "yes"
+
+    assert active_version(shared._parts.node) == "3"
+
+
+def test_a_worker_activates_version_4_before_a_run_fails(shared):
+    @shared.durable(tries=1)
+    def divide():
+        return 1 / 0
+
+    with shared.work(1), pytest.raises(RunFailedError):
+        divide.start().result(TIMEOUT)
+
+    assert shared._parts.has_version_4(activate=False)
+
+
+def test_clients_fall_back_or_name_the_old_voter_until_it_is_upgraded():
+    with cluster_of(SharedMachine) as cluster:
+        member, old = cluster.followers()
+        deploy(cluster, old, version_3_machine)
+        await_versions(member.node, 3, 4, 4)
+        shared = Shared(member.node, timeout=TIMEOUT)
+        run = shared.durable(idle).start()
+
+        for call in NEW_CALLS:
+            with pytest.raises(NotAppliedError, match=f"after 0.1.0 .*: upgrade {old.id}$"):
+                call(run)
+        assert run.cancel()
+        # No command has reached the leader, which would report the voter that holds it back.
+        assert active_version(cluster.leader().node) == "3"
+
+        deploy(cluster, old, SharedMachine)
+        await_versions(member.node, 4, 4, 4)
+        assert run.delete()
+
+
+def test_clients_fall_back_or_name_their_own_node_if_it_is_old(shared, monkeypatch):
+    monkeypatch.delitem(RUN_QUERIES, "v4")
+    monkeypatch.delitem(RUN_QUERIES, "late")
+    run, name = shared.durable(idle).start(), shared._parts.node.stats()["server_id"]
+
+    for call in NEW_CALLS:
+        with pytest.raises(NotAppliedError, match=f"upgrade {name}$"):
+            call(run)
+    assert run.answer("approved")
+    assert run.cancel()
+    assert active_version(shared._parts.node) == "3"
+
+
+def test_a_refused_activation_is_not_retried_at_once(monkeypatch):
+    monkeypatch.setattr("raft.shared.client.connection._ACTIVATION_TIMEOUT", 0.05)
+    monkeypatch.setattr("raft.shared.client.connection._ACTIVATION_RETRY_INTERVAL", 3600.0)
+    with Cluster(1, make_fsm=version_3_machine) as cluster:
+        parts, checks = Shared(cluster.leader().node, timeout=TIMEOUT)._parts, []
+        monkeypatch.setattr(parts, "_voter_versions", lambda: checks.append(1) or {"stale": 4})
+
+        assert not parts.has_version_4()
+        assert not parts.has_version_4()
+        assert len(checks) == 1
+
+
+# ---- the calls ----
+
+
+def test_a_cancelled_step_is_recorded_and_does_not_run_again(shared):
+    has_begun, may_end, calls = threading.Event(), threading.Event(), []
+
+    def charge():
+        calls.append("charge")
+        has_begun.set()
+        assert may_end.wait(TIMEOUT)
+
+    @shared.durable
+    def sell():
+        step(charge)
+        step(calls.append, "ship")
+
+    with shared.work(2):
+        run = sell.start()
+        assert has_begun.wait(TIMEOUT)
+        assert run.cancel()
+        assert run.look().state == "failed"
+        assert not run.repeat()
+        may_end.set()
+        until(lambda: run.look().steps)
+        assert calls == ["charge"]
+        assert run.repeat()
+        run.result(TIMEOUT)
+
+    assert calls == ["charge", "ship"]
+
+
+def test_an_id_drops_a_repeated_message_of_the_same_name_only(shared):
+    run = shared.durable(idle).start()
+
+    for name, id in [("a", 0), ("a", "0"), ("b", 0), ("a", ""), ("a", "")]:
+        assert run.send(name, id=id)
+
+    assert sorted(messages(shared, run)) == [*(f"message a {n}" for n in "123"), "message b 1"]
+    run.cancel()
+    assert not run.send("a")
+
+
+def test_send_refuses_bad_input_and_a_full_run(shared, monkeypatch):
+    run = shared.durable(idle).start()
+    monkeypatch.setattr("raft.shared.fsm.run_commands.MAX_STEPS", 1)
+
+    for name, id in [("", ""), ("a", None), ("a", 1.5)]:
+        with pytest.raises((ValueError, TypeError), match="of a message"):
+            run.send(name, id=id)
+    with pytest.raises(ValueError, match="the message cannot be recorded"):
+        run.send("a", object())
+    assert run.send("a")
+    with pytest.raises(SharedFullError, match="Start another run"):
+        run.send("a")
+
+
+def test_a_durable_function_sends_each_message_once(shared):
+    target = shared.durable(idle).using(delay=3600).start()
+
+    @shared.durable
+    def notify():
+        target.send("a")
+        wait_for("go")
+        target.send("a")
+
+    with shared.work(1):
+        run = notify.start()
+        await_status(run, "waits for answer go")
+        run.answer("go")
+        run.result(TIMEOUT)
+        assert len(messages(shared, target)) == 2
+
+
+def test_delete_keeps_the_id_until_it_is_freed(shared):
+    function = shared.durable(idle)
+    run = function.using(id=17).start()
+    assert not run.delete(free_id=True)
+    run.cancel()
+
+    assert run.delete()
+    with pytest.raises(RunNotFoundError):
+        run.look()
+    assert not run.delete()
+    assert function.using(id=17).start().number == run.number
+    assert function.run(17).delete(free_id=True)
+    assert function.using(id=17).start().number != run.number
+
+
+def test_a_full_cluster_accepts_an_awaited_answer(shared, monkeypatch):
+    @shared.durable
+    def sell():
+        return wait_for("approved")
+
+    with shared.work(1):
+        run = sell.start()
+        await_status(run, "waits for answer approved")
+        monkeypatch.setattr("raft.shared.fsm.machine._MAX_STATE_BYTES", 1000)
+
+        with pytest.raises(SharedFullError):
+            run.answer("other")
+        assert run.answer("approved", "yes")
+        assert run.result(TIMEOUT) == "yes"
+
+
+def test_an_answer_after_its_timeout_returns_false_but_a_later_wait_gets_it(shared):
+    @shared.durable
+    def sell():
+        return [wait_for("approved", 0), wait_for("other"), wait_for("approved")]
+
+    with shared.work(1):
+        run = sell.start()
+        await_status(run, "waits for answer other")
+
+        assert not run.answer("approved", "late")
+        assert run.answer("other", 1)
+        assert run.result(TIMEOUT) == [None, 1, "late"]
+
+
+@pytest.mark.parametrize("is_waiting_again", [False, True])
+def test_an_answer_after_a_reminder_returns_true(is_waiting_again, shared):
+    is_reminding, may_end = threading.Event(), threading.Event()
+
+    def remind():
+        is_reminding.set()
+        assert may_end.wait(TIMEOUT)
+
+    @shared.durable
+    def sell():
+        wait_for("approved", 0)
+        step(remind)
+        return wait_for("approved")
+
+    with shared.work(1):
+        run = sell.start()
+        assert is_reminding.wait(TIMEOUT)
+        if is_waiting_again:
+            may_end.set()
+            await_status(run, "waits for answer approved")
+
+        assert run.answer("approved", "yes")
+        may_end.set()
+        assert run.result(TIMEOUT) == "yes"
