@@ -17,6 +17,8 @@ from raft.errors import FSMError
 
 _VALUE, _RETURNED, _RAISED = range(3)
 _NOTES = "__notes__"  # the attribute in which `add_note` stores an exception's notes
+# Durable functions store more about an error in this attribute. It is not part of the error.
+MARK_ATTRIBUTE = "__raft__"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +82,7 @@ def rebuild_error(
             # mypy warns that `__init__` might belong to a subclass, but this is the built-in class.
             builtin.__init__(error, *args)  # type: ignore[misc]
             vars(error).update(fields or {})
+            vars(error).pop(MARK_ATTRIBUTE, None)
             return error
         except Exception:  # noqa: BLE001 - the built-in class rejected the arguments
             pass

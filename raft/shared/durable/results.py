@@ -9,6 +9,7 @@ from typing import Any
 from raft.encoding.results import Raised, decode_result, pack_answer, rebuild_error
 from raft.errors import RaftError
 from raft.shared.client.validation import Value, pack
+from raft.shared.durable.stand_ins import StandIn
 
 MAX_PAYLOAD_BYTES = 64 * 1024  # size limit of a run's arguments, of one result, or of one signal
 _MAX_ERROR_FIELD_BYTES = (
@@ -75,15 +76,15 @@ def pack_error(error: BaseException) -> bytes:
 
 
 def _plain_or_text(value: object) -> Any:
-    with suppress(ValueError):
-        if len(pack(value)) <= _MAX_ERROR_FIELD_BYTES:
+    with suppress(Exception):  # a user-defined container may raise anything
+        if not issubclass(type(value), StandIn) and len(pack(value)) <= _MAX_ERROR_FIELD_BYTES:
             return value
     return _truncated_text(value)
 
 
-def _truncated_text(value: object) -> str:
+def _truncated_text(value: Any) -> str:
     try:
-        text = value if isinstance(value, str) else repr(value)
+        text = value if issubclass(type(value), str) else repr(value)
     except Exception:  # noqa: BLE001 - a user-defined `__repr__` may raise anything
         text = type(value).__name__
     return text.encode(errors="backslashreplace")[:_MAX_ERROR_FIELD_BYTES].decode(errors="ignore")

@@ -1,0 +1,344 @@
+"""The arguments of a step: their digest, and the changes that the step makes to them.
+
+A replay skips the step, so it must repeat those changes. The record holds only the difference, and
+a replay applies it in place, because the function may have other names for the same objects.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import operator
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from pathlib import PurePath
+from types import BuiltinMethodType, MethodType, ModuleType
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from raft.encoding.values import dump_value
+from raft.shared.durable.data_objects import (
+    SCALAR_TYPES,
+    built_in_base,
+    delete_attribute,
+    hidden_fields,
+    is_data_class,
+    read_attributes,
+    write_attributes,
+)
+from raft.shared.durable.describing import Describer, is_unrecorded
+from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
+
+_MAX_OBJECTS = 20_000  # containers and objects that are examined in the arguments of one step
+_MAX_CHANGE_BYTES = 128 * 1024  # size limit of the changes that one step makes
+_MAX_DEPTH = 50  # levels of nesting that are examined
+_TEXT_TYPES = date, time, timedelta, Decimal, UUID, PurePath  # identified by their `str`
+
+_ADVICE = (
+    "An earlier step put that object into one of its arguments. Return plain data from the step"
+    " instead"
+)
+
+
+def _encode(form: Any) -> bytes:
+    try:
+        return dump_value(form)
+    except ValueError:  # a string has a lone surrogate
+        return ascii(form).encode()
+
+
+def _digest(form: Any) -> bytes:
+    return hashlib.blake2b(_encode(form), digest_size=8).digest()
+
+
+class _Snapshot(NamedTuple):
+    """An object among the arguments, as it was before the step."""
+
+    value: Any
+    path: tuple[Any, ...]
+    """The argument's position or name, followed by the keys and indexes that lead to the object."""
+    content: Any
+    """A shallow copy as a list, dict or set, or None if changes to the object are not tracked."""
+    form: Any
+    """The object's data as lists, dicts and scalars, in an order that every process agrees on."""
+
+
+def _read_content(value: Any) -> Any:
+    """Return a shallow copy of a container or data class, or None for any other object."""
+    cls = type(value)
+    if cls in (dict, list, set):
+        return value.copy()
+    if (base := built_in_base(cls)) is None:
+        return read_attributes(value) if is_data_class(cls) else None
+    if issubclass(base, dict):
+        return dict(base.items(value))
+    if base in (set, frozenset):
+        return set(base.__iter__(value))
+    return list(base.__iter__(value)) if base in (list, tuple, deque, bytearray) else None
+
+
+def _form_of_leaf(value: Any) -> Any:
+    """Return the data of an object without content. Clients and the like count as None."""
+    cls = type(value)
+    if issubclass(cls, Enum) and type(value.value) in SCALAR_TYPES:
+        return value.value
+    if issubclass(cls, Enum):
+        return value.name
+    if issubclass(cls, _TEXT_TYPES):
+        return str(value)
+    base = built_in_base(cls)
+    return base.__getnewargs__(value)[0] if base in (str, bytes, int, float) else None
+
+
+class StepArguments:
+    """The arguments of one call of a step. Create it before the step runs or is replayed."""
+
+    digest: bytes
+    """Eight bytes that identify the plain data in the arguments, in every process."""
+
+    def __init__(self, function: object, args: Sequence[Any], named: Mapping[str, Any]) -> None:
+        while isinstance(function, partial):
+            args, named = (*function.args, *args), {**function.keywords, **named}
+            function = function.func
+        self._function = function
+        self._snapshots: dict[int, _Snapshot] = {}  # by the id of the object
+        forms = [self._examine_argument(value, at) for at, value in enumerate(args)]
+        if named:
+            forms.append({key: self._examine_argument(named[key], key) for key in sorted(named)})
+        if type(function) in (MethodType, BuiltinMethodType):
+            owner = function.__self__  # type: ignore[attr-defined]
+            form = self._examine_argument(owner, -1)
+            # The state of a mutable owner, such as a client's counters, does not identify the call.
+            if form is not None and type(owner).__hash__ is not None:
+                forms.append(form)
+        self.digest = _digest(forms)
+
+    def _examine_argument(self, value: Any, key: int | str) -> Any:
+        if type(value) in SCALAR_TYPES:
+            return value
+        try:
+            return self._examine(value, (key,))
+        except Exception:  # noqa: BLE001 - a user-defined `__str__` or `__hash__` may raise anything
+            return None
+
+    def _examine(self, value: Any, path: tuple[Any, ...]) -> Any:
+        """Take snapshots of a value and of the objects in it, and return its form."""
+        if type(value) in SCALAR_TYPES:
+            return value
+        if (known := self._snapshots.get(id(value))) is not None:
+            return known.form
+        if len(self._snapshots) >= _MAX_OBJECTS or len(path) > _MAX_DEPTH:
+            return None
+        content = _read_content(value)
+        self._snapshots[id(value)] = _Snapshot(value, path, content, None)  # it may contain itself
+        form = _form_of_leaf(value) if content is None else self._examine_content(content, path)
+        self._snapshots[id(value)] = _Snapshot(value, path, content, form)
+        return form
+
+    def _examine_content(self, content: Any, path: tuple[Any, ...]) -> Any:
+        if type(content) is list:
+            if SCALAR_TYPES.issuperset(map(type, content)):
+                return content
+            return [self._examine(item, (*path, at)) for at, item in enumerate(content)]
+        if type(content) is dict and all(type(key) is str for key in content):
+            return {key: self._examine(content[key], (*path, key)) for key in sorted(content)}
+        keys = [(_encode(self._examine_key(key, path)), key) for key in content]
+        keys.sort(key=operator.itemgetter(0))
+        if type(content) is set:
+            return [form for form, _ in keys]
+        return [[form, self._examine(content[key], (*path, form))] for form, key in keys]
+
+    def _examine_key(self, key: Any, path: tuple[Any, ...]) -> Any:
+        """Return the form of a dict key or set member, which is also its place in the path."""
+        if type(key) in SCALAR_TYPES:
+            return key
+        form = StepArguments(None, [key], {}).digest
+        self._snapshots.setdefault(id(key), _Snapshot(key, (*path, [form]), None, form))
+        return form
+
+    # ---- recording ----
+
+    def changes(self, caller: object = None) -> bytes | None:
+        """Return the encoded changes that the step has made, or None if it has made none.
+
+        `caller` is the durable function. Its global and closure variables are left out: they
+        outlive an execution, so a replay must not change them again.
+        """
+        changed = [
+            (before, after)
+            for before in self._snapshots.values()
+            if before.content is not None
+            and not _is_unchanged(before.content, after := _read_content(before.value))
+        ]
+        if changed:
+            lasting = set(map(id, _lasting_objects(caller, self._function)))
+            roots = [each.path for each in self._snapshots.values() if id(each.value) in lasting]
+            changed = [
+                (before, after)
+                for before, after in changed
+                if not any(before.path[: len(root)] == root for root in roots)
+            ]
+        if not changed:
+            return None
+        describer = Describer(self._address_of)
+        try:
+            packed = describer.pack([_describe_change(describer, *each) for each in changed])
+        except Exception:  # noqa: BLE001 - too large, or a user-defined `__eq__` has raised
+            packed = None
+        return packed if packed and len(packed) <= _MAX_CHANGE_BYTES else Describer().pack(None)
+
+    def _address_of(self, value: object) -> bytes | None:
+        snapshot = self._snapshots.get(id(value))
+        return None if snapshot is None else _digest(snapshot.path)
+
+    # ---- replaying ----
+
+    def reapply(self, changes: bytes, on_verdict: VerdictHook | None = None) -> bool:
+        """Repeat the recorded `changes`. Return False if any of them is lost.
+
+        A change is lost if it could not be recorded, or if what it replaces is not as it was in the
+        first execution.
+        """
+        snapshots = {_digest(each.path): each for each in self._snapshots.values()}
+        rebuilder = Rebuilder(changes, _ADVICE)
+        rebuilder.objects.update({address: each.value for address, each in snapshots.items()})
+        is_complete = rebuilder.descriptions is not None
+        for address, *change in rebuilder.descriptions or ():
+            try:
+                is_complete &= _apply_change(rebuilder, snapshots[address], *change)
+            except Exception:  # noqa: BLE001 - the arguments have another structure this time
+                is_complete = False
+        rebuilder.on_verdict = on_verdict
+        return is_complete
+
+
+def _is_unchanged(before: Any, after: Any) -> bool:
+    if len(before) != len(after):
+        return False
+    if type(before) is set:
+        return set(map(id, before)) == set(map(id, after))
+    if type(before) is dict and not all(map(operator.is_, before.values(), after.values())):
+        return False
+    return all(map(operator.is_, before, after))
+
+
+def _lasting_objects(caller: Any, step_function: Any) -> Iterator[object]:
+    """Yield the objects that exist before a durable function is called, and after it has ended."""
+    variables = list(getattr(step_function, "__globals__", {}).values())
+    if type(caller) is MethodType:
+        variables += [caller.__self__, *read_attributes(caller.__self__).values()]
+    function = inspect.unwrap(caller)
+    variables += getattr(function, "__globals__", {}).values()
+    variables += getattr(function, "__defaults__", None) or ()
+    for cell in getattr(function, "__closure__", None) or ():
+        with suppress(ValueError):  # the variable has no value yet
+            variables.append(cell.cell_contents)
+    yield from variables
+    for module in {id(each): each for each in variables if type(each) is ModuleType}.values():
+        yield from list(vars(module).values())
+
+
+# A change is a list: the object's address, a check of its earlier state, what to remove, and what
+# to add. For a sequence, the last part lists its new items instead.
+
+
+def _describe_change(describer: Describer, before: _Snapshot, after: Any) -> list[Any]:
+    address, old = _digest(before.path), before.content
+    if type(old) is list:
+        parts = _describe_items(describer, old, after)
+        # Appending does not depend on the earlier items, which may include a timestamp.
+        is_appended = len(after) > len(old) and all(map(operator.is_, old, after))
+        return [address, len(old) if is_appended else _digest(before.form), [], parts]
+    if type(old) is set:
+        removed, added = old - after, after - old
+        return [
+            address,
+            None,
+            *([describer.describe(m) for m in each] for each in (removed, added)),
+        ]
+    removed, assigned = _compare_dicts(old, after)
+    hidden = hidden_fields(type(before.value))
+    check = _digest_of_entries(old, [*removed, *assigned])
+    keys = [describer.describe(key) for key in removed]
+    entries = [
+        [
+            describer.describe(key),
+            (describer.describe_hidden if key in hidden else describer.describe)(after[key]),
+        ]
+        for key in assigned
+    ]
+    return [address, check, keys, entries]
+
+
+def _describe_items(describer: Describer, old: list[Any], new: list[Any]) -> list[Any]:
+    """Describe `new` by slices of `old`, as `[start, stop]`, and by new items, as `[item]`."""
+    positions = {id(item): at for at, item in reversed(list(enumerate(old)))}
+    parts: list[list[Any]] = []
+    for item in new:
+        stop = parts[-1][1] if parts and len(parts[-1]) == 2 else len(old)
+        if stop < len(old) and old[stop] is item:
+            parts[-1][1] += 1
+        elif (at := positions.get(id(item))) is not None:
+            parts.append([at, at + 1])
+        else:
+            parts.append([describer.describe(item)])
+    return parts
+
+
+def _compare_dicts(old: dict[Any, Any], new: dict[Any, Any]) -> tuple[list[Any], list[Any]]:
+    """Return the keys to remove and then to assign, so that `old` becomes `new`, in its order."""
+    remaining, in_place = iter(old), set()
+    for key in new:
+        if key not in remaining:  # this advances the iterator past the key
+            break
+        in_place.add(key)
+    removed = [key for key in old if key not in in_place]
+    return removed, [key for key in new if key not in in_place or new[key] is not old[key]]
+
+
+def _digest_of_entries(content: dict[Any, Any], keys: list[Any]) -> bytes:
+    values = [content.get(key) for key in keys]
+    return _digest([value if type(value) in SCALAR_TYPES else None for value in values])
+
+
+def _apply_change(
+    rebuilder: Rebuilder, before: _Snapshot, check: Any, removed: list[Any], added: list[Any]
+) -> bool:
+    """Apply a change in place. Return False if all or part of it is lost."""
+    target, old, rebuild = before.value, before.content, rebuilder.rebuild
+    base = built_in_base(type(target))
+    if type(old) is list:
+        items = [
+            item
+            for part in added
+            for item in (old[part[0] : part[1]] if len(part) == 2 else [rebuild(part[0])])
+        ]
+        if check not in (len(old), _digest(before.form)):
+            return False
+        base.clear(target)
+        base.extend(target, items)
+        return True
+    keys = [rebuild(key) for key in removed]
+    if type(old) is set:
+        set.difference_update(target, keys)
+        set.update(target, [rebuild(member) for member in added])
+        return True
+    entries = [(rebuild(key), rebuild(value), is_unrecorded(value)) for key, value in added]
+    if check != _digest_of_entries(old, [*keys, *(key for key, _, _ in entries)]):
+        return False
+    # A step may keep a connection in its argument, and open it if it is missing. A stand-in would
+    # break that, so an object that could not be recorded only replaces an outdated value.
+    known = {key: new for key, new, is_lost in entries if not is_lost or old.get(key) is not None}
+    for key in keys:
+        (base.__delitem__ if base else delete_attribute)(target, key)
+    if base is None:
+        write_attributes(target, known)
+    else:
+        for key, value in known.items():
+            base.__setitem__(target, key, value)
+    return len(known) == len(entries)

@@ -1,0 +1,87 @@
+"""Reads and writes the state of containers, dataclasses and errors without running their code."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from contextlib import suppress
+from types import GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
+from typing import Any
+
+SCALAR_TYPES = frozenset({type(None), bool, int, float, str, bytes})
+
+# The built-in types whose content can be recorded, by name. A subclass comes before its base.
+BUILT_IN_BASES: dict[str, Any] = {
+    base.__name__: base
+    for base in (
+        *(OrderedDict, dict, list, deque, set, bytearray),
+        *(tuple, frozenset, str, bytes, int, float),
+    )
+}
+_DATA_CLASS_MARKERS = "__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields_set__"
+_PYDANTIC_SLOTS = "__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__"
+
+
+def built_in_base(cls: type) -> Any:
+    """Return the type in `BUILT_IN_BASES` from which `cls` derives, or None."""
+    return next((base for base in BUILT_IN_BASES.values() if issubclass(cls, base)), None)
+
+
+def is_data_class(cls: type) -> bool:
+    """Return True for dataclasses, attrs classes, pydantic models and `SimpleNamespace`."""
+    return issubclass(cls, SimpleNamespace) or any(
+        marker in vars(base) for base in cls.__mro__ for marker in _DATA_CLASS_MARKERS
+    )
+
+
+def hidden_fields(cls: type) -> set[str]:
+    """Return the fields that a data class omits from its `repr`, as is usual for secrets."""
+    fields = {
+        **getattr(cls, "__dataclass_fields__", {}),
+        **getattr(cls, "__pydantic_fields__", {}),
+        **{field.name: field for field in getattr(cls, "__attrs_attrs__", ())},
+    }
+    return {name for name, field in fields.items() if not field.repr}
+
+
+def slots_of(cls: type) -> dict[str, Any]:
+    """Return the descriptors of the attributes that instances store outside their `__dict__`."""
+    # Exceptions that are written in C expose part of their state through getters.
+    is_error = issubclass(cls, BaseException)
+    kinds = (MemberDescriptorType, GetSetDescriptorType) if is_error else (MemberDescriptorType,)
+    return {
+        name: descriptor
+        for base in reversed(cls.__mro__)
+        for name, descriptor in vars(base).items()
+        if type(descriptor) in kinds
+        and base is not BaseException
+        and (not name.startswith("__") or name in _PYDANTIC_SLOTS)
+    }
+
+
+def read_attributes(instance: object) -> dict[str, Any]:
+    """Return a copy of an object's attributes, both from its slots and from its `__dict__`."""
+    attributes = {}
+    for name, descriptor in slots_of(type(instance)).items():
+        with suppress(AttributeError):  # the slot is empty
+            attributes[name] = descriptor.__get__(instance)
+    with suppress(AttributeError):
+        attributes.update(object.__getattribute__(instance, "__dict__"))
+    return attributes
+
+
+def write_attributes(instance: object, attributes: dict[str, Any]) -> None:
+    """Set attributes, bypassing properties and `__setattr__`."""
+    slots = slots_of(type(instance))
+    for name, value in attributes.items():
+        if name in slots:
+            slots[name].__set__(instance, value)
+        else:
+            object.__getattribute__(instance, "__dict__")[name] = value
+
+
+def delete_attribute(instance: object, name: str) -> None:
+    """Delete an attribute, bypassing properties and `__delattr__`."""
+    if (descriptor := slots_of(type(instance)).get(name)) is not None:
+        descriptor.__delete__(instance)
+    else:
+        del object.__getattribute__(instance, "__dict__")[name]

@@ -1,0 +1,69 @@
+"""Gives sets that come from the log the same iteration order in every process.
+
+The order of an ordinary set of strings depends on the process's hash seed. A loop with one step per
+member would then match its records to the wrong members after a takeover.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+_SET_TAG = b"\xd9\x01\x02"  # every CBOR-encoded set begins with these bytes
+
+
+class SortedSet(set[Any]):
+    """A set that iterates in sorted order, as do the results of its operators and methods."""
+
+    __slots__ = ()
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(sorted(super().__iter__(), key=_sort_key))
+
+    def __repr__(self) -> str:
+        return f"{{{', '.join(map(repr, self))}}}" if self else "set()"
+
+    def pop(self) -> Any:
+        if not self:
+            raise KeyError("pop from an empty set")
+        self.remove(first := min(super().__iter__(), key=_sort_key))
+        return first
+
+
+def _sort_key(member: object) -> tuple[int, Any]:
+    """Order members of any type: numbers, then strings, then bytes, then all others by `repr`."""
+    for rank, kind in enumerate((int | float, str, bytes)):
+        if isinstance(member, kind):
+            return rank, member
+    return 3, repr(member)
+
+
+def _returning_sorted_set(name: str) -> Callable[..., Any]:
+    def method(self: SortedSet, *others: Any) -> Any:
+        result = getattr(set, name)(self, *others)
+        return result if result is NotImplemented else SortedSet(result)
+
+    return method
+
+
+for _name in (
+    *("copy", "union", "difference", "intersection", "symmetric_difference"),
+    *("__or__", "__and__", "__sub__", "__xor__", "__ror__", "__rand__", "__rsub__", "__rxor__"),
+):
+    setattr(SortedSet, _name, _returning_sorted_set(_name))
+
+
+def with_sorted_sets(value: Any, packed: bytes) -> Any:
+    """Return `value`, which was decoded from `packed`, with sets that iterate in sorted order."""
+    return _replace_sets(value) if _SET_TAG in packed else value
+
+
+def _replace_sets(value: Any) -> Any:
+    kind = type(value)
+    if kind is set:
+        # Numbers hash alike in every process, so a set of numbers already has a fixed order.
+        is_numeric = value and all(isinstance(member, int | float) for member in value)
+        return value if is_numeric else SortedSet(value)
+    if kind is dict:
+        return {key: _replace_sets(item) for key, item in value.items()}
+    return kind(map(_replace_sets, value)) if kind in (list, tuple) else value
