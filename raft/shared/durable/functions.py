@@ -10,7 +10,7 @@ import inspect
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta, tzinfo
 from functools import partial, update_wrapper
 from types import CodeType
 from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
@@ -24,7 +24,7 @@ from raft.shared.durable.execution import Attempt
 from raft.shared.durable.finally_check import check_callers, check_definition
 from raft.shared.durable.handles import Run
 from raft.shared.durable.results import RunNotFoundError, pack_data
-from raft.shared.durable.schedules import Schedule, find_zone
+from raft.shared.durable.schedules import Schedule, find_zone, takes_due_time
 from raft.shared.durable.steps import recorded_name, step_key
 from raft.shared.fsm.commands import StartRun
 from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
@@ -48,9 +48,11 @@ class Options(TypedDict, total=False):
     tries: int
     pause: float
     most: int
-    every: float | None
+    every: float | timedelta | None
     cron: str
-    zone: str
+    zone: str | tzinfo
+    priority: int
+    overlap: bool
     keep: float
     remember: float
 
@@ -98,9 +100,11 @@ class Function(Generic[P, T]):
         tries: int = 5,
         pause: float = 1.0,
         most: int = 0,
-        every: float | None = None,
+        every: float | timedelta | None = None,
         cron: str = "",
-        zone: str = "UTC",
+        zone: str | tzinfo = "UTC",
+        priority: int = 0,
+        overlap: bool = False,
         keep: float = _DAY,
         remember: float = 7 * _DAY,
     ) -> None:
@@ -117,7 +121,14 @@ class Function(Generic[P, T]):
         self._remember = check_delay("remember", remember)
         self.schedule = Schedule(every, cron, zone) if every is not None or cron else None
         self.most = check_count("most", most, 0) or int(self.schedule is not None)
+        self.priority = check_count("priority", priority)
+        self.overlap = bool(overlap) or self.most > 1
         find_zone(zone)
+        if self.schedule is None and (priority or overlap):
+            raise InvalidConfigError(
+                "priority= and overlap= apply to scheduled runs, so they need every= or cron=. For"
+                f" other runs, write {self.name}.using(priority=5).start()"
+            )
         if self.schedule is not None and not (self._accepts_args() or self._accepts_args(None)):
             raise InvalidConfigError(
                 f"{self.name} has a schedule, so it cannot require arguments, except for one"
@@ -179,7 +190,7 @@ class Function(Generic[P, T]):
     def prepare(self, data: bytes) -> Callable[[], Any]:
         """Bind a run's encoded arguments to the function. Raise `TypeError` on a mismatch."""
         args, named, *due = load_value(data)
-        if due and self._accepts_args(None):
+        if due and takes_due_time(self._signature):
             zone = self.schedule.zone if self.schedule else find_zone("UTC")
             args = [datetime.fromtimestamp(due[0], zone)]
         self._signature.bind(*args, **named)

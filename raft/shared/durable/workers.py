@@ -15,12 +15,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from datetime import UTC, datetime
 from functools import partial
 from math import inf
 from typing import Any
 
-from raft.encoding.values import dump_value
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
 from raft.node import Raft
@@ -28,8 +26,6 @@ from raft.runtime import (
     THREADS,
     Throttle,
     after_fork_in_child,
-    calendar_time,
-    frozen_time_ns,
     start_thread,
 )
 from raft.shared.client.connection import SharedConnection
@@ -38,12 +34,12 @@ from raft.shared.durable.blocking import wait_handler
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.functions import Function, functions_for_node
 from raft.shared.durable.results import StepError
+from raft.shared.durable.scheduler import Scheduler
 from raft.shared.fsm.commands import (
     ClaimRun,
     RemoveWorker,
     RenewWorker,
     ReportRun,
-    StartScheduledRun,
 )
 from raft.shared.fsm.run_store import FAILED, RunRecord
 
@@ -56,12 +52,6 @@ _WORKER_LEASE_TTL = (
 # run, and that worker may be paused.
 _RUN_POLL_TIMEOUT = 5.0
 _RETRY_DELAY = 0.2  # seconds to wait before retrying a failed request to the node
-_SCHEDULE_CHECK_INTERVAL = (
-    1.0  # maximum seconds between schedule checks, because the wall clock may be changed
-)
-# Seconds between schedule checks under freezegun, where a test waits for each clock change to take
-# effect.
-_FROZEN_SCHEDULE_CHECK_INTERVAL = 0.02
 _DEREGISTER_TIMEOUT = 2.0  # seconds that a stopping worker spends trying to deregister
 _WARNING_INTERVAL = 10.0  # minimum seconds between warnings that the cluster is unavailable
 _MAX_SPARE_THREADS = 256  # threads that replace those whose steps wait in `Run.result`
@@ -109,7 +99,15 @@ class Worker:
             *(self._threads, ",".join(self.functions)),
         )
         start_thread("raft-worker-lives", self._heartbeat_loop)
-        start_thread("raft-worker-clock", partial(self._schedule_loop, calendar_time()))
+        scheduler = Scheduler(
+            self._parts,
+            self._worker_id,
+            lambda: self.functions,
+            self._registered,
+            self._stopping,
+            self._handle_cluster_error,
+        )
+        start_thread("raft-worker-clock", scheduler.run)
         for number in range(self._threads):
             start_thread(f"raft-worker-{number}", self._run_loop)
 
@@ -213,46 +211,6 @@ class Worker:
                 " a process pool seconds=%.0f",
                 seconds,
             )
-
-    # ---- schedules ----
-
-    def _schedule_loop(self, started_at: float) -> None:
-        """Report each schedule's due times to the cluster until the worker stops.
-
-        Every worker reports them, and only the first report of a due time starts a run. The very
-        first report for a schedule only registers it, so it is made as of `started_at`. Otherwise a
-        due time that passed before this thread began would start no run.
-        """
-        reported: dict[str, float] = {}
-        now = started_at
-        while not self._stopping.is_set():
-            pause = _SCHEDULE_CHECK_INTERVAL
-            for function in self.functions.values():
-                try:
-                    pause = min(pause, self._report_due_time(function, reported, now))
-                except (RaftError, TimeoutError) as error:
-                    self._handle_cluster_error(error)
-            self._stopping.wait(pause)
-            now = calendar_time()
-
-    def _report_due_time(
-        self, function: Function[..., Any], reported: dict[str, float], now: float
-    ) -> float:
-        """Report a function's latest due time once, and return the seconds until the next check."""
-        if (schedule := function.schedule) is None:
-            return inf
-        due, following = schedule.previous_and_next(now)
-        if reported.get(function.name) != due:
-            key, data = datetime.fromtimestamp(due, UTC).isoformat(), dump_value([[], {}, due])
-            command = StartScheduledRun(
-                function.name, schedule.text, key, data, scheduled_at=nanoseconds(due)
-            )
-            # Seconds until the run is due by the leader's clock.
-            if early := self._parts.apply_run_command(command):
-                return float(early / 1e9)
-            reported[function.name] = due
-        pause = max(0.0, following - calendar_time())
-        return pause if frozen_time_ns() is None else min(pause, _FROZEN_SCHEDULE_CHECK_INTERVAL)
 
     # ---- runs ----
 

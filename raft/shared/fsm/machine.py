@@ -47,6 +47,7 @@ from raft.shared.fsm.commands import (
 from raft.shared.fsm.keyspace import Item, Keyspace, LogClock
 from raft.shared.fsm.queries import KEY_QUERIES, RUN_QUERIES, KeyQueries, RunQueries
 from raft.shared.fsm.run_commands import MIN_OWNERSHIP_NS, UNREACHABLE_MARKER, RunCommandHandler
+from raft.shared.fsm.schedules import SCHEDULE_ROW
 from raft.types import Log, LogType
 
 # Size limit of the shared state. Every server holds the whole state in memory.
@@ -250,7 +251,16 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         return encode(ReleaseLeases(who, UNREACHABLE_MARKER)) if is_needed else b""
 
     def functions(self) -> dict[str, dict[str, Any]]:
-        return self.run_queries.function_stats()
+        """Return the statistics for the metrics, in which a due time counts as a ready run.
+
+        Only workers start scheduled runs, so a schedule without workers has no ready run to show.
+        """
+        stats = self.run_queries.function_stats()
+        for schedule in self.runs.schedules.describe():
+            if function := stats.get(schedule["function"]):
+                times = function["ready_since"], schedule["held_since"], schedule["next_due"]
+                function["ready_since"] = min(filter(None, times), default=None)
+        return stats
 
     def query(self, question: bytes) -> Any:
         """Execute a read-only query. A long poll, such as a watch, may return a future."""
@@ -275,6 +285,7 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             (part, list(it), list(it.values())) for part, it in self.keyspace.namespaces.items()
         ]
         head, runs = [*self.keyspace.clock, self.keyspace.version], self.runs.store.snapshot_rows()
+        schedules = self.runs.schedules.snapshot_rows()
 
         def rows() -> Iterator[list[Any]]:
             yield head
@@ -282,6 +293,7 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
                 for key, item in zip(keys, items, strict=True):
                     yield [part, key, *item]
             yield from runs()
+            yield from schedules()
 
         return SnapshotWithRows(V1_PREFIX, rows, take_fsm_snapshot(self.fsm))
 
@@ -307,10 +319,12 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         self.run_queries.fail_waiters()
         self._reset_state(Keyspace(LogClock(*clock), version))
         for part, key, *item in rows:
-            if type(part) is int:
-                self.runs.store.restore_row(part, key)
-            else:
+            if type(part) is not int:
                 self.keyspace.store(part, key, Item(*item))
+            elif part == SCHEDULE_ROW and key:
+                self.runs.schedules.restore_row(key)
+            else:
+                self.runs.store.restore_row(part, key)
         return reader
 
 

@@ -18,7 +18,7 @@ from raft.futures import Future
 from raft.runtime import THREADS
 from raft.shared.fsm.keyspace import Keyspace
 from raft.shared.fsm.run_commands import RunCommandHandler, copy_run_fields
-from raft.shared.fsm.run_store import FINAL_STATES, READY, STATES, RunRecord, RunStore
+from raft.shared.fsm.run_store import FINAL_STATES, READY, STATES, WAITING, RunRecord, RunStore
 from raft.shared.fsm.watches import ChangeHistory
 
 _MAX_LISTED_RUNS = 10_000
@@ -256,6 +256,18 @@ class RunQueries:
             for run in heapq.nlargest(limit, matches, lambda run: run.version)
         ]
 
+    def list_schedules(self) -> list[dict[str, Any]]:
+        return self._runs.schedules.describe()
+
+    def list_mismatches(self) -> list[list[Any]]:
+        """Return each function whose runs wait for other code, their count, and the oldest one."""
+        rows: list[list[Any]] = []
+        for name, index in sorted(self._store.by_function.items()):
+            waiting = map(self._store.runs.__getitem__, index.by_state[WAITING].ranks)
+            if numbers := [run.number for run in waiting if _waits_for_other_code(run)]:
+                rows.append([name, len(numbers), min(numbers)])
+        return rows
+
     def function_stats(self) -> dict[str, dict[str, Any]]:
         """Return statistics for each durable function. Can be called from any thread.
 
@@ -266,7 +278,7 @@ class RunQueries:
         for worker in list(self._store.workers.values()):
             workers.update(worker.functions.keys())
         indexes, stats = dict(self._store.by_function), {}
-        for name in sorted(indexes.keys() | workers.keys()):
+        for name in sorted({*indexes, *workers, *self._runs.schedules.functions()}):
             index = indexes.get(name)
             counts = {state: len(index.by_state[state]) if index else 0 for state in STATES}
             oldest = self._store.runs.get(index.by_state[READY].oldest() if index else 0)
@@ -276,6 +288,11 @@ class RunQueries:
                 "events": dict(index.events) if index else {},
             }
         return stats
+
+
+def _waits_for_other_code(run: RunRecord) -> bool:
+    """Return True if a waiting run has an error text, but no exception that it could retry."""
+    return bool(run.error) and not (run.result or run.awaits or run.alarm)
 
 
 def _without_payloads(run: RunRecord) -> list[Any]:
@@ -307,5 +324,7 @@ RUN_QUERIES: dict[str, Callable[..., Any]] = {
     "runs": RunQueries.list_runs,
     "v4": RunQueries.is_v4_enabled,
     "late": RunQueries.has_stopped_waiting,
+    "schedules": RunQueries.list_schedules,
+    "mismatches": RunQueries.list_mismatches,
     "functions": RunQueries.function_stats,
 }

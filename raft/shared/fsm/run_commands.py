@@ -4,7 +4,8 @@ Times are integer nanoseconds on the log clock. Every constant in this module af
 commands. The constants are therefore part of the command set, and must never change.
 
 A version 3 command decides as it did in 0.1.0, except on state that only a version 4 command can
-create: a failed run that has a worker, `RunRecord.cancel_pending`, and `RunStore.is_v4_enabled`.
+create: a failed run that has a worker, `RunRecord.cancel_pending`, `RunStore.is_v4_enabled`, and
+a `ScheduleRecord`.
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ from itertools import count
 from typing import Any
 
 from raft.encoding.results import pack_answer
-from raft.encoding.values import dump_value, load_value
 from raft.shared.fsm.keyspace import MISSING_ITEM, Item, Keyspace
 from raft.shared.fsm.run_store import (
     DONE,
@@ -28,6 +28,7 @@ from raft.shared.fsm.run_store import (
     RunStore,
     WorkerRecord,
 )
+from raft.shared.fsm.schedules import ScheduleHandler
 
 MIN_OWNERSHIP_NS = 2 * 10**9
 """Nanoseconds for which a live worker is sure to keep a run after `ClaimRun` or `RecordStep`."""
@@ -36,6 +37,7 @@ MAX_RUN_BYTES = 8 << 20  # size limit of one run, including its steps and signal
 # Prefix of the namespaces that store run ids as keys. A key's version is its run's number.
 RUN_IDS_PREFIX = "runs/"
 RESULT_SIGNAL_PREFIX = "run "  # prefix of the signal name that delivers another run's result
+MESSAGE_SIGNAL_PREFIX = "message "
 # Passed as the namespace of `ReleaseLeases` to mean that the owner's workers may have died.
 UNREACHABLE_MARKER = RUN_IDS_PREFIX
 CANCEL_STEP = "cancel requested"
@@ -50,11 +52,6 @@ CANCELLED_MESSAGE = "the run was cancelled"
 # enabled, the limit no longer applies to failed runs.
 _MAX_FINISHED_RUNS = 10_000
 _MAX_MESSAGE_KEY_BYTES = 32  # small enough to count as part of the overhead of a signal
-# Prefix of the namespaces that store each schedule's last scheduled time and the run for it.
-_SCHEDULES_PREFIX = "schedules/"
-# A stored schedule time more than this many nanoseconds in the future came from a leader with a
-# wrong clock, and is ignored.
-_MAX_CLOCK_SKEW_NS = 300 * 10**9
 
 
 def check_arguments(types: tuple[Any, ...], arguments: Sequence[Any]) -> None:
@@ -69,7 +66,7 @@ def check_arguments(types: tuple[Any, ...], arguments: Sequence[Any]) -> None:
 
 def message_signal(name: str, number: int) -> str:
     """Return the name of the signal that holds a run's message. `number` counts from 1 per name."""
-    return f"message {name} {number}"
+    return f"{MESSAGE_SIGNAL_PREFIX}{name} {number}"
 
 
 class RunCommandHandler:
@@ -78,6 +75,7 @@ class RunCommandHandler:
     def __init__(self, keyspace: Keyspace) -> None:
         self.keyspace = keyspace  # provides the log clock, version and caller, and stores run ids
         self.store = RunStore()
+        self.schedules = ScheduleHandler(keyspace, self)
         # `RunQueries.notify_waiters` consumes the next two attributes after each command, to
         # complete long polls. This one counts the events that may have made a run available to an
         # idle worker.
@@ -115,32 +113,9 @@ class RunCommandHandler:
         self._count_event(run, "started")
         return run.number
 
-    def start_scheduled_run(
-        self, function: str, schedule: str, key: str, data: bytes, scheduled_at: int
-    ) -> int:
-        """Start the run for the scheduled time `scheduled_at`, unless it has already been started.
-
-        Return the nanoseconds remaining if the leader's clock has not reached `scheduled_at`, else
-        0. A new schedule only records the time, so its first run is at the next scheduled time. No
-        run is started while the schedule's previous run is still waiting for its first worker.
-        """
-        keyspace, part = self.keyspace, _SCHEDULES_PREFIX + function
-        if scheduled_at > keyspace.clock.stamp:
-            return scheduled_at - keyspace.clock.stamp
-        stored = keyspace.find(part, schedule)
-        last, number = (scheduled_at, 0) if stored is MISSING_ITEM else load_value(stored.value)
-        if (
-            stored is not MISSING_ITEM
-            and scheduled_at <= last <= keyspace.clock.stamp + _MAX_CLOCK_SKEW_NS
-        ):
-            return 0
-        previous_run = self.store.runs.get(number)
-        if scheduled_at != last and (
-            previous_run is None or previous_run.began or previous_run.state != READY
-        ):
-            number = self.start_run(function, key, dump_value(scheduled_at), data, 0, 0, 0, 0)
-        keyspace.store(part, schedule, Item(dump_value([scheduled_at, number]), keyspace.version))
-        return 0
+    def wait_for_run(self, number: int, other: int) -> None:
+        """Keep a run that has just been started waiting until the run `other` has finished."""
+        self._suspend(self.store.runs[number], None, f"{RESULT_SIGNAL_PREFIX}{other}", "")
 
     def signal_run(self, number: int, name: str, value: bytes) -> bool:
         """Deliver a named signal to a run, and wake the run if it is waiting for that signal.

@@ -7,7 +7,7 @@ import pytest
 from freezegun import freeze_time
 
 from raft.shared import Shared, SharedMachine
-from raft.shared.durable import workers
+from raft.shared.durable import scheduler
 from raft.testing.cluster import Cluster
 
 ANSWER = 10.0  # seconds
@@ -31,13 +31,13 @@ def hours(shared):
 
 
 def test_a_tick_before_the_workers_first_look_starts_a_run(shared, hours, monkeypatch):
-    ticked, follow = threading.Event(), workers.Worker._schedule_loop
+    ticked, follow = threading.Event(), scheduler.Scheduler.run
 
     def follow_after_the_tick(*arguments):
         ticked.wait(ANSWER)
         follow(*arguments)
 
-    monkeypatch.setattr(workers.Worker, "_schedule_loop", follow_after_the_tick)
+    monkeypatch.setattr(scheduler.Scheduler, "run", follow_after_the_tick)
     with freeze_time("2040-01-01") as clock, shared.work():
         clock.tick(3600)
         ticked.set()
@@ -45,7 +45,7 @@ def test_a_tick_before_the_workers_first_look_starts_a_run(shared, hours, monkey
 
 
 def test_a_tick_is_noticed_without_the_usual_pause(shared, hours, monkeypatch):
-    monkeypatch.setattr(workers, "_SCHEDULE_CHECK_INTERVAL", 3600.0)
+    monkeypatch.setattr(scheduler, "_CHECK_INTERVAL", 3600.0)
     with freeze_time("2040-01-01") as clock, shared.work():
         for hour in (1, 2, 3):
             clock.tick(3600)
