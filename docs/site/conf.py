@@ -10,7 +10,6 @@ from typing import Any
 
 from docutils import nodes
 from sphinx import addnodes
-from sphinx.pycode import ModuleAnalyzer
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
@@ -96,13 +95,6 @@ def keep_colons(app: Any, what: str, name: str, thing: Any, options: Any, lines:
         lines[0] = f": {lines[0]}"
 
 
-def forget_overloads(app: Any) -> None:
-    """Show `step` as it is called: its overloads are for type checkers."""
-    analyzer = ModuleAnalyzer.for_module("raft.shared.durable.steps")
-    analyzer.analyze()
-    analyzer.overloads.clear()
-
-
 def hide_parts(app: Any, what: str, name: str, thing: Any, options: Any, *old: str) -> Any:
     """Show no constructor that only the library calls."""
     is_inner = any(
@@ -121,7 +113,6 @@ def finish(app: Any, error: Exception | None) -> None:
 
 def setup(app: Any) -> dict[str, bool]:
     """Connect the functions above."""
-    app.connect("builder-inited", forget_overloads)
     app.connect("source-read", add_navigation)
     app.connect("doctree-read", link_folders)
     app.connect("autodoc-process-docstring", mark_code)

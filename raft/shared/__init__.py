@@ -31,7 +31,7 @@ from raft.shared.dicts import Counter, Entry, SharedDict, VersionError
 from raft.shared.durable.functions import Function, Options
 from raft.shared.durable.handles import Run, RunInfo, StepInfo, list_runs
 from raft.shared.durable.results import RunFailedError, RunNotFoundError, StepError
-from raft.shared.durable.steps import sleep, step, step_key, wait_for
+from raft.shared.durable.steps import changed, receive, sleep, step, step_key, wait_for
 from raft.shared.durable.workers import Worker
 from raft.shared.fsm.machine import SharedFSM, SharedFullError
 from raft.shared.fsm.watches import DictChange
@@ -66,7 +66,9 @@ __all__ = [
     "WatchExpiredError",
     "Work",
     "Worker",
+    "changed",
     "make_node",
+    "receive",
     "sleep",
     "step",
     "step_key",
@@ -227,9 +229,11 @@ class Shared:
             tries: the maximum attempts per step, 5 by default. A crash during a step counts as one.
             pause: seconds before the first retry, 1 by default. The delay doubles with each retry.
             most: how many runs may execute at a time in the whole cluster; no limit by default.
-            every: start a run at each multiple of this many seconds.
+            every: start a run at each multiple of this many seconds, or of this `timedelta`.
             cron: start a run at these times, as in "30 2 * * mon-fri".
-            zone: the time zone of `cron`, "UTC" by default.
+            zone: the time zone of `cron`, as a name or a `ZoneInfo`; "UTC" by default.
+            priority: the priority of scheduled runs, 0 by default.
+            overlap: let a scheduled run begin while the previous one waits.
             keep: seconds to retain the result of a run, a day by default.
             remember: seconds to retain the id of a finished run, a week by default.
         """

@@ -33,6 +33,7 @@ from raft.shared.client.callbacks import check_callback
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.lease import HeldLease, acquire_held_lease
 from raft.shared.client.validation import check_seconds, make_namespace
+from raft.shared.durable.context import current_context
 
 # Seconds that a thread waits for a lock that it already holds, in case another thread releases it,
 # before reporting a self-deadlock.
@@ -202,6 +203,8 @@ class Lock:
         """Release a block's lease. Raise `LockLostError` if it was lost and `error` is None."""
         is_lost = error is None and not hold.is_held()
         hold.release()
+        if error is not None and (context := current_context.get()) is not None:
+            context.note_lock_release(self.part)
         if is_lost:
             raise self._lost_error()
 

@@ -1,19 +1,22 @@
 """Tracks whether the current code runs in a direct call, in a step, or in a worker's attempt.
 
-`step`, `sleep` and `wait_for` look up the current execution context to decide what to do.
+`step`, `sleep` and the other calls of a durable function delegate to the current execution context.
 """
 
 from __future__ import annotations
 
 import os
+import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from raft.shared.client.validation import Value
-from raft.shared.durable.results import StepError, pack_result, unpack_result
+from raft.shared.client.validation import Value, check_delay
+from raft.shared.durable.records import unpack_record
+from raft.shared.durable.results import StepError, pack_result
+from raft.shared.durable.retries import StepOptions, retry_delay
 
 
 class ExecutionContext:
@@ -27,6 +30,8 @@ class ExecutionContext:
         # key.
         self.key_prefix = prefix or f"local-{os.urandom(8).hex()}"
         self.is_step = is_step
+        self.refusals: list[StepError] = []
+        """Broken rules. One that leaves a recorded step becomes the verdict of its attempt."""
         self._call_counts: Counter[str] = Counter()
 
     def next_step_key(self, name: str) -> str:
@@ -38,31 +43,90 @@ class ExecutionContext:
         self._call_counts[name] += 1
         return f"{self.key_prefix}-{name}-{self._call_counts[name]}"
 
-    def call_unrecorded(self, name: str, work: Callable[[], Any]) -> Any:
+    def refuse(self, error: StepError) -> StepError:
+        """Note that the code has broken a rule, and return `error` for the caller to raise."""
+        self.refusals.append(error)
+        return error
+
+    def step(
+        self,
+        name: str,
+        work: Callable[[], Any],
+        args: Sequence[Any] = (),
+        named: Mapping[str, Any] | None = None,
+        *,
+        function: Callable[..., Any] | None = None,
+        options: StepOptions | None = None,
+    ) -> Any:
         """Run a step without recording it.
 
         In a direct call, the result is encoded and decoded, so it looks the same as on a worker.
         """
-        with use_context(ExecutionContext(self.next_step_key(name), is_step=True)):
-            value = work()
-        return value if self.is_step else unpack_result(pack_step(name, value))
+        key = self.next_step_key(name)
+        value = self._call_step(key, work) if options is None else self._retry(key, work, options)
+        return value if self.is_step else self.decode(self.pack(name, value))
 
-    def wait(self, alarm: str, seconds: float | None, awaits: str = "") -> bytes | None:
-        """Wait for the signal `awaits`, or until `seconds` have passed.
+    def _call_step(self, key: str, work: Callable[[], Any]) -> Any:
+        context = ExecutionContext(key, is_step=True)
+        context.refusals = self.refusals
+        with use_context(context):
+            return work()
+
+    def _retry(self, key: str, work: Callable[[], Any], options: StepOptions) -> Any:
+        """Retry a step in place. A direct call, which is usually a test, skips the pauses."""
+        for failures in range(1, options.tries or 1):
+            try:
+                return self._call_step(key, work)
+            except Exception as error:
+                if options.is_final(error):
+                    raise
+            if self.is_step and not self.key_prefix.startswith("local-"):
+                time.sleep(retry_delay(1.0 if options.pause is None else options.pause, failures))
+        return self._call_step(key, work)
+
+    def pack(self, name: str, value: Value) -> bytes:
+        """Encode the result of the step `name`, or refuse it."""
+        try:
+            return pack_step(name, value)
+        except StepError as error:
+            raise self.refuse(error) from None
+
+    def decode(self, packed: bytes) -> Any:
+        """Return a recorded value as the function gets it, or raise a recorded error."""
+        return unpack_record(packed)
+
+    def wait(self, alarm: str, timeout: object, awaits: str = "") -> bytes | None:
+        """Wait for the signal `awaits`, or until `timeout` seconds have passed.
 
         Only a worker can suspend a run, so this base implementation always raises `StepError`.
         """
+        check_wait_time(alarm, timeout)
         function_name = alarm.partition(" ")[0]
         if self.is_step:
-            raise StepError(
+            message = (
                 f"{function_name}() cannot be used inside a step, because the step would restart"
                 " after the wait. Call it between two steps, or use time.sleep() inside the step"
             )
-        raise StepError(
-            f"{function_name}() needs a worker, but the durable function was called directly: run"
-            " it"
-            " with start(), or mock the call in your test"
-        )
+        else:
+            message = (
+                f"{function_name}() needs a worker, but the durable function was called directly:"
+                " run it with start(), or with raft.testing.check_replay() in your test"
+            )
+        raise self.refuse(StepError(message))
+
+    def receive(self, name: str, timeout: object) -> bytes | None:
+        """Wait for the next message of `name`. Raises `StepError` like `wait`."""
+        return self.wait(f"receive {name}", timeout)
+
+    def changed(self, name: str) -> bool:
+        """Return True, because code that is never replayed can always take the new branch."""
+        return True
+
+    def note_answer(self, name: str, answer: object) -> None:
+        """Note that `wait_for(name)` is about to return `answer`."""
+
+    def note_lock_release(self, lock: str) -> None:
+        """Note that an exception is leaving the `with` block of a shared lock."""
 
 
 current_context: ContextVar[ExecutionContext | None] = ContextVar("raft.shared place", default=None)
@@ -76,6 +140,13 @@ def use_context(context: ExecutionContext) -> Iterator[None]:
         yield
     finally:
         current_context.reset(token)
+
+
+def check_wait_time(alarm: str, timeout: object) -> float | None:
+    """Return the duration of a wait in seconds, or None if it has no time limit."""
+    if alarm == "sleep":
+        return check_delay("the time to sleep", timeout)
+    return None if timeout is None else check_delay("timeout", timeout)
 
 
 def pack_step(name: str, value: Value) -> bytes:

@@ -1,12 +1,19 @@
-"""Executes a run on a worker thread: replays its recorded steps, then runs and records new ones."""
+"""Executes a run on a worker thread: replays its recorded steps, then runs and records new ones.
+
+A replay must mean what a single execution of the function means. Where it cannot, the attempt ends
+in one of two ways. With a *mismatch*, the run waits for a worker with other code. With a *verdict*,
+it fails with a `StepError`, even if the function catches that error.
+"""
 
 from __future__ import annotations
 
 import hashlib
-import random
-from collections.abc import Callable
-from types import CodeType
-from typing import Any, NoReturn, Protocol
+import threading
+from asyncio import CancelledError
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from raft.encoding.values import dump_value
 from raft.errors import RaftError
@@ -14,10 +21,31 @@ from raft.logs import get_logger
 from raft.runtime import THREADS, reraise_if_thread_exit
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import nanoseconds
-from raft.shared.durable.context import ExecutionContext, pack_step, use_context
-from raft.shared.durable.results import StepError, describe_failure, pack_error, unpack_result
+from raft.shared.durable import source
+from raft.shared.durable.answers import AnswerReads, reread_advice
+from raft.shared.durable.arguments import StepArguments
+from raft.shared.durable.context import ExecutionContext, check_wait_time, pack_step, use_context
+from raft.shared.durable.findings import Finding, FindingKind, failing_step, with_failing_step
+from raft.shared.durable.history import CHANGE_PREFIX, History, MismatchError, Record, mark_call
+from raft.shared.durable.records import (
+    add_mark,
+    began_without_marks,
+    pack_step_error,
+    unpack_record,
+)
+from raft.shared.durable.results import StepError, describe_failure, pack_error
+from raft.shared.durable.retries import FailedTry, StepOptions, retry_delay
+from raft.shared.durable.sorted_sets import with_sorted_sets
+from raft.shared.durable.transactions import TransactionGuard
 from raft.shared.fsm.commands import RecordStep, ReportRun
-from raft.shared.fsm.run_commands import MAX_RUN_BYTES, MAX_STEPS, MIN_OWNERSHIP_NS
+from raft.shared.fsm.run_commands import (
+    CANCEL_STEP,
+    CANCELLED_MESSAGE,
+    MAX_RUN_BYTES,
+    MAX_STEPS,
+    MIN_OWNERSHIP_NS,
+    message_signal,
+)
 from raft.shared.fsm.run_store import DONE, FAILED, READY, WAITING, RunRecord
 
 _log = get_logger(__name__)
@@ -26,8 +54,8 @@ FAILED_RUN_RETENTION = 30 * 86400.0  # seconds for which a failed run is retaine
 # Seconds for which a worker can rely on owning a run after sending an accepted command. The margin
 # allows clock rates to differ by 2%.
 _SAFE_OWNERSHIP_SECONDS = 0.98 * MIN_OWNERSHIP_NS / 1e9
-_MAX_RETRY_DELAY = 3600.0  # maximum seconds between two tries of a step
 _MAX_MISMATCH_DELAY = 60.0  # maximum seconds until a run is offered again after a replay mismatch
+_GIL_HINT = "a call held the interpreter lock (GIL) for 15 seconds"
 
 
 class ExecutableFunction(Protocol):
@@ -40,18 +68,22 @@ class ExecutableFunction(Protocol):
     def prepare(self, data: bytes) -> Callable[[], Any]:
         """Bind a run's encoded arguments to the function. Raise `TypeError` on a mismatch."""
 
-    def _check_wait(self, until: CodeType) -> None:
-        """Raise `StepError` if waiting here would trigger a `finally` block.
-
-        The call stack is checked up to the frame that executes `until`.
-        """
-
 
 class _AttemptEnded(BaseException):
     """Unwinds the durable function when an attempt ends.
 
     It derives from `BaseException` so that `except Exception` in user code does not catch it.
     """
+
+
+class _FailedStep(NamedTuple):
+    """A step that has just raised. Its error is recorded only if the function handles it."""
+
+    name: str
+    error: Exception
+    packed: bytes  # encoded at once, because a handler may modify the error
+    call: dict[str, Any]  # the mark that identifies the call
+    is_final: bool  # `step.using` allows no further try
 
 
 def _step_key_prefix(run: RunRecord) -> str:
@@ -87,158 +119,493 @@ class Attempt(ExecutionContext):
         """
         super().__init__(_step_key_prefix(run))
         self.run = run
-        self._function = function
         self.tries = run.tries
+        self.is_legacy = began_without_marks(run.steps)
+        """True if a worker of 0.1.0 began the run. It keeps the order of its sets, and the checks
+        that 0.1.0 lacked only warn."""
+        self.on_finding: Callable[[Finding], object] | None = None
+        """Called with each warning, mismatch and verdict."""
+        self.on_recorded: Callable[[], object] | None = None
+        """Called after each new record."""
+        self.before_first_step: Callable[[], object] | None = None
+        """Called once, before the next step or wait. It may call `step` itself."""
+        self._function = function
         self._confirmed_at = claimed_at
         self._parts = parts
         self._on_error = on_error
         self._is_stopping = is_stopping
-        self._step_index = 0  # index of the next step
+        self._last_try = FailedTry.of_run(run)
         self._bytes = run.estimated_size()
-        # The name and error of a step that has just failed. If the function catches the error and
-        # continues, the error is recorded as the step's result.
-        self._pending_step_error: tuple[str, Exception] | None = None
-        self._has_ended = False
+        self._record_lock = threading.Lock()  # `asyncio.to_thread` lets other threads call steps
+        self._has_acted = False  # a new step has begun, or something was recorded
         self._report: ReportRun | None = None
+        self._begin_replay(by_digest=False)
+
+    def _begin_replay(self, *, by_digest: bool) -> None:
+        """Set up the state that belongs to one call of the function."""
+        self._call_counts.clear()
+        self._history = History(self.run.steps, by_digest=by_digest)
+        self._transactions = TransactionGuard(self.refuse)
+        self._answer_reads = AnswerReads()
+        self._received: Counter[str] = Counter()  # messages by name
+        self._changes: dict[str, bool] = {}
+        self._failed_step: _FailedStep | None = None
+        self._recorded_errors: list[tuple[BaseException, str]] = []  # each with its step
+        self._verdict: StepError | None = None
+        self._verdict_step = ""
+        self._catch_alls: list[source.CatchAll] = []  # handlers around the wait that is unwinding
+        self._has_deferred_cleanup = self._has_borrowed = self._is_cancelled = False
+        self._has_ended = self._needs_second_replay = False
+
+    @property
+    def max_tries(self) -> int:
+        """The number of the last try. Failures that `step.using` has counted add to it."""
+        return self._function.tries + self._last_try.step_failures
+
+    @property
+    def lost_tries(self) -> int:
+        """The number of tries at the current step whose worker was lost, since the last failure."""
+        return max(0, self.tries - 1 - self._last_try.number)
+
+    # ---- calling the function ----
 
     def execute(self) -> ReportRun | None:
         """Execute the function and return the report to send, or None if the run was lost."""
+        self._call_function()
+        if self._needs_second_replay:
+            self._begin_replay(by_digest=True)
+            self._call_function()
+        self._check_catch_alls()
+        return self._report
+
+    def _call_function(self) -> None:
         try:
             with use_context(self):
-                value = self._prepare()()
-            self._replay_step("the end of the function")
+                value = source.call_user_code(self._prepare())
+            self._settle()
+            self._take_record("the end of the function")
             self._end_attempt(DONE, self._function.keep, result=pack_step(self.run.function, value))
         except BaseException as error:  # noqa: BLE001 - user code, which may call sys.exit
             reraise_if_thread_exit(error)
-            if not self._has_ended:
+            if self._has_ended:
+                return
+            # The error may come from a result that belongs to another call.
+            self._needs_second_replay = self._history.is_replaying and self._may_replay_again()
+            if not self._needs_second_replay:
                 self._fail(error)
-        return self._report
 
     def _prepare(self) -> Callable[[], Any]:
+        run = self.run
         try:
-            call = self._function.prepare(self.run.data)
+            call = self._function.prepare(run.data)
         except TypeError as error:
             self.report_mismatch(f"the arguments of the run do not fit this code: {error}")
-        if self.tries > self._function.tries:
+        if self.tries > self.max_tries:
             self.tries -= 1
             raise StepError(
-                f"the worker process ended during attempt {self.tries} of {self._function.tries}"
+                f"the worker process ended during attempt {self.tries} of {self.max_tries}, or"
+                f" {_GIL_HINT}"
             )
+        is_plain_retry = run.result and not failing_step(run)
+        if is_plain_retry and len(run.steps) == 1 and run.steps[0][0] == CANCEL_STEP:
+            self._is_cancelled = True  # there is no step to clean up, and no place to interrupt
+            raise CancelledError
         self._confirm_ownership()
+        self._code = call.func if isinstance(call, partial) else call
+        if isinstance(call, partial) and not self.is_legacy:
+            args, named = with_sorted_sets([list(call.args), call.keywords], run.data)
+            return partial(call.func, *args, **named)
         return call
+
+    def _may_replay_again(self) -> bool:
+        return not self._has_acted and self._history.may_match_by_digest()
+
+    # ---- steps ----
+
+    def step(
+        self,
+        name: str,
+        work: Callable[[], Any],
+        args: Sequence[Any] = (),
+        named: Mapping[str, Any] | None = None,
+        *,
+        function: Callable[..., Any] | None = None,
+        options: StepOptions | None = None,
+    ) -> Any:
+        """Return a step's recorded result, or call `work` and record its result.
+
+        `function`, `args` and `named` describe the call, so that a replay can recognize it.
+        """
+        self._proceed()
+        key = self.next_step_key(name)
+        self._raise_if_cancelled()
+        arguments = StepArguments(function, args, named or {})
+        if (record := self._take_record(name, arguments.digest)) is not None:
+            return self._replay(name, record, arguments)
+        self._check_new_step(arguments.digest)
+        work, context = self._transactions.watch(name, work), ExecutionContext(key, is_step=True)
+        self._has_acted = True
+        try:
+            with use_context(context):
+                packed = context.pack(name, work())
+        except Exception as error:
+            if isinstance(error, StepError) and any(error is each for each in context.refusals):
+                self.refuse(error)
+            if error is self._verdict:
+                self._verdict_step = self._label(name)
+            else:
+                self._handle_step_error(name, error, arguments, options)
+            raise
+        self._record(name, add_mark(packed, self._make_mark(arguments)))
+        return self.decode(packed)
+
+    def decode(self, packed: bytes) -> Any:
+        """Return a recorded value as the function gets it, or raise a recorded error."""
+        return unpack_record(packed, sort_sets=not self.is_legacy, on_verdict=self.refuse)
+
+    def _label(self, name: str) -> str:
+        """Return a new step's position and name, as `Run.look` would list it."""
+        return f"{self._history.length + 1} {name}"
+
+    def _take_record(self, name: str, digest: bytes | None = None) -> Record | None:
+        """Return the record of a call, or None if it is new. End the attempt on a mismatch."""
+        try:
+            return self._history.take(name, digest)
+        except MismatchError as error:
+            reason = str(error)
+        if self._may_replay_again():
+            self._needs_second_replay = self._has_ended = True
+            raise _AttemptEnded
+        self.report_mismatch(reason)
+
+    def _replay(self, name: str, record: Record, arguments: StepArguments) -> Any:
+        mark, label = record.mark, f"{record.position + 1} {name}"
+        if record.is_borrowed and not self._has_borrowed:
+            self._has_borrowed = True
+            self._warn(
+                "arguments",
+                f"step '{label}' was recorded with other arguments. Get changing values, such as"
+                " the time or the rows of a query, in a step",
+            )
+        if "changes" in mark and not arguments.reapply(mark["changes"], self.refuse):
+            self._warn(
+                "record",
+                f"step '{label}' has changed an argument, and a replay cannot repeat that change."
+                " Return the new value from the step",
+            )
+        if "uncommitted" in mark:
+            self._transactions.note_replayed(name, mark["uncommitted"])
+        try:
+            return self.decode(record.packed)
+        except Exception as error:
+            self._recorded_errors.append((error, label))
+            raise
+
+    def _check_new_step(self, digest: bytes) -> None:
+        self._check_run_limits()
+        self._confirm_ownership()
+        has_crashed = self.lost_tries > 0
+        if self._history.is_in_reordered_loop(digest, self._last_try.call, has_crashed=has_crashed):
+            raise self.refuse(
+                StepError(
+                    "this loop goes through a set, which has another order in this process than in"
+                    " the one that began the loop. Loop over sorted(...) instead"
+                ),
+                source.set_loop_location() or "",
+            )
+
+    def _check_run_limits(self) -> None:
+        if self._history.length >= MAX_STEPS or self._bytes > MAX_RUN_BYTES:
+            raise self.refuse(
+                StepError(
+                    f"this run is too large: a run may have at most {MAX_STEPS:,} steps and"
+                    f" {MAX_RUN_BYTES >> 20} MiB of results. Start another run for the remaining"
+                    " work"
+                )
+            )
+
+    def _make_mark(self, arguments: StepArguments) -> dict[str, Any]:
+        mark = mark_call(arguments.digest)
+        if (changes := arguments.changes(self._code)) is not None:
+            mark["changes"] = changes
+        if self._transactions.written:
+            mark["uncommitted"] = self._transactions.written
+        return mark
+
+    # ---- errors of steps ----
+
+    def _handle_step_error(
+        self, name: str, error: Exception, arguments: StepArguments, options: StepOptions | None
+    ) -> None:
+        """End the attempt if `options` allow another try. Otherwise the function gets the error."""
+        packed = add_mark(pack_step_error(error), self._make_mark(arguments))
+        call = mark_call(arguments.digest)
+        self._failed_step = _FailedStep(name, error, packed, call, is_final=options is not None)
+        if options is None or self._verdict is not None:
+            return
+        failures = self._last_try.step_failures + 1
+        if failures < (options.tries or self._function.tries) and not options.is_final(error):
+            pause = self._function.pause if options.pause is None else options.pause
+            self._last_try = self._last_try._replace(step_failures=failures)
+            self._report_error(error, retry_delay(pause, failures))
+            self._has_ended = True
+            raise _AttemptEnded
+
+    def _proceed(self) -> None:
+        """Prepare for the function's next step or wait."""
+        if (hook := self.before_first_step) is not None:
+            self.before_first_step = None
+            hook()
+        self._settle()
+
+    def _settle(self) -> None:
+        """Deal with whatever the function has caught since its last step or wait."""
+        if self._has_ended:
+            # A handler that calls a step is unwound by that call, so it does not act at each wait.
+            self._catch_alls = [each for each in self._catch_alls if not each.is_executing()]
+            raise _AttemptEnded
+        if self._verdict is not None:
+            self._fail(self._verdict)
+            self._has_ended = True
+            raise _AttemptEnded
+        if (failed := self._failed_step) is None:
+            return
+        passing = None if self.is_final(failed.error) else source.find_passing_error(failed.error)
+        if passing is not None:
+            # This is cleanup code. If the error leaves the function, its step is retried first.
+            self._has_deferred_cleanup = True
+            raise passing
+        self._failed_step = None
+        self._recorded_errors.append((failed.error, self._label(failed.name)))
+        self._record(failed.name, failed.packed)
+        if self._has_deferred_cleanup:  # an `except` has handled the error, so replay the cleanup
+            self._hand_back()
 
     def is_final(self, error: BaseException) -> bool:
         """Return True if `error` fails the run permanently, without a retry."""
-        return self.tries >= self._function.tries or isinstance(error, StepError)
+        if self._verdict is not None or isinstance(error, StepError):
+            return True
+        if self.tries >= self.max_tries or self._is_cancellation(error):
+            return True
+        if self._failed_step is not None:
+            return self._failed_step.is_final
+        return bool(self._step_that_recorded(error))  # a retry would only replay the error
+
+    def _step_that_recorded(self, error: BaseException) -> str:
+        causes = id(error), id(error.__cause__)
+        return next((step for each, step in self._recorded_errors if id(each) in causes), "")
 
     def _fail(self, error: BaseException) -> None:
-        run, is_final = self.run, self.is_final(error)
-        (_log.error if is_final else _log.warning)(
+        """Set the report for an error that has left the function."""
+        error = self._verdict or error
+        if self._is_cancellation(error):
+            result = pack_error(RaftError(CANCELLED_MESSAGE))
+            self._report = self._make_report(
+                FAILED, FAILED_RUN_RETENTION, result=result, error=CANCELLED_MESSAGE
+            )
+            return
+        is_from_step = self._failed_step is not None and self._failed_step.error is error
+        is_final = self.is_final(error) or (
+            not is_from_step and self._transactions.forbids_retry(error)
+        )
+        failures = self.tries - self._last_try.step_failures
+        self._report_error(error, None if is_final else retry_delay(self._function.pause, failures))
+
+    def _report_error(self, error: BaseException, delay: float | None) -> None:
+        """Set a report that retries the run after `delay` seconds, or fails it if that is None."""
+        run, failed = self.run, self._failed_step
+        (_log.error if delay is None else _log.warning)(
             "run failed%s function=%s run=%d try=%d",
-            " permanently" if is_final else ", will retry",
+            " permanently" if delay is None else ", will retry",
             *(run.function, run.number, self.tries),
             exc_info=error,
         )
-        backoff = self._function.pause * 2.0 ** min(self.tries - 1, 40) * random.uniform(0.8, 1.2)
-        state, seconds = (
-            (FAILED, FAILED_RUN_RETENTION)
-            if is_final
-            else (WAITING, min(backoff, _MAX_RETRY_DELAY))
-        )
-        self._set_report(state, seconds, result=pack_error(error), error=describe_failure(error))
+        if self._verdict is not None:
+            step = self._verdict_step
+        else:
+            step = self._label(failed.name) if failed else self._step_that_recorded(error)
+        result, text = pack_error(error), with_failing_step(describe_failure(error), step)
+        if delay is None:
+            self._report = self._make_report(
+                FAILED, FAILED_RUN_RETENTION, result=result, error=text
+            )
+            return
+        call = failed.call if failed else self._last_try.call
+        this_try = FailedTry(self._history.length, self.tries, self._last_try.step_failures, call)
+        result = add_mark(result, this_try.to_mark())
+        self._report = self._make_report(WAITING, delay, result=result, error=text)
 
-    # ---- operations called by the durable function ----
+    # ---- waits, messages, changes and cancellation ----
 
-    def step(self, name: str, work: Callable[[], Any]) -> Any:
-        """Return a step's recorded result, or execute the step and record its result."""
-        key = self.next_step_key(name)
-        if (packed := self._replay_step(name)) is None:
-            self._check_run_limits()
-            self._confirm_ownership()
-            try:
-                with use_context(ExecutionContext(key, is_step=True)):
-                    packed = pack_step(name, work())
-            except Exception as error:
-                self._pending_step_error = name, error
-                raise
-            self._record(name, packed)
-        return unpack_result(packed)
-
-    def wait(self, alarm: str, seconds: float | None, awaits: str = "") -> bytes | None:
+    def wait(self, alarm: str, timeout: object, awaits: str = "") -> bytes | None:
         """Return the value of the signal `awaits`, or None if the wait has timed out.
 
-        A timeout is recorded as a step named `alarm`. If neither has happened yet, suspend the run
-        by raising `_AttemptEnded`.
+        A timeout is recorded as a step named `alarm`. If neither has happened yet, suspend the run.
+        A wait that is over ignores `timeout`, which the function may have computed from the clock.
         """
-        self._record_caught_error()
-        timed_out = [name for name, *_ in self.run.steps[self._step_index :][:1]] == [alarm]
-        if awaits and awaits in self.run.answers and not timed_out:
-            return self.run.answers[awaits]
-        if self._replay_step(alarm) is None:
+        self._proceed()
+        self._answer_reads.waits += 1
+        while True:
+            self._raise_if_cancelled(awaits)
+            seconds = None
+            if self._history.next_name() != alarm:
+                if awaits and awaits in self.run.answers:
+                    return self.run.answers[awaits]
+                seconds = check_wait_time(alarm, timeout)
+            if self._take_record(alarm) is not None:
+                return None
             self._check_run_limits()
-            self._function._check_wait(until=Attempt.execute.__code__)
+            self._transactions.check_wait()
+            if (error := source.find_unsafe_finally()) is not None:
+                raise self.refuse(error)
             self.tries = 0
-            self._end_attempt(WAITING, seconds, awaits=awaits, alarm=alarm)
-        return None
+            self._suspend(self._make_report(WAITING, seconds, awaits=awaits, alarm=alarm))
 
-    def _record_caught_error(self) -> None:
-        """Record a step error that the function has caught, or raise if the attempt has ended."""
-        if self._has_ended:
-            raise _AttemptEnded
-        if (
-            self._pending_step_error is not None
-        ):  # the function continued, so the error is the step's result
-            (name, error), self._pending_step_error = self._pending_step_error, None
-            self._record(name, pack_error(error))
+    def _suspend(self, report: ReportRun) -> None:
+        """End the attempt at a wait. A subclass may instead wait in place, and call `_resume`."""
+        self._catch_alls = source.find_catch_alls()
+        self._report, self._has_ended = report, True
+        raise _AttemptEnded
 
-    def _replay_step(self, name: str) -> bytes | None:
-        """Return the next step's recorded result, or None if the step has not been recorded.
+    def _resume(self, run: RunRecord) -> None:
+        """Continue the same call of the function with a run that has been claimed again."""
+        self.run, self.tries, self._last_try = run, run.tries, FailedTry.of_run(run)
+        self._history.extend(run.steps)
 
-        If the recorded step has a different name, end the attempt with a replay mismatch.
-        """
-        self._record_caught_error()
-        if self._step_index >= len(self.run.steps):
-            return None
-        recorded, _, packed = self.run.steps[self._step_index]
-        self._step_index += 1
-        if recorded != name:
-            self.report_mismatch(
-                f"step '{self._step_index} {recorded}' of the run is {name!r} in this code"
+    def _check_catch_alls(self) -> None:
+        """Fail the run if an `except` block has acted while a wait unwound the function."""
+        for handler in self._catch_alls:
+            if handler.is_conditional or self.is_legacy:
+                self._warn("cleanup", handler.advice, handler.location)
+            else:
+                self.tries = 1
+                self._fail(self.refuse(StepError(handler.advice), handler.location))
+                break
+        self._catch_alls = []
+
+    def note_lock_release(self, lock: str) -> None:
+        """Warn if the lock is released because the run is suspended."""
+        if self._has_ended and self._report is not None and self._report.alarm:
+            self._warn(
+                "lock",
+                f"{lock} is released while the run waits, so others can enter this `with` block"
+                " meanwhile. Take the lock inside a step, or record a reservation in a step",
             )
+
+    def note_answer(self, name: str, answer: object) -> None:
+        """Stop or warn if a loop reads the answer `name` again."""
+        is_replaying = self._history.is_replaying
+        finding = self._answer_reads.add(name, answer, is_replaying=is_replaying)
+        if finding == "endless" and not self.is_legacy:
+            raise self.refuse(StepError(reread_advice(name)))
+        if finding:
+            self._warn("answer", reread_advice(name))
+        if THREADS.elapsed() - self._confirmed_at >= _SAFE_OWNERSHIP_SECONDS:
+            self._confirm_ownership()  # lets `cancel` end a loop that has no step
+
+    def receive(self, name: str, timeout: object) -> bytes | None:
+        """Return the next message of `name`, or None if the wait has timed out."""
+        number = self._received[name] + 1
+        packed = self.wait(f"receive {name} {number}", timeout, message_signal(name, number))
+        if packed is not None:
+            self._received[name] = number
         return packed
 
-    def _check_run_limits(self) -> None:
-        if self._step_index >= MAX_STEPS or self._bytes > MAX_RUN_BYTES:
-            raise StepError(
-                f"this run is too large: a run may have at most {MAX_STEPS:,} steps and"
-                f" {MAX_RUN_BYTES >> 20} MiB of results. Start another run for the remaining work"
-            )
+    def changed(self, name: str) -> bool:
+        """Return False if the run had passed this place before the code had the change `name`."""
+        self._proceed()
+        if name not in self._changes:
+            history = self._history
+            is_known = name in history.changes
+            # A cancelled run must get back to where it was, or it might miss its `finally` blocks.
+            is_new = not (is_known or history.is_replaying or history.has_cancel_request)
+            if is_new:
+                self._check_run_limits()
+                self._record(CHANGE_PREFIX + name, b"")
+            self._changes[name] = is_known or is_new
+        return self._changes[name]
+
+    def _raise_if_cancelled(self, awaits: str = "") -> None:
+        """Raise `CancelledError` once after `cancel(cleanup=True)`, but never in cleanup code."""
+        if self._history.is_cancel_due(awaits) and not source.is_in_cleanup():
+            self._history.take_cancel_request()
+            self._is_cancelled = True
+            raise CancelledError(CANCELLED_MESSAGE)
+
+    def _is_cancellation(self, error: BaseException) -> bool:
+        return self._is_cancelled and isinstance(error, CancelledError)
+
+    # ---- findings ----
+
+    def refuse(self, error: StepError, location: str = "") -> StepError:
+        """Make `error` the verdict, which fails the run at its next step, wait or return."""
+        if self._verdict is None:
+            self._verdict = error
+            self._notify("verdict", str(error), location)
+        return error
+
+    def _warn(self, kind: FindingKind, message: str, location: str = "") -> None:
+        location = location or source.caller_location()
+        _log.warning(
+            "replay may differ from a single execution function=%s run=%d at=%s: %s",
+            *(self.run.function, self.run.number, location, message),
+        )
+        self._notify(kind, message, location)
+
+    def _notify(self, kind: FindingKind, message: str, location: str = "") -> None:
+        if self.on_finding is not None:
+            self.on_finding(Finding(kind, message, location or source.caller_location()))
+
+    def report_mismatch(self, reason: str) -> NoReturn:
+        """End the attempt because this worker's code does not match the recorded run.
+
+        The run is offered again after a backoff, and the attempt does not count as a try.
+        """
+        run = self.run
+        _log.warning(
+            "run is waiting for a worker with matching code function=%s run=%d: %s",
+            *(run.function, run.number, reason),
+        )
+        self._notify("mismatch", reason)
+        # This report replaces the error whose mark exempts the tries of `step.using`.
+        self.tries -= 1 + self._last_try.step_failures
+        self._end_attempt(
+            WAITING, min(2.0 ** min(run.offers - run.tries, 10), _MAX_MISMATCH_DELAY), error=reason
+        )
 
     # ---- ownership, recording and reporting ----
 
     def _confirm_ownership(self) -> None:
         """Block until this worker is certain to own the run, so that a step may safely begin.
 
-        If the worker is stopping, return the run to the cluster without using up a try.
+        If the worker is stopping, hand the run back, unless that would roll back a recorded step.
         """
-        while not self._is_stopping():
+        while not self._is_stopping() or self._transactions.is_open():
             if THREADS.elapsed() - self._confirmed_at < _SAFE_OWNERSHIP_SECONDS:
                 return
             self._send_step("", b"")
+        self._hand_back()
+
+    def _hand_back(self) -> NoReturn:
+        """End the attempt without using up a try, and make the run ready for any worker."""
+        run = self.run
         self.tries -= 1
-        self._end_attempt(READY, None, error=self.run.error)
+        if self._history.length > len(run.steps):  # a new record has made the last error obsolete
+            self._end_attempt(READY, None)
+        self._end_attempt(READY, None, result=run.result if run.error else b"", error=run.error)
 
     def _record(self, name: str, packed: bytes) -> None:
-        self._send_step(name, packed)
-        self._step_index, self._bytes, self.tries = (
-            self._step_index + 1,
-            self._bytes + len(packed),
-            1,
-        )
+        with self._record_lock:
+            self._send_step(name, packed)
+            self._history.length += 1
+            self._bytes += len(packed)
+            self.tries, self._last_try, self._has_acted = 1, FailedTry(), True
+        if self.on_recorded is not None:
+            self.on_recorded()
 
     def _send_step(self, name: str, packed: bytes) -> None:
         run = self.run
-        command = RecordStep(run.number, run.version, self._step_index, name, packed)
+        command = RecordStep(run.number, run.version, self._history.length, name, packed)
         if (sent_at := self._send(command)) is None:
             _log.warning(
                 "run was cancelled or reassigned to another worker function=%s run=%d",
@@ -263,29 +630,11 @@ class Attempt(ExecutionContext):
                     return None
                 self._on_error(error)
 
-    def report_mismatch(self, reason: str) -> NoReturn:
-        """End the attempt because this worker's code does not match the recorded run.
-
-        The run is offered again after a backoff, and the attempt does not count as a try.
-        """
-        run = self.run
-        _log.warning(
-            "run is waiting for a worker with matching code function=%s run=%d: %s",
-            run.function,
-            run.number,
-            reason,
-        )
-        self.tries -= 1
-        self._end_attempt(
-            WAITING, min(2.0 ** min(run.offers - run.tries, 10), _MAX_MISMATCH_DELAY), error=reason
-        )
-
     def _end_attempt(self, state: str, seconds: float | None, **fields: Any) -> NoReturn:
-        self._set_report(state, seconds, **fields)
-        self._has_ended = True
+        self._report, self._has_ended = self._make_report(state, seconds, **fields), True
         raise _AttemptEnded
 
-    def _set_report(
+    def _make_report(
         self,
         state: str,
         seconds: float | None,
@@ -294,8 +643,8 @@ class Attempt(ExecutionContext):
         alarm: str = "",
         result: bytes = b"",
         error: str = "",
-    ) -> None:
+    ) -> ReportRun:
         run, delay = self.run, None if seconds is None else nanoseconds(seconds)
-        self._report = ReportRun(
+        return ReportRun(
             run.number, run.version, state, delay, self.tries, awaits, alarm, result, error
         )

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta, tzinfo
 from functools import partial, update_wrapper
-from types import CodeType
 from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
 
 from raft.encoding.values import digest_value, dump_value, load_value
@@ -21,10 +20,10 @@ from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, check_delay, check_seconds, nanoseconds
 from raft.shared.durable.context import ExecutionContext, current_context, use_context
 from raft.shared.durable.execution import Attempt
-from raft.shared.durable.finally_check import check_callers, check_definition
 from raft.shared.durable.handles import Run
 from raft.shared.durable.results import RunNotFoundError, pack_data
 from raft.shared.durable.schedules import Schedule, find_zone, takes_due_time
+from raft.shared.durable.source import check_definition
 from raft.shared.durable.steps import recorded_name, step_key
 from raft.shared.fsm.commands import StartRun
 from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
@@ -196,13 +195,6 @@ class Function(Generic[P, T]):
         self._signature.bind(*args, **named)
         return partial(self._function, *args, **named)
 
-    def _check_wait(self, until: CodeType) -> None:
-        """Raise `StepError` if waiting here would trigger a `finally` block.
-
-        The call stack is checked up to the frame that executes `until`.
-        """
-        check_callers(until)
-
 
 @dataclass(frozen=True, slots=True)
 class Starter(Generic[P, T]):
@@ -227,7 +219,8 @@ class Starter(Generic[P, T]):
             def start() -> int:
                 return self._send(self._id or step_key(), digest, data, parent)
 
-            return Run(function._parts, attempt.step(f"start {function.name}", start))
+            number = attempt.step(f"start {function.name}", start, (digest, self._id))
+            return Run(function._parts, number)
         number = self._send(self._id, digest, data, 0)
         return Run(function._parts, number, function=function.name, id=self._id)
 

@@ -207,13 +207,13 @@ class Run(Generic[T]):
             ResultTimeoutError: the run did not end within `timeout` seconds, and keeps running.
                 This is a `TimeoutError`.
         """
-        seconds = None if timeout is None else check_delay("timeout", timeout)
         if isinstance(attempt := current_context.get(), Attempt):
             packed = attempt.wait(
-                f"result {self.number}", seconds, f"{RESULT_SIGNAL_PREFIX}{self.number}"
+                f"result {self.number}", timeout, f"{RESULT_SIGNAL_PREFIX}{self.number}"
             )
         else:
-            packed = self._poll_result(THREADS.elapsed() + (inf if seconds is None else seconds))
+            seconds = inf if timeout is None else check_delay("timeout", timeout)
+            packed = self._poll_result(THREADS.elapsed() + seconds)
         if packed is None:
             raise ResultTimeoutError(
                 f"timed out: run {self.number} has not ended yet. Check that a worker is running,"
@@ -226,7 +226,7 @@ class Run(Generic[T]):
             raise RunFailedError(
                 f"run {self.number} has failed: {outcome.error!r}"
             ) from outcome.error
-        return cast(T, outcome)
+        return cast(T, attempt.decode(packed) if isinstance(attempt, Attempt) else outcome)
 
     def _poll_result(self, deadline: float) -> bytes | None:
         while True:
@@ -292,9 +292,11 @@ class Run(Generic[T]):
             check_name("the id of a message", key)
         packed = pack_result("the message", value)
         if isinstance(attempt := current_context.get(), Attempt):
-            return bool(
-                attempt.step(f"send {name}", lambda: self._send(name, packed, key or step_key()))
-            )
+
+            def send() -> bool:
+                return self._send(name, packed, key or step_key())
+
+            return bool(attempt.step(f"send {name}", send, (self.number, value, key)))
         return self._send(name, packed, key)
 
     def _send(self, name: str, packed: bytes, id: str | int) -> bool:

@@ -1,23 +1,162 @@
-"""The API used inside a durable function: `step`, `sleep`, `wait_for` and `step_key`."""
+"""The API used inside a durable function: steps, waits, messages and `changed`."""
 
 from __future__ import annotations
 
-import asyncio
 import inspect
+import sys
 from collections.abc import Callable, Coroutine
+from datetime import timedelta
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
-from raft.shared.client.validation import Value, check_delay
+from raft.shared.client.validation import Value, check_count, check_delay, check_seconds
+from raft.shared.durable.async_steps import run_async_step
 from raft.shared.durable.context import ExecutionContext, current_context
-from raft.shared.durable.execution import Attempt
-from raft.shared.durable.results import StepError, unpack_result
+from raft.shared.durable.results import StepError
+from raft.shared.durable.retries import FinalErrors, StepOptions
 from raft.types import check_name
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 ANSWER_SIGNAL_PREFIX = "answer "  # prefix of the names of signals sent with `Run.answer`
+
+
+class StepCaller(Protocol):
+    """The type of `step.using(...)`. It returns the result of a plain or an async function."""
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **named: P.kwargs
+    ) -> T: ...
+    @overload
+    def __call__(self, function: Callable[P, T], /, *args: P.args, **named: P.kwargs) -> T: ...
+
+
+class Step(StepCaller, Protocol):
+    """The type of `step`."""
+
+    def using(
+        self,
+        *,
+        tries: int | None = None,
+        pause: float | timedelta | None = None,
+        final: FinalErrors = (),
+        timeout: float | timedelta | None = None,
+    ) -> StepCaller:
+        """Return a `step` that is retried before the function sees its error."""
+
+
+def _using(
+    *,
+    tries: int | None = None,
+    pause: float | timedelta | None = None,
+    final: FinalErrors = (),
+    timeout: float | timedelta | None = None,
+) -> StepCaller:
+    """Return a `step` that is retried before the function sees its error.
+
+    Use it as in `step.using(tries=10, final=Declined)(charge, order)`. All tries have the same step
+    key. If the function does not catch the error of the last try, the run fails.
+
+    Args:
+        tries: the maximum number of tries; the durable function's `tries` by default.
+        pause: seconds before the first retry; the durable function's `pause` by default.
+        final: errors that are not retried: a class, a tuple of classes, or a predicate.
+        timeout: seconds after which a try raises `TimeoutError`. Only for an `async def` step.
+    """
+    options = StepOptions(
+        None if tries is None else check_count("tries", tries, 1),
+        None if pause is None else check_delay("pause", pause),
+        final,
+        None if timeout is None else check_seconds("timeout", timeout),
+    )
+
+    def step(function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
+        return _run_step(function, args, named, options)
+
+    return step
+
+
+def _add_using(function: Callable[..., Any]) -> Step:
+    vars(function)["using"] = _using
+    return cast(Step, function)
+
+
+@_add_using
+def step(function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
+    """Call a function, and record its result. A recorded step never runs again.
+
+    The result must be plain data, and a tuple comes back as a list. If the process dies before the
+    result is recorded, the step runs again with the same `step_key()`. The function may be an
+    `async def`. To give one step its own retries, use `step.using`.
+    """
+    return _run_step(function, args, named, None)
+
+
+def _run_step(function: Any, args: Any, named: Any, options: StepOptions | None) -> Any:
+    timeout = options.timeout if options else None
+    try:
+        name = _check_step_function(function, timeout)
+    except StepError as error:
+        if (context := current_context.get()) is not None:
+            context.refuse(error)
+        raise
+    work = partial(_call, function, args, named, timeout)
+    context = _require_context("step")
+    return context.step(name, work, args, named, function=function, options=options)
+
+
+def _check_step_function(function: object, timeout: float | None) -> str:
+    """Return the name of a step, or raise `StepError` if `function` cannot be one."""
+    if not callable(function):
+        raise StepError(
+            f"step() takes a function, not its result ({type(function).__name__}): write"
+            " step(charge, order) in place of step(charge(order))"
+        )
+    name = recorded_name(function)
+    if timeout is not None and not (_is_async(function) or _is_mock(function)):
+        raise StepError(
+            f"timeout= needs an async def, but {name} is a plain function, and Python cannot end a"
+            " thread. Pass the timeout to the client library that the step calls"
+        )
+    return name
+
+
+def _is_async(function: Callable[..., Any]) -> bool:
+    while isinstance(function, partial):
+        function = function.func
+    return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
+
+
+def _is_mock(value: object) -> bool:
+    mock = sys.modules.get("unittest.mock")
+    return mock is not None and issubclass(type(value), mock.NonCallableMock)
+
+
+def _call(function: Callable[..., Any], args: Any, named: Any, timeout: float | None) -> Any:
+    result = function(*args, **named)
+    if inspect.iscoroutine(result):
+        result = run_async_step(result, timeout)
+    # A mock without a `return_value` returns another mock, which could not be recorded.
+    is_default = _is_mock(result) and result._mock_new_name == "()"
+    return None if is_default else result
+
+
+def recorded_name(function: Callable[..., Any]) -> str:
+    """Return the name under which a function is recorded. Raise `StepError` if it has none."""
+    while isinstance(function, partial):
+        function = function.func
+    name = getattr(function, "__name__", "")
+    if not name and _is_mock(function):  # `mock.patch` names a mock after what it replaces
+        name = str(vars(function).get("_mock_name")).rpartition(".")[2]
+        return name if name.isidentifier() and name != "None" else "mock"
+    if not isinstance(name, str) or not name.isidentifier():
+        raise StepError(
+            f"{function!r:.100} has no name, but steps and durable functions are recorded by"
+            " name: define it with def"
+        )
+    return name
 
 
 def _require_context(function_name: str) -> ExecutionContext:
@@ -28,52 +167,6 @@ def _require_context(function_name: str) -> ExecutionContext:
             f" {function_name}(): start them inside a step"
         )
     return context
-
-
-@overload
-def step(
-    function: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **named: P.kwargs
-) -> T: ...
-@overload
-def step(function: Callable[P, T], /, *args: P.args, **named: P.kwargs) -> T: ...
-def step(function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
-    """Call a function, and record its result. A recorded step never runs again.
-
-    The result must be plain data, and a tuple comes back as a list. If the process dies before the
-    result is recorded, the step runs again with the same `step_key()`. The function may be an
-    `async def`.
-    """
-    if not callable(function):
-        raise StepError(
-            f"step() takes a function, not its result ({type(function).__name__}): write"
-            " step(charge, order) in place of step(charge(order))"
-        )
-    place, name, work = (
-        _require_context("step"),
-        recorded_name(function),
-        partial(_call, function, args, named),
-    )
-    if isinstance(place, Attempt):
-        return place.step(name, work)
-    return place.call_unrecorded(name, work)
-
-
-def _call(function: Callable[..., Any], args: Any, named: Any) -> Any:
-    result = function(*args, **named)
-    return asyncio.run(result) if inspect.iscoroutine(result) else result
-
-
-def recorded_name(function: Callable[..., Any]) -> str:
-    """Return the name under which a function is recorded. Raise `StepError` if it has none."""
-    while isinstance(function, partial):
-        function = function.func
-    name = getattr(function, "__name__", "")
-    if not isinstance(name, str) or not name.isidentifier():
-        raise StepError(
-            f"{function!r:.100} has no name, but steps and durable functions are recorded by"
-            " name: define it with def"
-        )
-    return name
 
 
 def step_key() -> str:
@@ -87,19 +180,47 @@ def step_key() -> str:
     return context.key_prefix
 
 
-def sleep(seconds: float) -> None:
-    """Suspend the durable function for `seconds`, without occupying a thread."""
-    _require_context("sleep").wait("sleep", check_delay("the time to sleep", seconds))
+def sleep(seconds: float | timedelta) -> None:
+    """Suspend the durable function for `seconds`, without occupying a thread.
+
+    A sleep that is over ignores `seconds`, so you may compute them from the current time.
+    """
+    _require_context("sleep").wait("sleep", seconds)
 
 
-def wait_for(name: str, timeout: float | None = None) -> Value:
+def wait_for(name: str, timeout: float | timedelta | None = None) -> Value:
     """Suspend the durable function until `Run.answer` is called with `name`.
 
-    Returns the answer's value, or None if `timeout` seconds pass first.
+    Returns the answer's value, or None if `timeout` seconds pass first. Each later call returns the
+    same answer at once. To wait for a new value each time, use `receive`.
     """
     check_name("the name of an answer", name)
-    seconds = None if timeout is None else check_delay("timeout", timeout)
-    packed = _require_context("wait_for").wait(
-        f"wait_for {name}", seconds, ANSWER_SIGNAL_PREFIX + name
-    )
-    return None if packed is None else unpack_result(packed)
+    context = _require_context("wait_for")
+    packed = context.wait(f"wait_for {name}", timeout, ANSWER_SIGNAL_PREFIX + name)
+    if packed is None:
+        return None
+    answer = context.decode(packed)
+    context.note_answer(name, answer)
+    return answer
+
+
+def receive(name: str, timeout: float | timedelta | None = None) -> Value:
+    """Suspend the durable function until it has an unread message from `Run.send` with `name`.
+
+    Returns each message once, in the order in which they were sent. Returns None if `timeout`
+    seconds pass first.
+    """
+    check_name("the name of a message", name)
+    context = _require_context("receive")
+    packed = context.receive(name, timeout)
+    return None if packed is None else context.decode(packed)
+
+
+def changed(name: str) -> bool:
+    """Return True if this run should take the new code of the change called `name`.
+
+    Returns False in a run that had already recorded something beyond this place. A run decides once
+    for each name. When the old runs have ended, you can delete the call.
+    """
+    check_name("the name of a change", name)
+    return _require_context("changed").changed(name)

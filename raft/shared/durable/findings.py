@@ -1,0 +1,44 @@
+"""What an attempt reports about the function's code: warnings, and the step at which it failed."""
+
+from __future__ import annotations
+
+import re
+from typing import Literal, NamedTuple, Protocol
+
+FindingKind = Literal["mismatch", "verdict", "arguments", "answer", "record", "lock", "cleanup"]
+
+_FAILING_STEP = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")
+
+
+class Finding(NamedTuple):
+    """A sign that replaying a function may not give what a single execution gives.
+
+    With a `mismatch`, the run waits for other code, and with a `verdict` it fails. The other kinds
+    are warnings:
+
+    - `arguments`: a replayed call has other arguments than its record.
+    - `answer`: a loop reads the same answer again.
+    - `record`: a step's change of an argument cannot be replayed.
+    - `lock`: a wait releases a lock.
+    - `cleanup`: an `except` block may act at each wait.
+    """
+
+    kind: FindingKind
+    message: str
+    location: str  # `file:line` in the user's code, or "" if it is unknown
+
+
+class _HasError(Protocol):
+    @property
+    def error(self) -> str: ...
+
+
+def with_failing_step(error: str, step: str) -> str:
+    """Add a step's position and name, such as `3 charge`, to the text of a run's error."""
+    return f"{error.rstrip()}\nThe failing step is '{step}'." if step else error
+
+
+def failing_step(run: _HasError) -> str:
+    """Return the step that caused a run's last error, such as `3 charge`, or "" if none did."""
+    match = _FAILING_STEP.search(run.error)
+    return match[1] if match else ""

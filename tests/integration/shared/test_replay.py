@@ -1,0 +1,566 @@
+"""Test that a replayed function means what a single execution means, or stops with advice."""
+
+import logging
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
+
+import pytest
+
+from raft.shared import StepError, changed, receive, sleep, step, step_key, wait_for
+from raft.shared.durable.findings import failing_step
+from raft.shared.fsm.commands import RemoveWorker, RenewWorker
+from tests.integration.shared.replay_driver import Driver
+
+
+@pytest.fixture
+def driver():
+    return Driver()
+
+
+@pytest.fixture
+def act(driver):
+    return driver.steps()[0]
+
+
+@pytest.fixture
+def fail(driver):
+    return driver.steps()[1]
+
+
+def without_source(text, **names):
+    exec(text, names := globals() | names)
+    return names["function"]
+
+
+# ---- a record belongs to its call ----
+
+
+def test_a_changing_argument_borrows_its_record_with_a_warning(driver, act):
+    clock = count()
+
+    def function():
+        first = step(act, "first", next(clock))
+        sleep(1)
+        return [first, step(act, "second", next(clock))]
+
+    assert driver.execute(function).result == driver.acts == ["first", "second"]
+    [finding] = driver.findings
+    line = function.__code__.co_firstlineno + 1
+    assert (finding.kind, finding.location) == ("arguments", f"{__file__}:{line}")
+
+
+def test_a_date_that_matches_a_later_record_does_not_swap_results(driver, act):
+    days = iter([1, 2, 2, 2])
+
+    def function():
+        found = [step(act, next(days)), step(act, next(days))]
+        sleep(1)
+        return found
+
+    assert driver.execute(function).result == [1, 2]
+
+
+def test_an_inserted_call_of_the_same_step_makes_the_run_wait_for_other_code(driver, act):
+    driver.execute(lambda: [step(act, "charge"), wait_for("go")])
+    driver.deploy(lambda: [step(act, "reserve"), step(act, "charge"), wait_for("go")])
+    driver.run.answer("go")
+
+    assert "come in another order" in driver.finish().why
+    assert driver.acts == ["charge"]
+
+
+def test_finished_calls_in_another_order_get_their_own_records(driver, act):
+    orders = iter(["abc", "cab", "cab"])
+
+    def function():
+        found = {}
+        for name in next(orders):
+            found[name] = step(act, name)
+            if found[name] == "a":
+                step(len, name)
+        sleep(1)
+        return found
+
+    assert driver.execute(function).result == {"a": "a", "b": "b", "c": "c"}
+    assert driver.acts == ["a", "b", "c"]
+
+
+class Name(str):
+    """A string whose place in a set a test can change."""
+
+    __slots__ = ()
+    order = "abcd"
+
+    def __hash__(self):
+        return Name.order.index(self)
+
+
+def in_loop(act, names):
+    for name in set(names):
+        step(act, name)
+
+
+def in_comprehension(act, names):
+    return [step(act, name) for name in set(names)]
+
+
+def in_list(act, names):
+    names = list(set(names))
+    for _, name in enumerate(names):
+        step(act, name)
+
+
+@pytest.mark.parametrize("loop", [in_loop, in_comprehension, in_list])
+def test_a_half_finished_loop_over_a_set_stops_in_another_process(driver, act, loop, monkeypatch):
+    driver.start(lambda: loop(act, list(map(Name, "abcd"))))
+    driver.attempt(stop_after=1)
+    monkeypatch.setattr(Name, "order", "dcba")
+    monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+
+    assert "Loop over sorted(...)" in driver.finish().why
+    assert driver.acts == ["a"]
+
+
+def test_a_failed_try_does_not_pass_its_key_to_another_item_of_a_set(driver, fail, monkeypatch):
+    def function():
+        for name in set(map(Name, "abcd")):
+            step(fail, name, 1)
+
+    driver.start(function)
+    driver.attempt()
+    monkeypatch.setattr(Name, "order", "dcba")
+    monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+
+    assert isinstance(driver.finish().result, StepError)
+    assert driver.acts == ["a"]
+
+
+def test_sorted_lists_and_sets_of_numbers_go_on_in_another_process(driver, act, monkeypatch):
+    clock = count()
+
+    def function():
+        names = list({"a", "b"})
+        names.sort()
+        for name in names:
+            for number in {1, 2}:
+                step(act, f"{name}{number}", next(clock))
+
+    driver.start(function)
+    driver.attempt(stop_after=1)
+    monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+
+    assert (driver.finish().state, driver.acts) == ("done", ["a1", "a2", "b1", "b2"])
+
+
+# ---- waits ----
+
+
+@pytest.mark.parametrize(
+    "wait", [sleep, lambda seconds: wait_for("go", seconds), lambda seconds: receive("go", seconds)]
+)
+def test_a_wait_that_is_over_ignores_its_argument(driver, wait):
+    remaining = iter([60, -1])
+
+    assert driver.execute(lambda: wait(next(remaining))).state == "done"
+
+
+def test_a_new_wait_checks_its_argument(driver):
+    assert "the time to sleep must be" in driver.execute(lambda: sleep(-1), tries=1).why
+
+
+def test_receive_returns_each_message_once_and_a_timeout_stays_a_timeout(driver):
+    run = driver.start(lambda: [receive("chat", 60) for _ in range(4)])
+    run.send("chat", "a")
+    driver.attempt()
+    driver.attempt()  # the second call has timed out
+    run.send("chat", "b")
+    run.send("chat", "c")
+
+    assert driver.finish().result == ["a", None, "b", "c"]
+
+
+def test_a_bare_except_that_acts_at_a_wait_fails_the_run(driver):
+    def function():
+        try:
+            sleep(1)
+            sleep(1)
+        except:
+            logging.getLogger("shop").exception("failed")
+            driver.acts.append("rollback")
+            raise
+
+    assert "Write step(driver.acts.append, ...)" in driver.execute(function).why
+    assert driver.acts == ["rollback"]
+
+
+def test_a_bare_except_may_log_and_call_helpers_with_steps(driver, act):
+    def compensate():
+        step(act, "refund")
+
+    def function():
+        try:
+            sleep(1)
+        except BaseException:
+            logging.getLogger("shop").debug("failed")
+            compensate()
+            driver.acts.append("after the refund")
+            raise
+
+    assert (driver.execute(function).state, driver.acts, driver.findings) == ("done", [], [])
+
+
+def test_a_bare_except_only_warns_in_a_run_that_0_1_0_began(driver, act):
+    def function():
+        step(act, "first")
+        step(act, "second")
+        try:
+            sleep(1)
+        except:
+            driver.acts.clear()
+            raise
+
+    driver.start(function)
+    driver.attempt(stop_after=1)
+    driver.strip_marks()
+
+    assert (driver.finish().state, driver.kinds()) == ("done", ["cleanup"])
+
+
+# ---- only `except` handles an error ----
+
+
+def in_finally(body, cleanup):
+    try:
+        body()
+    finally:
+        cleanup()
+
+
+def in_guarded_finally(body, cleanup):
+    try:
+        body()
+    finally:
+        with suppress(Exception):
+            cleanup()
+
+
+def in_finally_with_another_error(body, cleanup):
+    try:
+        body()
+    except ConnectionError:
+        raise ConnectionResetError from None
+    finally:
+        cleanup()
+
+
+def in_generator(body, cleanup):
+    @contextmanager
+    def manager():
+        try:
+            yield
+        finally:
+            cleanup()
+
+    with manager():
+        body()
+
+
+def in_exit_stack(body, cleanup):
+    with ExitStack() as stack:
+        stack.callback(cleanup)
+        stack.callback(step, int)
+        body()
+
+
+CLEANUPS = (
+    in_finally,
+    in_guarded_finally,
+    in_finally_with_another_error,
+    in_generator,
+    in_exit_stack,
+)
+
+
+@pytest.mark.parametrize("guard", CLEANUPS)
+@pytest.mark.parametrize(("failures", "state"), [(2, "done"), (9, "failed")])
+def test_a_cleanup_step_runs_once_after_the_last_try(driver, act, fail, guard, failures, state):
+    def function():
+        guard(lambda: step(fail, "ship", failures), lambda: step(act, "release"))
+
+    assert driver.execute(function, tries=3).state == state
+    assert driver.acts == ["ship", "ship", "ship", "release"]
+
+
+@pytest.mark.parametrize("guard", CLEANUPS)
+def test_an_error_that_is_handled_beyond_a_cleanup_is_not_retried(driver, act, fail, guard):
+    def function():
+        try:
+            guard(lambda: step(fail, "charge", 9), lambda: step(act, "release"))
+        except ConnectionError:
+            return step(act, "declined")
+
+    assert driver.execute(function).state == "done"
+    assert driver.acts == ["charge", "release", "declined"]
+
+
+def test_an_except_in_a_context_manager_handles_the_error(driver, act, fail):
+    @contextmanager
+    def saga():
+        try:
+            yield
+        except ConnectionError:
+            step(act, "refund")
+            raise
+
+    def function():
+        with saga():
+            step(fail, "ship", 9)
+
+    driver.start(function)
+    info = driver.attempt()
+
+    assert (info.state, failing_step(info), driver.acts) == ("failed", "1 fail", ["ship", "refund"])
+
+
+def test_a_step_in_a_handler_has_its_own_tries(driver, fail):
+    def function():
+        try:
+            step(fail, "first", 9)
+        except ConnectionError:
+            return step(fail, "fallback", 2)
+
+    assert driver.execute(function, tries=3).result == "fallback"
+
+
+def test_without_source_a_finally_step_records_the_error_as_in_0_1_0(driver, act, fail):
+    text = "def function():\n try: step(fail, 'ship', 1)\n finally: step(act, 'release')"
+
+    assert driver.execute(without_source(text, act=act, fail=fail)).state == "failed"
+    assert driver.acts == ["ship", "release"]
+
+
+# ---- a verdict stands ----
+
+
+@pytest.mark.parametrize(
+    ("call", "advice", "failing"),
+    [
+        (lambda: step(object), "cannot be recorded", "1 object"),
+        (lambda: step(sleep, 1), "inside a step", "1 sleep"),
+        (lambda: step(lambda: 1), "has no name", ""),
+        (lambda: step.using(timeout=1)(int), "needs an async def", ""),
+    ],
+)
+def test_a_caught_verdict_fails_the_run_before_any_cleanup(driver, act, call, advice, failing):
+    def function():
+        try:
+            with suppress(Exception):
+                call()
+        finally:
+            step(act, "release")
+
+    info = driver.execute(function)
+
+    assert (info.state, failing_step(info), driver.acts) == ("failed", failing, [])
+    assert advice in str(info.result)
+    driver.deploy(lambda: step(act, "fixed"))
+    assert driver.run.repeat()
+    assert driver.finish().result == "fixed"
+
+
+def test_the_limit_of_steps_cannot_be_swallowed(driver, monkeypatch):
+    monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 3)
+
+    def function():
+        while True:
+            with suppress(Exception):
+                step(int)
+
+    assert "at most 3 steps" in driver.execute(function).why
+
+
+def test_other_step_errors_are_ordinary_errors(driver, fail):
+    def nap():
+        with suppress(StepError):
+            sleep(1)
+
+    def function():
+        step(nap)
+        with suppress(StepError):
+            step_key()
+        with suppress(StepError):
+            step(fail, "own", 9, StepError)
+
+    assert driver.execute(function).state == "done"
+
+
+def test_a_lost_run_names_the_interpreter_lock(driver):
+    driver.start(int, tries=1)
+    driver.claim()
+    driver._send(RemoveWorker(-1))
+    driver._send(RenewWorker(-1, "", {"f": 0}, 10**18, 0, []))
+
+    assert "attempt 1 of 1, or a call held the interpreter lock (GIL)" in driver.finish().why
+
+
+# ---- an answer is a value ----
+
+APPROVED = "approved"
+
+
+def in_condition(act):
+    while wait_for("review")["verdict"] != APPROVED:
+        step(act, "mail")
+
+
+def with_break(act):
+    for name in ["review"]:
+        rounds = 0
+        while True:
+            review = wait_for(f"{name}", timeout=60)
+            if review is None or review.get("verdict") in ("approved", "fine"):
+                break
+            rounds += 1
+            step(act, "mail", review)
+
+
+def read_ahead(act):
+    review = wait_for("review")
+    while review["verdict"] != "approved":
+        step(act, "mail")
+        review = wait_for("review")
+
+
+def is_approved():
+    """Ask for a review."""
+    return wait_for("review")["verdict"] == "approved"
+
+
+def through_helper(act):
+    while not is_approved():
+        step(act, "mail")
+        sleep(60)
+
+
+def without_exit(act):
+    while True:
+        wait_for("review")
+        step(act, "mail")
+
+
+@pytest.mark.parametrize(
+    "loop", [in_condition, with_break, read_ahead, through_helper, without_exit]
+)
+def test_a_loop_that_cannot_end_stops_before_it_acts_twice(driver, act, loop):
+    driver.start(lambda: loop(act)).answer("review", {"verdict": "no"})
+
+    assert "Write receive('review')" in driver.finish().why
+    assert driver.acts == ["mail"]
+
+
+def counted(act):
+    rounds = 0
+    while wait_for("review") != "approved" and rounds < 3:
+        rounds += step(act, 1)
+
+
+def ended_by_a_step(act):
+    while True:
+        wait_for("review")
+        if step(act, 1) and step(step_key).endswith("3"):
+            return
+
+
+def ended_by_an_error(act):
+    def pop():
+        return {"1": 1, "2": 2}[step_key()[-1]]
+
+    with suppress(KeyError):
+        while wait_for("review"):
+            step(act, 1)
+            step(pop)
+
+
+def ended_by_a_modified_answer(act):
+    rounds = []
+    while True:
+        review = wait_for("review")
+        rounds.append(step(act, 1))
+        review.update(done=len(rounds) == 3)
+        if review.get("done"):
+            break
+
+
+def entered_again(act):
+    for _ in range(3):
+        while not wait_for("review"):
+            pass
+        step(act, 1)
+
+
+@pytest.mark.parametrize(
+    "loop", [counted, ended_by_a_step, ended_by_an_error, ended_by_a_modified_answer, entered_again]
+)
+def test_a_loop_that_ends_for_another_reason_only_warns(driver, act, loop):
+    driver.start(lambda: loop(act)).answer("review", {"verdict": "no"})
+
+    assert (driver.finish().state, driver.acts, driver.kinds()) == ("done", [1, 1, 1], ["answer"])
+    assert "receive('review')" in driver.findings[0].message
+
+
+def test_a_loop_without_an_exit_may_reread_an_answer_between_real_waits(driver, act):
+    def function():
+        while True:
+            step(act, wait_for("settings"), receive("tick"))
+
+    run = driver.start(function)
+    run.answer("settings", 1)
+    for _ in range(3):
+        run.send("tick")
+
+    assert (driver.finish().state, driver.acts) == ("waiting", [1, 1, 1])
+
+
+def test_two_reads_outside_a_loop_are_no_finding(driver):
+    driver.start(lambda: [wait_for("go"), wait_for("go")]).answer("go")
+
+    assert (driver.finish().result, driver.findings) == ([True, True], [])
+
+
+def test_without_source_a_loop_is_never_stopped(driver, act, monkeypatch):
+    monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 5)
+    text = "def function():\n while wait_for('review') != 'yes': step(act, 1)"
+    driver.start(without_source(text, act=act)).answer("review", "no")
+
+    assert "at most 5 steps" in driver.finish().why
+
+
+# ---- changed ----
+
+
+def define(act, edit):
+    def function():
+        for _ in range(2):
+            if edit():
+                step(act, "check")
+            step(act, "charge")
+            sleep(1)
+
+    return function
+
+
+def test_an_old_run_keeps_the_old_branch_to_its_end(driver, act):
+    driver.start(define(act, lambda: False))
+    driver.attempt()
+    driver.deploy(define(act, lambda: changed("check")))
+
+    assert (driver.finish().state, driver.acts) == ("done", ["charge", "charge"])
+
+
+@pytest.mark.parametrize("later", [lambda: changed("check"), lambda: True])
+def test_a_new_run_takes_the_new_branch_also_after_the_call_is_deleted(driver, act, later):
+    driver.start(define(act, lambda: changed("check")))
+    driver.attempt()
+    driver.deploy(define(act, later))
+
+    assert (driver.finish().state, driver.acts) == ("done", ["check", "charge"] * 2)
