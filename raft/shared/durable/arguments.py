@@ -37,6 +37,7 @@ from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
 _MAX_OBJECTS = 20_000  # containers and objects that are examined in the arguments of one step
 _MAX_CHANGE_BYTES = 128 * 1024  # size limit of the changes that one step makes
 _MAX_DEPTH = 50  # levels of nesting that are examined
+_ONLY_STR = frozenset({str})
 _TEXT_TYPES = date, time, timedelta, Decimal, UUID, PurePath  # identified by their `str`
 
 _ADVICE = (
@@ -95,6 +96,18 @@ def _form_of_leaf(value: Any) -> Any:
     return base.__getnewargs__(value)[0] if base in (str, bytes, int, float) else None
 
 
+def _form_of_flat_content(content: Any) -> Any:
+    """Return the form of a list or dict of scalars, or else None. This is only a fast path."""
+    if type(content) is list:
+        return content if SCALAR_TYPES.issuperset(map(type, content)) else None
+    is_flat = (
+        type(content) is dict
+        and _ONLY_STR.issuperset(map(type, content))
+        and SCALAR_TYPES.issuperset(map(type, content.values()))
+    )
+    return dict(sorted(content.items())) if is_flat else None
+
+
 class StepArguments:
     """The arguments of one call of a step. Create it before the step runs or is replayed."""
 
@@ -135,17 +148,18 @@ class StepArguments:
         if len(self._snapshots) >= _MAX_OBJECTS or len(path) > _MAX_DEPTH:
             return None
         content = _read_content(value)
-        self._snapshots[id(value)] = _Snapshot(value, path, content, None)  # it may contain itself
-        form = _form_of_leaf(value) if content is None else self._examine_content(content, path)
+        if content is None:
+            form = _form_of_leaf(value)
+        elif (form := _form_of_flat_content(content)) is None:
+            self._snapshots[id(value)] = _Snapshot(value, path, content, None)  # breaks cycles
+            form = self._examine_content(content, path)
         self._snapshots[id(value)] = _Snapshot(value, path, content, form)
         return form
 
     def _examine_content(self, content: Any, path: tuple[Any, ...]) -> Any:
         if type(content) is list:
-            if SCALAR_TYPES.issuperset(map(type, content)):
-                return content
             return [self._examine(item, (*path, at)) for at, item in enumerate(content)]
-        if type(content) is dict and all(type(key) is str for key in content):
+        if type(content) is dict and _ONLY_STR.issuperset(map(type, content)):
             return {key: self._examine(content[key], (*path, key)) for key in sorted(content)}
         keys = [(_encode(self._examine_key(key, path)), key) for key in content]
         keys.sort(key=operator.itemgetter(0))

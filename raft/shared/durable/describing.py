@@ -39,7 +39,7 @@ _MAX_DEPTH = 40  # maximum nesting of containers, attributes and causes
 _MAX_KNOWN_ATTRIBUTES = 30  # numbers and flags kept of an object that cannot be recorded
 
 
-class TooLargeError(Exception):
+class _TooLargeError(Exception):
     """A description exceeds a limit on its size or depth."""
 
 
@@ -88,7 +88,7 @@ class Describer:
     def describe(self, value: Any) -> Any:
         """Describe a value, or only its text if it cannot be recorded.
 
-        Raises `TooLargeError` if the record has no room even for that.
+        Raises `_TooLargeError` if the record has no room even for that.
         """
         size, limit, count = self._size, self._limit, len(self._objects)
         if not issubclass(type(value), BaseException):
@@ -106,7 +106,7 @@ class Describer:
     def _count(self, size: int) -> None:
         self._size += size
         if self._size > self._limit:
-            raise TooLargeError
+            raise _TooLargeError
 
     def _describe(self, value: Any) -> Any:
         if type(value) in SCALAR_TYPES:
@@ -117,7 +117,7 @@ class Describer:
         if id(value) in self._objects:
             return ["same", self._objects[id(value)][0]]
         if self._depth >= _MAX_DEPTH:
-            raise TooLargeError
+            raise _TooLargeError
         self._depth += 1
         try:
             return self._describe_by_class(value)
@@ -190,13 +190,13 @@ class Describer:
         texts = [safe_text(convert, error, MAX_MESSAGE_CHARS) for convert in (str, repr)]
         self._count(sum(map(len, texts)) + 60)
         details: dict[str, Any] = {"texts": texts}
-        attributes, args = read_attributes(error), error.args
+        attributes = read_attributes(error)
         if isinstance(error, BaseExceptionGroup):
             details["members"] = [self.describe(each) for each in attributes.pop("exceptions")]
-            args = (attributes.pop("message"),)
+            details["message"] = safe_text(str, attributes.pop("message"), MAX_MESSAGE_CHARS)
         elif _path_of(cls) == PYDANTIC_ERROR:
             details["invalid"] = self._describe_validation_errors(error)
-        details["args"] = [self.describe(each) for each in args]
+        details["args"] = [self.describe(each) for each in error.args]
         # `obj` of an AttributeError is whatever object lacked the attribute, such as the settings.
         hidden = {"obj"} if isinstance(error, AttributeError) else set()
         details["attributes"] = {
@@ -205,7 +205,7 @@ class Describer:
         }
         for name in ("__cause__", "__context__"):
             if (linked := getattr(error, name)) is not None:
-                with suppress(TooLargeError):
+                with suppress(_TooLargeError):
                     details[name] = self.describe(linked)
         details["__suppress_context__"] = error.__suppress_context__
         return ["error", number, self._classes(cls), details]

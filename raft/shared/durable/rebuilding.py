@@ -112,9 +112,9 @@ class Rebuilder:
             case ["enum", classes, value, fallback]:
                 return self._rebuild_enum(classes, self.rebuild(value), fallback)
             case ["class", classes]:
-                return self._find_class(classes) or self._stand_in(classes)
+                return self._find_class(classes) or self.make_stand_in(classes)
             case ["unrecorded", classes, *facts]:
-                return self._stand_in(classes, KnownFacts(*facts))
+                return self.make_stand_in(classes, KnownFacts(*facts))
             case [*parts]:
                 return _rebuild_simple_value(parts)
         return description
@@ -141,7 +141,8 @@ class Rebuilder:
             return cls
         return next(iter(recorded.search(self._nearest_imported(classes))), None)
 
-    def _stand_in(self, classes: list[int], facts: KnownFacts | None = None) -> Any:
+    def make_stand_in(self, classes: list[int], facts: KnownFacts | None = None) -> Any:
+        """Return a stand-in for an object of a class in the class table, if `classes` has one."""
         name = self._class_table[classes[0]].name if classes else "object"
         facts = facts or KnownFacts(f"<{name}>", f"<{name}>", None, {}, None)
         cls = (self._find_class(classes) if classes else None) or self._nearest_imported(classes)
@@ -171,7 +172,7 @@ class Rebuilder:
             allocator = SimpleNamespace if issubclass(cls, SimpleNamespace) else object
             instance = self.objects[number] = allocator.__new__(cls)
         elif base is None:
-            cls, instance = None, self.objects.setdefault(number, self._stand_in(classes))
+            cls, instance = None, self.objects.setdefault(number, self.make_stand_in(classes))
         else:
             try:
                 instance = self._rebuild_content(number, base, cls or base, items)
@@ -204,7 +205,9 @@ class Rebuilder:
 
     def _rebuild_error(self, number: int, classes: list[int], details: dict[str, Any]) -> Any:
         """Return an error that each `except` clause treats like the real one."""
-        self.objects[number] = self._stand_in(classes[-1:])  # in case a member refers to its group
+        self.objects[number] = self.make_stand_in(
+            classes[-1:]
+        )  # in case a member refers to its group
         if "invalid" in details and (cls := self._find_class(classes)) is not None:
             error = self.objects[number] = self._rebuild_validation_error(cls, details)
         else:
@@ -222,8 +225,7 @@ class Rebuilder:
     ) -> BaseException:
         cls, args = self._error_class(classes), []
         if "members" in details:
-            members = [self.rebuild(each) for each in details["members"]]
-            args = [self.rebuild(details["args"][0]), members]
+            args = [details["message"], [self.rebuild(each) for each in details["members"]]]
         for line in details.get("invalid", [[]])[0]:  # later descriptions may refer to these values
             for each in line.values():
                 self.rebuild(each)
@@ -232,7 +234,7 @@ class Rebuilder:
             # Plain class attributes hide the slots, so that the values can go into `__dict__`.
             error = _allocate_error(_substitute(cls, (cls,), dict.fromkeys(fixed)), args)
         self.objects[number] = error
-        args = args or [self.rebuild(each) for each in details["args"]]
+        args = [self.rebuild(each) for each in details["args"]]
         BaseException.__dict__["args"].__set__(error, args)
         slots = slots_of(cls)
         for name, description in details["attributes"].items():

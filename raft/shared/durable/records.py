@@ -10,13 +10,14 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from raft.encoding.results import MARK_ATTRIBUTE
+from raft.encoding.results import MARK_ATTRIBUTE, decode_result
 from raft.encoding.values import dump_value, load_value
 from raft.logs import get_logger
-from raft.shared.durable.describing import Describer, TooLargeError, is_unrecorded
+from raft.shared.durable.describing import Describer, is_unrecorded
 from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
 from raft.shared.durable.results import pack_error, unpack_result
 from raft.shared.durable.sorted_sets import with_sorted_sets
+from raft.shared.durable.stand_ins import KnownFacts
 
 _log = get_logger(__name__)
 
@@ -59,15 +60,13 @@ def began_without_marks(steps: Iterable[Sequence[Any]]) -> bool:
 
 def pack_step_error(error: Exception) -> bytes:
     """Encode a step's error for `unpack_record`, with all that a handler can read of it."""
-    packed, describer = pack_error(error), Describer()
-    with suppress(TooLargeError, ValueError):
+    describer, packed_description = Describer(), b""
+    with suppress(Exception):  # the error is too large, or its class is most unusual
         if not is_unrecorded(description := describer.describe(error)):
-            return add_mark(packed, {"error": describer.pack(description)})
-    _log.warning(
-        "error is too large to record exactly, so a replay gets only its class and text class=%s",
-        type(error).__qualname__,
-    )
-    return packed
+            packed_description = describer.pack(description)
+    if not packed_description:
+        _log.warning("error is too large to record exactly class=%s", type(error).__qualname__)
+    return add_mark(pack_error(error), {"error": packed_description})
 
 
 def unpack_record(
@@ -78,23 +77,28 @@ def unpack_record(
     If the function later uses a part of the error that could not be recorded, that use calls
     `on_verdict` and raises `StepError`.
     """
-    if packed.startswith((_UNMARKED_RESULT, _MARKED_RESULT)):
-        value = unpack_result(packed)
-        return with_sorted_sets(value, packed) if sort_sets else value
-    if (error := _rebuild_error(packed, on_verdict)) is not None:
-        raise error
-    return unpack_result(packed)
+    is_error = not packed.startswith((_UNMARKED_RESULT, _MARKED_RESULT))
+    if is_error and (description := read_mark(packed).get("error")) is not None:
+        raise _rebuild_error(packed, description, on_verdict)
+    value = unpack_result(packed)
+    return with_sorted_sets(value, packed) if sort_sets else value
 
 
-def _rebuild_error(packed: bytes, on_verdict: VerdictHook | None) -> Exception | None:
-    """Return the error that a record's mark describes, or None if it describes none."""
-    if (description := read_mark(packed).get("error")) is None:
-        return None
+def _rebuild_error(packed: bytes, description: bytes, on_verdict: VerdictHook | None) -> Exception:
     try:
         rebuilder = Rebuilder(description, _ERROR_ADVICE)
-        error = rebuilder.rebuild(rebuilder.descriptions)
+        error: Exception = rebuilder.rebuild(rebuilder.descriptions)
+        if issubclass(type(error), Exception):
+            rebuilder.on_verdict = on_verdict
+            return error
     except Exception as cause:  # noqa: BLE001 - new code may have changed a class in any way
-        _log.warning("failed to rebuild error, so a replay gets its class and text cause=%r", cause)
-        return None
+        _log.warning("failed to rebuild a step's error exactly cause=%r", cause)
+    # Fall back to the fields that 0.1.0 reads, where any string may be the text of an object.
+    error = decode_result(packed).error
+    rebuilder = Rebuilder(Describer().pack(None), _ERROR_ADVICE)
     rebuilder.on_verdict = on_verdict
-    return error if isinstance(error, Exception) else None
+    for name, value in list(vars(error).items()):
+        if type(value) is str:
+            facts = KnownFacts(value, value, None, {}, None)
+            vars(error)[name] = rebuilder.make_stand_in([], facts)
+    return error

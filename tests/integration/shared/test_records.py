@@ -358,10 +358,15 @@ def test_credentials_in_objects_stay_out_of_the_record():
 
 
 def test_an_error_that_is_too_large_keeps_its_class(caplog):
-    error = replayed(KeyError(*["x" * 1000] * 1000))
+    real = KeyError(*["x" * 1000] * 1000)
+    real.response = http_error().response
 
-    assert type(error) is KeyError
+    error = replayed(real)
+
+    assert (type(error), f"{error.response}") == (KeyError, "<Response [404]>")
     assert "too large" in caplog.text
+    with pytest.raises(StepError):
+        error.response.startswith("<")
 
 
 # ---- arguments ----
