@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from raft.client import RaftClient
 from raft.encoding.values import dump_value
@@ -396,7 +396,7 @@ class SharedConnection:
         return is_enabled
 
     def _voter_versions(self) -> Mapping[ServerID, int | None]:
-        node = self.node
+        node = cast(object, self.node)  # a test may pass any object with `call` and `query`
         if isinstance(node, RaftClient):
             return dict(node._request_with_retry(self.timeout, "shared_versions"))
         return supported_shared_versions(node) if isinstance(node, Raft) else {}

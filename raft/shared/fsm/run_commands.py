@@ -10,7 +10,7 @@ a `ScheduleRecord`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import Any
 
@@ -81,8 +81,6 @@ class RunCommandHandler:
         # idle worker.
         self.pending_wakeups = 0
         self.finished_runs: list[RunRecord] = []  # runs that the current command has finished
-        # Called with a run when its `has_ended` becomes true. The callbacks must be deterministic.
-        self.on_run_ended: list[Callable[[RunRecord], None]] = []
 
     # ---- commands from clients ----
 
@@ -412,7 +410,7 @@ class RunCommandHandler:
             if run is None:
                 self.remove_worker(first[1])
             elif run.state in FINAL_STATES:
-                self._drop(run)
+                store.delete(run.number)
             else:
                 slept = [(run.alarm, self.keyspace.version, b"")] if run.alarm else []
                 self._transition(run, READY, steps=(*run.steps, *slept))
@@ -428,21 +426,9 @@ class RunCommandHandler:
         """Take a run from its worker. It becomes ready again, unless it was cancelled."""
         if run.state == RUNNING:
             self._transition(run, READY)
-            return
-        run = run._replace(worker=0)
-        self.store.put(run)
-        self.pending_wakeups += 1
-        self._announce_end(run)
-
-    def _drop(self, run: RunRecord) -> None:
-        """Delete a finished run that is no longer retained."""
-        if run.worker:
-            self._release(run)
-        self.store.delete(run.number)
-
-    def _announce_end(self, run: RunRecord) -> None:
-        for callback in self.on_run_ended:
-            callback(run)
+        else:
+            self.store.put(run._replace(worker=0))
+            self.pending_wakeups += 1
 
     def _renew_lease(self, worker: WorkerRecord) -> None:
         now = self.keyspace.clock.now
@@ -480,12 +466,10 @@ class RunCommandHandler:
         self.finished_runs.append(run)
         for listener in run.listeners:
             self.signal_run(listener, f"{RESULT_SIGNAL_PREFIX}{run.number}", run.result)
-        if run.has_ended:
-            self._announce_end(run)
         ended = self.store.by_function[run.function].by_state[run.state]
         is_limited = run.state == DONE or not self.store.is_v4_enabled
         if is_limited and len(ended) > _MAX_FINISHED_RUNS and (oldest := ended.first()):
-            self._drop(self.store.runs[oldest[1]])
+            self.store.delete(oldest[1])
 
     def _set_id_ttl(self, run: RunRecord, ttl: int | None) -> None:
         if run.id:

@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 
 from raft.encoding.results import decode_result
-from raft.encoding.values import load_value
+from raft.encoding.values import dump_value, load_value
 from raft.shared import SharedFullError
 from raft.shared.fsm import commands as c
 from raft.shared.fsm.machine import SharedFSM
@@ -70,18 +70,15 @@ ENDINGS = {
 
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_cancelled_run_keeps_its_place_until(ending, machine):
-    run, following, ended = machine.begin("f"), machine.start("f"), []
-    machine.table.runs.on_run_ended.append(lambda each: ended.append(each.number))
+    run, following = machine.begin("f"), machine.start("f")
 
     assert machine.stop(run.number)
     assert machine.ask("result", run.number) == b"cancelled"
     assert machine.take(-2) is None
     assert not machine.do("repeat", run.number, None)
     assert not machine.send(c.DeleteRun(run.number, free_id=False))
-    assert ended == []
 
     assert not ENDINGS[ending](machine, run)
-    assert ended == [run.number]
     assert machine.take(-2).number == following
     stored = machine.run(run.number)
     assert (stored.state, stored.result, stored.error) == ("failed", b"cancelled", "cancelled")
@@ -315,7 +312,7 @@ def restored(table):
     return other
 
 
-def draw_command(chance, runs):
+def draw_command(chance, runs, now):
     """Return a command of either version that probably applies to one of `runs`."""
     pick, nobody = chance.choice, [RunRecord(1, "", "", b"", 0, 0)]
     number = pick(runs or nobody).number
@@ -325,6 +322,8 @@ def draw_command(chance, runs):
     state = pick(["ready", "waiting", "waiting", "done", "failed"])
     wait = pick([("", ""), ("", "sleep"), (signal, "timeout")])
     start = c.StartRun(pick("fg"), pick(["", "x"]), b"", b"", pick([0, SECOND]), 0, SECOND, number)
+    at = now - now % (5 * SECOND)
+    due = pick("fg"), pick(["every 5", "other"]), str(at), dump_value([[], {}, at]), at
     frequent = [
         start,
         c.RenewWorker(worker, "me", MOSTS, TTL, 0, pick([[], [owned.number]])),
@@ -344,6 +343,9 @@ def draw_command(chance, runs):
         c.RetryRun(number, pick([None, 0])),
         c.DeleteRun(number, pick([False, True])),
         c.RemoveWorker(worker),
+        c.StartScheduledRun(*due),
+        c.ReportDueTime(*due, at + 5 * SECOND, "UTC", 0, pick([False, True]), worker),
+        c.RemoveSchedule(pick("fg")),
     ]
     return pick(frequent * 3 + rare)
 
@@ -366,7 +368,7 @@ def test_a_server_that_restores_every_few_commands_agrees_with_one_that_never_do
     chance, store, reached = random.Random(seed), machine.table.runs.store, Counter()
     other = restored(machine.table)
     for _ in range(1000):
-        command = draw_command(chance, list(store.runs.values())[-8:])
+        command = draw_command(chance, list(store.runs.values())[-8:], machine.now)
         result = machine.send(command, after=chance.choice([0, 0, 0.5, 1]))
         assert other.apply(machine.log) == result, command
         check_invariants(store)
