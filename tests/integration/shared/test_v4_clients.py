@@ -16,6 +16,7 @@ from raft.shared import (
     Shared,
     SharedFullError,
     SharedMachine,
+    receive,
     step,
     wait_for,
 )
@@ -182,6 +183,58 @@ def test_a_cancelled_step_is_recorded_and_does_not_run_again(shared):
         run.result(TIMEOUT)
 
     assert calls == ["charge", "ship"]
+
+
+def test_a_cancel_during_a_step_runs_the_cleanup_that_follows_it(shared):
+    has_begun, may_end, calls = threading.Event(), threading.Event(), []
+
+    def charge():
+        has_begun.set()
+        assert may_end.wait(TIMEOUT)
+        calls.append("charge")
+
+    @shared.durable(tries=1)
+    def sell():
+        try:
+            step(charge)
+        finally:
+            step(calls.append, "release")
+        step(calls.append, "ship")
+
+    with shared.work(2):
+        run = sell.start()
+        assert has_begun.wait(TIMEOUT)
+        assert run.cancel(cleanup=True)
+        may_end.set()
+        with pytest.raises(RunFailedError, match="the run was cancelled"):
+            run.result(TIMEOUT)
+
+    assert calls == ["charge", "release"]
+
+
+def test_a_cleaned_up_run_leaves_its_child_and_can_be_rewound(shared):
+    child, calls = shared.durable(idle), []
+
+    @shared.durable
+    def sell():
+        child.using(id="reminder", delay=3600).start()
+        try:
+            return receive("user")
+        finally:
+            step(calls.append, "release")
+
+    with shared.work(1):
+        run = sell.start()
+        until(lambda: run.look().state == "waiting")
+        assert run.cancel(cleanup=True)
+        with pytest.raises(RunFailedError, match="the run was cancelled"):
+            run.result(TIMEOUT)
+        assert calls == ["release"]
+        assert child.run("reminder").look().state == "waiting"
+
+        assert run.repeat(after=1)
+        assert run.send("user", "hello")
+        assert run.result(TIMEOUT) == "hello"
 
 
 def test_an_id_drops_a_repeated_message_of_the_same_name_only(shared):
