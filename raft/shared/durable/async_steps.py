@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
 
 from raft.logs import get_logger
 from raft.runtime import start_thread
@@ -78,18 +78,18 @@ def _has_green_threads() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
-class _Submission:
+class _Submission(Generic[T]):
     """One async step on its way from the calling thread to the shared loop."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
         self.coroutine = coroutine
-        self.task: asyncio.Task[Any] | None = None
+        self.task: asyncio.Task[T] | None = None
         self.is_withdrawn = False
         self.has_started = threading.Event()
         self.has_ended = threading.Event()
         self.executor = ThreadPoolExecutor(thread_name_prefix="asyncio")
 
-    def wait(self) -> Any:
+    def wait(self) -> T:
         """Block until the step and its threads have ended. Return its result or raise its error."""
         self.has_ended.wait()
         self.executor.shutdown()
@@ -118,7 +118,7 @@ class _SharedLoop:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._is_blocked = False  # a submission has timed out, and the loop has not reached it yet
 
-    def start(self, submission: _Submission) -> bool:
+    def start(self, submission: _Submission[Any]) -> bool:
         """Start a step on the loop. Return False if the loop is blocked and will not run it."""
         with self._lock:
             loop = self._loop = self._loop or _start_loop()
@@ -136,14 +136,14 @@ class _SharedLoop:
         )
         return False
 
-    def cancel(self, submission: _Submission) -> None:
+    def cancel(self, submission: _Submission[Any]) -> None:
         """Cancel a step, unless it has already ended."""
         with self._lock:
             submission.is_withdrawn, task = True, submission.task
         if task is not None and not task.done():
             task.get_loop().call_soon_threadsafe(task.cancel)
 
-    def _create_task(self, submission: _Submission) -> None:
+    def _create_task(self, submission: _Submission[Any]) -> None:
         """Called on the loop's thread, in a copy of the submitting thread's context."""
         with self._lock:
             self._is_blocked = False

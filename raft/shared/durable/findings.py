@@ -38,6 +38,11 @@ def with_failing_step(error: str, step: str) -> str:
     return f"{error.rstrip()}\nThe failing step is '{step}'." if step else error
 
 
+def without_failing_step(error: str) -> str:
+    """Return the text of a run's error without the line that `with_failing_step` has added."""
+    return _FAILING_STEP.sub("\n", error)
+
+
 def failing_step(run: _HasError) -> str:
     """Return the step that caused a run's last error, such as `3 charge`, or "" if none did."""
     match = _FAILING_STEP.search(run.error)

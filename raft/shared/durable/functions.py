@@ -7,27 +7,36 @@ last recorded step. `Shared.durable` wraps a Python function in the `Function` c
 from __future__ import annotations
 
 import inspect
+import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta, tzinfo
 from functools import partial, update_wrapper
 from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
 
+from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import digest_value, dump_value, load_value
-from raft.errors import InvalidConfigError, OperationIDError
+from raft.errors import InvalidConfigError, OperationIDError, RaftError
+from raft.logs import get_logger
+from raft.runtime import calendar_time, frozen_time_ns
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, check_delay, check_seconds, nanoseconds
 from raft.shared.durable.context import ExecutionContext, current_context, use_context
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import Run
+from raft.shared.durable.identity import is_same_definition, origin_of
 from raft.shared.durable.results import RunNotFoundError, pack_data
 from raft.shared.durable.schedules import Schedule, find_zone, takes_due_time
 from raft.shared.durable.source import check_definition
 from raft.shared.durable.steps import recorded_name, step_key
-from raft.shared.fsm.commands import StartRun
+from raft.shared.durable.task_starts import task_starts
+from raft.shared.fsm.commands import ReportRun, StartRun
 from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
 from raft.types import check_name
+
+_log = get_logger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -90,6 +99,9 @@ class Function(Generic[P, T]):
     Use `start` to run it on a worker. Calling it directly records nothing.
     """
 
+    # Set by an integration. A worker calls it after each attempt, before it sends the report.
+    _after_attempt: Callable[[Attempt, ReportRun | None], object] | None = None
+
     def __init__(
         self,
         parts: SharedConnection,
@@ -113,7 +125,7 @@ class Function(Generic[P, T]):
         self._signature = inspect.signature(function)
         self.name = name or recorded_name(function)
         check_name("the name of a function", self.name)
-        self.origin = _origin(function)
+        self.origin = origin_of(function)
         self.tries = check_count("tries", tries, 1)
         self.pause = check_delay("pause", pause)
         self.keep = check_seconds("keep", keep)
@@ -177,13 +189,32 @@ class Function(Generic[P, T]):
             return False
         return True
 
-    def _pack_arguments(self, args: Any, named: Any) -> tuple[bytes, bytes]:
+    def _check_not_replaced(self) -> None:
+        """Raise `InvalidConfigError` if a worker would execute other code under this name."""
+        latest = self
+        for parts in connections_with_functions():  # in the order of `functions_for_node`
+            other = parts.functions.get(self.name, latest)
+            if other is not latest and not parts.is_closed:
+                is_same_node = parts.node_identity() == self._parts.node_identity()
+                latest = other if is_same_node and other.origin == self.origin else latest
+        if latest is not self and not is_same_definition(self._function, latest._function):
+            raise InvalidConfigError(
+                f"two functions are called {self.name!r}, and a worker would execute the other one."
+                ' Give each its own name, as in @shared.durable(name="..."), and use'
+                " functools.wraps in decorators"
+            )
+
+    def _pack_arguments(
+        self, args: Any, named: Any, extra: Mapping[str, Any] | None = None
+    ) -> tuple[bytes, bytes]:
         """Return the encoded arguments, and a digest that is equal for equivalent calls."""
         try:
             bound = self._signature.bind(*args, **named)
         except TypeError as error:
             raise TypeError(f"{self.name}{self._signature}: {error}") from None
-        data = pack_data(f"the arguments of {self.name}", [args, named])
+        # The third place belongs to the due time of a scheduled run.
+        fields = [args, named, None, extra] if extra else [args, named]
+        data = pack_data(f"the arguments of {self.name}", fields)
         return data, dump_value(digest_value([bound.args, bound.kwargs]))
 
     def prepare(self, data: bytes) -> Callable[[], Any]:
@@ -204,28 +235,39 @@ class Starter(Generic[P, T]):
     _id: str
     _delay: float
     _priority: int
+    _extra: Mapping[str, Any] | None = None  # stored beside the arguments, for an integration
 
     def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
         """Start a run, or return the existing run if the id has already been used.
 
-        Inside a durable function, the start is recorded as a step. Raises `OperationIDError` if the
-        existing run has different arguments.
+        Inside a durable function, the start is recorded as a step. Logs a warning if the existing
+        run has failed or was cancelled, because nothing will execute it.
+
+        Raises:
+            OperationIDError: the existing run has different arguments.
+            InvalidConfigError: another function with the same name has replaced this one.
         """
-        function = self._function
-        data, digest = function._pack_arguments(args, named)
-        if isinstance(attempt := current_context.get(), Attempt):
-            parent = attempt.run.number
+        function, context = self._function, current_context.get()
+        function._check_not_replaced()
+        data, digest = function._pack_arguments(args, named, self._extra)
+        if isinstance(context, Attempt):
+            number = self._start_child(context, digest, data)
+        else:
+            number = self._send(digest, data, 0, self._id)
+        run: Run[T] = Run(function._parts, number, function=function.name, id=self._id)
+        if context is None and not self._id:
+            run._is_unrecorded = threading.current_thread() is not threading.main_thread()
+        return run
 
-            def start() -> int:
-                return self._send(self._id or step_key(), digest, data, parent)
+    def _start_child(self, attempt: Attempt, digest: bytes, data: bytes) -> int:
+        name = f"start {self._function.name}"
+        send = partial(self._send, digest, data, attempt.run.number)
+        if (starts := task_starts.get()) is not None and starts.is_active:
+            return starts.start(name, digest, self._id, send)
+        return int(attempt.step(name, lambda: send(self._id or step_key()), (digest, self._id)))
 
-            number = attempt.step(f"start {function.name}", start, (digest, self._id))
-            return Run(function._parts, number)
-        number = self._send(self._id, digest, data, 0)
-        return Run(function._parts, number, function=function.name, id=self._id)
-
-    def _send(self, key: str, digest: bytes, data: bytes, parent: int) -> int:
-        function = self._function
+    def _send(self, digest: bytes, data: bytes, parent: int, key: str) -> int:
+        function, sent_at = self._function, calendar_time()
         options = nanoseconds(self._delay), self._priority, nanoseconds(function._remember), parent
         number = function._parts.apply_run_command(
             StartRun(function.name, key, digest, data, *options)
@@ -235,7 +277,21 @@ class Starter(Generic[P, T]):
                 f"{function.name} was already started with the id {key!r} and other arguments:"
                 " use a different id for each call"
             )
+        # A run's number is the time of its start, so a new run needs no query.
+        if self._id and (number / 1e6 < sent_at or frozen_time_ns() is not None):
+            self._warn_if_failed(number)
         return number
+
+    def _warn_if_failed(self, number: int) -> None:
+        function = self._function
+        with suppress(RaftError, TimeoutError):  # the start itself has succeeded
+            packed = function._parts.query_runs("result", number, is_consistent=False)
+            if packed and isinstance(decode_result(packed), Raised):
+                _log.warning(
+                    "start() executes nothing, because the run with this id was cancelled or has"
+                    " failed. Resume it with repeat(), or use another id function=%s id=%r run=%d",
+                    *(function.name, self._id, number),
+                )
 
 
 def _check_id(id: object) -> str:
@@ -256,11 +312,3 @@ def _check_plain_function(function: object) -> None:
             "a durable function must be a plain def, without async or yield. Its steps may be"
             " async, as in step(fetch, url)"
         )
-
-
-def _origin(function: Callable[..., Any]) -> str:
-    """Return a function's qualified name and file, which identify it across repeated imports."""
-    inner = inspect.unwrap(function)
-    if (code := getattr(inner, "__code__", None)) is None:
-        return repr(inner)
-    return f"{code.co_qualname} in {code.co_filename}"

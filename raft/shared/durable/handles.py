@@ -18,7 +18,13 @@ from raft.shared.client.validation import Value, check_count, check_delay, nanos
 from raft.shared.durable.blocking import waiting_for_run
 from raft.shared.durable.context import current_context
 from raft.shared.durable.execution import FAILED_RUN_RETENTION, Attempt
-from raft.shared.durable.results import RunFailedError, RunNotFoundError, pack_error, pack_result
+from raft.shared.durable.results import (
+    RunFailedError,
+    RunNotFoundError,
+    StepError,
+    pack_error,
+    pack_result,
+)
 from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX, step_key
 from raft.shared.fsm.commands import (
     CancelRun,
@@ -208,6 +214,14 @@ class Run(Generic[T]):
                 This is a `TimeoutError`.
         """
         if isinstance(attempt := current_context.get(), Attempt):
+            if self._is_unrecorded and self.number > attempt.run.taken:
+                raise attempt.refuse(
+                    StepError(
+                        f"run {self.number} was started by another thread, so each replay would"
+                        " start it again. Call start() in the durable function itself: it does not"
+                        " wait for the run, so it needs no thread pool"
+                    )
+                )
             packed = attempt.wait(
                 f"result {self.number}", timeout, f"{RESULT_SIGNAL_PREFIX}{self.number}"
             )

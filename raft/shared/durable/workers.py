@@ -6,7 +6,6 @@ one that starts scheduled runs.
 
 from __future__ import annotations
 
-import inspect
 import os
 import signal
 import socket
@@ -35,6 +34,8 @@ from raft.shared.durable.execution import Attempt
 from raft.shared.durable.functions import Function, functions_for_node
 from raft.shared.durable.results import StepError
 from raft.shared.durable.scheduler import Scheduler
+from raft.shared.durable.source import is_called_from
+from raft.shared.durable.suspects import SuspectSlot, give_back, is_suspect
 from raft.shared.fsm.commands import (
     ClaimRun,
     RemoveWorker,
@@ -54,6 +55,8 @@ _RUN_POLL_TIMEOUT = 5.0
 _RETRY_DELAY = 0.2  # seconds to wait before retrying a failed request to the node
 _DEREGISTER_TIMEOUT = 2.0  # seconds that a stopping worker spends trying to deregister
 _WARNING_INTERVAL = 10.0  # minimum seconds between warnings that the cluster is unavailable
+# Seconds before a suspect begins, in which the other threads give their suspects back.
+_SUSPECT_DELAY = 0.2
 _MAX_SPARE_THREADS = 256  # threads that replace those whose steps wait in `Run.result`
 # A random id that distinguishes this process from earlier processes that ran the same node.
 _PROCESS_NONCE = 1 + int.from_bytes(os.urandom(7), "big")
@@ -92,6 +95,7 @@ class Worker:
         self._active_runs: dict[int, int] = {}
         self._blocked: Counter[Attempt] = Counter()  # calls of `Run.result` that are waiting
         self._spare_threads = 0
+        self._suspect_slot = SuspectSlot()
 
     def _start_threads(self) -> None:
         _log.info(
@@ -117,8 +121,7 @@ class Worker:
         Stay stopped if the worker was stopping, or if the fork came from a durable function,
         `multiprocessing` or `subprocess`.
         """
-        callers = [each.frame.f_globals.get("__name__", "") for each in inspect.stack(0)]
-        is_helper = any(name.startswith(("multiprocessing.", "subprocess")) for name in callers)
+        is_helper = is_called_from("multiprocessing.", "subprocess")
         is_in_attempt = wait_handler.get() is not None
         should_restart = not (is_helper or is_in_attempt or self._stopping.is_set())
         if is_in_attempt:
@@ -269,7 +272,27 @@ class Worker:
 
     def _execute(self, attempt: Attempt) -> ReportRun | None:
         wait_handler.set(partial(self._replace_blocked_thread, attempt))
-        return attempt.execute()
+        if not is_suspect(attempt):
+            report = attempt.execute()
+        elif self._suspect_slot.acquire(attempt):
+            report = self._execute_suspect(attempt)
+        else:
+            return give_back(attempt)
+        if (hook := self.functions[attempt.run.function]._after_attempt) is not None:
+            _call_hook(partial(hook, attempt, report))
+        return report
+
+    def _execute_suspect(self, attempt: Attempt) -> ReportRun | None:
+        _log.warning(
+            "run may have crashed its workers, so no other such run executes beside it"
+            " function=%s run=%d lost_workers=%d",
+            *(attempt.run.function, attempt.run.number, attempt.lost_tries),
+        )
+        try:
+            self._stopping.wait(_SUSPECT_DELAY)
+            return attempt.execute()
+        finally:
+            self._suspect_slot.release(attempt)
 
     def _report_outcome(self, report: ReportRun | None) -> Attempt | None:
         """Report a run's outcome, with retries. Return the next claimed run, if any."""
@@ -317,6 +340,7 @@ class Worker:
     @contextmanager
     def _replace_blocked_thread(self, attempt: Attempt, awaited: int) -> Iterator[None]:
         """Let a spare thread execute runs while a step of `attempt` waits for the run `awaited`."""
+        self._suspect_slot.release(attempt)  # the awaited run may be a suspect, too
         with self._state_changed:
             self._blocked[attempt] += 1
             needs_spare = self._spare_threads < min(len(self._blocked), _MAX_SPARE_THREADS)
@@ -352,7 +376,11 @@ class Worker:
 
 def _call_between_run_hooks() -> None:
     for call in BETWEEN_RUN_HOOKS:
-        try:
-            call()
-        except Exception:  # noqa: BLE001 - hooks are user code
-            _log.exception("hook between runs raised an exception hook=%r", call)
+        _call_hook(call)
+
+
+def _call_hook(call: Callable[[], object]) -> None:
+    try:
+        call()
+    except (Exception, SystemExit):  # noqa: BLE001 - hooks are user code
+        _log.exception("hook between runs raised an exception hook=%r", call)

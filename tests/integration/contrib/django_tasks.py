@@ -15,14 +15,16 @@ import unittest
 from datetime import timedelta
 
 import django
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.management import execute_from_command_line
+from django.dispatch import receiver
 from django.tasks import TaskResultStatus, default_task_backend, task
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
 from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 
-from raft.shared import Shared, sleep, step
+from raft.shared import Shared, StepError, sleep, step
 
 BACKEND = "raft.contrib.django.tasks.RaftBackend"
 settings.configure(
@@ -71,6 +73,55 @@ def hold():
         pass
 
 
+@task
+def fan_out(count):
+    later = add.using(run_after=timezone.now() + timedelta(hours=1))
+    return len({later.enqueue(each).id for each in range(count)})
+
+
+@task(takes_context=True)
+def enqueue_pending(context):
+    """Find other rows at each try, like a task whose children change its query."""
+    rows = ["a", "b", "b"] if context.attempt == 1 else ["b", "b", "b", "c"]
+    ids = [send.enqueue(each).id for each in rows]
+    shared.dict("children").set(str(context.attempt), ids)
+    if context.attempt == 1:
+        raise ConnectionError
+
+
+@task
+def enqueue_and_sleep():
+    child = add.enqueue(time.time()).id
+    shared.dict("replayed children").count(child)
+    sleep(0.01)
+    return child
+
+
+async def fetch():
+    return 7
+
+
+@task
+async def use_async_step():
+    return [step(fetch), await sync_to_async(step)(fetch)]
+
+
+@task
+def end_badly(how):
+    if how == "exit":
+        sys.exit(3)
+    return {"large": "x" * 70_000, "object": object()}[how]
+
+
+@task(takes_context=True)
+def cancel_itself(context):
+    shared.run(context.task_result.id).cancel()
+
+
+def signals_of(result):
+    return shared.dict(f"signals {result.id}").items()
+
+
 def note(signal, task_result, **_):
     """Keep the signals of both processes."""
     if signal is not task_enqueued or task_result.status == TaskResultStatus.READY:
@@ -82,6 +133,11 @@ def note(signal, task_result, **_):
 
 for each in (task_enqueued, task_started, task_finished):
     each.connect(note)
+
+
+@receiver(task_finished)
+def note_exception(task_result, **_):
+    shared.dict("exceptions").set(task_result.id, type(sys.exception()).__name__)
 
 
 def ended(result):
@@ -122,13 +178,17 @@ class Tests(unittest.TestCase):
         }
 
     def test_a_task_is_tried_again_and_knows_its_attempt(self):
-        assert ended(flaky.enqueue(3)).return_value == 3
+        result = ended(flaky.enqueue(3))
+
+        assert result.return_value == 3
+        assert [each.exception_class for each in result.errors] == [KeyError] * 2
 
     def test_a_task_that_fails_has_its_error(self):
         result = ended(flaky.enqueue(4))
 
         assert (result.status, result.attempts) == ("FAILED", 3)
-        assert result.errors[-1].exception_class is KeyError
+        assert [each.exception_class for each in result.errors] == [KeyError] * 3
+        assert shared.dict("exceptions").get(result.id) == "KeyError"
         assert "raise KeyError" in result.errors[-1].traceback
         signals = shared.dict(f"signals {result.id}").items()
         assert (signals["started RUNNING"], signals["finished FAILED"]) == (3, 1)
@@ -147,6 +207,55 @@ class Tests(unittest.TestCase):
         moment = timezone.now() + timedelta(seconds=0.5)
 
         assert ended(add.using(run_after=moment).enqueue(1)).return_value[1] >= moment.timestamp()
+
+    def test_a_result_has_its_run_after(self):
+        moment = timezone.now() + timedelta(days=1)
+
+        assert add.get_result(add.using(run_after=moment).enqueue(1).id).task.run_after == moment
+        assert add.get_result(add.enqueue(1).id).task.run_after is None
+
+    def test_a_plain_task_may_enqueue_more_tasks_than_a_run_has_steps(self):
+        assert ended(fan_out.enqueue(1001)).return_value == 1001
+
+    def test_a_retry_enqueues_only_new_work(self):
+        ended(enqueue_pending.enqueue())
+
+        first, second = map(shared.dict("children").get, "12")
+        assert first[1:] == second[:2]
+        assert len({*first, *second}) == 5
+        assert signals_of(send.get_result(first[1]))["enqueued READY"] == 1
+
+    def test_a_replay_neither_enqueues_nor_signals_again(self):
+        result = ended(enqueue_and_sleep.enqueue())
+
+        assert shared.dict("replayed children").items() == {result.return_value: 2}
+        assert signals_of(result)["started RUNNING"] == 1
+        assert signals_of(add.get_result(result.return_value))["enqueued READY"] == 1
+
+    def test_an_async_task_may_use_async_steps(self):
+        assert ended(use_async_step.enqueue()).return_value == [7, 7]
+
+    def test_task_finished_has_the_stored_status(self):
+        for how, error, attempts in [
+            ("large", StepError, 1),
+            ("object", StepError, 1),
+            ("exit", SystemExit, 3),
+        ]:
+            result = ended(end_badly.enqueue(how))
+
+            assert (result.errors[-1].exception_class, result.attempts) == (error, attempts)
+            finished = {name: n for name, n in signals_of(result).items() if "finished" in name}
+            assert finished == {"finished FAILED": 1}
+
+    def test_a_task_that_is_cancelled_while_it_runs_finishes_as_failed(self):
+        result = ended(cancel_itself.enqueue())
+        ended(add.enqueue(1))  # the queue runs one task at a time
+
+        assert signals_of(result) == {
+            "enqueued READY": 1,
+            "started RUNNING": 1,
+            "finished FAILED": 1,
+        }
 
     def test_priority(self):
         with shared.lock("hold"):

@@ -1,0 +1,114 @@
+"""Decides whether two definitions with the same name and origin are the same durable function.
+
+A module that is imported twice defines its functions twice, which is harmless. But two closures of
+one factory, the methods of two objects, or two wrappers of one decorator also share their name.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import date, timedelta
+from enum import Enum
+from functools import partial
+from numbers import Number
+from pathlib import PurePath
+from types import FunctionType, MethodType, ModuleType
+from typing import Any
+from uuid import UUID
+
+_MAX_DEPTH = 6  # of nested wrappers; also ends the comparison of recursive closures
+_MAX_VALUE_DEPTH = 3  # of containers and attributes
+_VALUE_TYPES = str, bytes, Number, set, frozenset, date, timedelta, Enum, PurePath, UUID, ModuleType
+
+
+def origin_of(function: Callable[..., Any]) -> str:
+    """Return a function's qualified name and file, which identify it across repeated imports."""
+    inner = inspect.unwrap(function)
+    if (code := getattr(inner, "__code__", None)) is None:
+        return repr(inner)
+    return f"{code.co_qualname} in {code.co_filename}"
+
+
+def is_same_definition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:
+    """Return True if a worker may execute `new` for a run that was started through `old`."""
+    pairs = _captured_pairs(old, new, _MAX_DEPTH)
+    functions = [(a, b) for a, b in pairs if type(a) is type(b) is FunctionType]
+    if any(_written_at(a) != _written_at(b) for a, b in functions):
+        return False
+    # Only a second import compiles the same source again. It also creates all objects anew, so
+    # comparing them would say nothing.
+    if any(a.__code__ is not b.__code__ for a, b in functions):
+        return True
+    if type(old) is type(new) is MethodType and not _are_alike(old.__self__, new.__self__):
+        return False
+    return not any(_differ(a, b, _MAX_VALUE_DEPTH) for a, b in pairs)
+
+
+def _written_at(function: FunctionType) -> tuple[object, ...]:
+    code = function.__code__
+    return code.co_filename, code.co_qualname, code if code.co_name == "<lambda>" else None
+
+
+def _captured_pairs(old: Any, new: Any, depth: int) -> list[tuple[Any, Any]]:
+    """Pair up two values, and everything they have captured if they are functions or methods."""
+    if old is new or not depth:
+        return []
+    if type(old) is type(new) is MethodType:
+        return [(old.__self__, new.__self__), *_captured_pairs(old.__func__, new.__func__, depth)]
+    if type(old) is type(new) is FunctionType:
+        inner = zip(_captured(old), _captured(new), strict=False)
+        return [(old, new), *(pair for a, b in inner for pair in _captured_pairs(a, b, depth - 1))]
+    if type(old) is type(new) and "__wrapped__" in _attributes(old).keys() & _attributes(new):
+        return _captured_pairs(old.__wrapped__, new.__wrapped__, depth - 1)
+    return [(old, new)]
+
+
+def _captured(function: FunctionType) -> list[Any]:
+    values = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # the variable has no value yet
+            values.append(cell.cell_contents)
+    return values
+
+
+def _attributes(value: object) -> dict[str, Any]:
+    """Return an object's own attributes, without waking a lazy proxy."""
+    with suppress(Exception):
+        return dict(object.__getattribute__(value, "__dict__"))
+    return {}
+
+
+def _are_alike(old: object, new: object) -> bool:
+    """Return True if the objects of two methods are equal, or have equal attributes."""
+    with suppress(Exception):  # `__eq__` is user code
+        return old is new or old == new or {} != _attributes(old) == _attributes(new)
+    return False
+
+
+def _differ(old: Any, new: Any, depth: int) -> bool:
+    """Return True if two captured values visibly differ.
+
+    Two calls of an application factory create distinct objects with equal settings, so objects are
+    compared by their attributes. Of the private ones only strings count, because most are state.
+    """
+    if old is new or not depth:
+        return False
+    if type(old) is not type(new):
+        return True
+    if issubclass(type(old), list | tuple):
+        return len(old) != len(new) or any(map(partial(_differ, depth=depth - 1), old, new))
+    if issubclass(type(old), dict):
+        keys = [key for key in [*old, *new] if type(key) in (str, int)]
+        return any(_differ(old.get(key), new.get(key), depth - 1) for key in keys)
+    if issubclass(type(old), type):
+        return bool(old.__qualname__ != new.__qualname__)
+    if issubclass(type(old), _VALUE_TYPES):
+        return bool(old != new)
+    others = _attributes(new)
+    return any(
+        _differ(value, others.get(name), depth - 1)
+        for name, value in _attributes(old).items()
+        if not name.startswith("_") or type(value) is type(others.get(name)) is str
+    )

@@ -1,0 +1,82 @@
+"""Starts the child runs of a Django task that has not called a step or a wait yet.
+
+Such a task is ordinary code. A retry may query other rows and enqueue other work, so its starts
+cannot be matched with records by position. Instead, each child gets an id that depends on its
+arguments. The starts are recorded only if the task turns out to have steps or waits.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import NamedTuple
+
+from raft.shared.durable.execution import Attempt
+
+
+class _Start(NamedTuple):
+    name: str
+    digest: bytes
+    id: str
+    outcome: int | Exception  # the child's number, or the error that the task got
+
+
+class TaskStarts:
+    """The starts of one attempt before its first step or wait. Thread-safe."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self.is_active = True
+        """False from the first step or wait. Later starts are ordinary steps."""
+        self._lock = threading.Lock()
+        self._counts: Counter[tuple[str, bytes]] = Counter()
+        self._unrecorded: list[_Start] = []
+        attempt.before_first_step = self._record_all
+
+    def start(self, name: str, digest: bytes, id: str, send: Callable[[str], int]) -> int:
+        """Start a child by calling `send` with its id, and return its number.
+
+        `name` is the name of the step, and `digest` identifies the child's arguments.
+        """
+        with self._lock:
+            self._counts[name, digest] += 1
+            count = self._counts[name, digest]
+            work = partial(send, id or f"{self._attempt.key_prefix}-{name}-{digest.hex()}-{count}")
+            if self._attempt.run.steps:
+                return self._replay(name, digest, id, work)
+        try:
+            number = work()
+        except Exception as error:
+            self._unrecorded.append(_Start(name, digest, id, error))
+            raise
+        self._unrecorded.append(_Start(name, digest, id, number))
+        return number
+
+    def _replay(self, name: str, digest: bytes, id: str, work: Callable[[], int]) -> int:
+        """Replay a start. If it was sent but not recorded, its id finds the child."""
+        self._attempt.before_first_step = None
+        try:
+            return int(self._attempt.step(name, work, (digest, id)))
+        finally:
+            self._attempt.before_first_step = self._record_all
+
+    def _record_all(self) -> None:
+        self.is_active = False
+        for name, digest, id, outcome in self._unrecorded:
+            # The task has already handled a start's error. A verdict still ends the next step.
+            with suppress(Exception):
+                self._attempt.step(name, partial(_return_or_raise, outcome), (digest, id))
+
+
+def _return_or_raise(outcome: int | Exception) -> int:
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome
+
+
+task_starts: ContextVar[TaskStarts | None] = ContextVar("raft.shared task starts", default=None)
+"""Set by the Django back end while it executes a task."""
