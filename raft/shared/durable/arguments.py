@@ -7,7 +7,6 @@ a replay applies it in place, because the function may have other names for the 
 from __future__ import annotations
 
 import hashlib
-import inspect
 import operator
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +16,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import partial
 from pathlib import PurePath
-from types import BuiltinMethodType, MethodType, ModuleType
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -246,12 +245,18 @@ def _lasting_objects(caller: Any, step_function: Any) -> Iterator[object]:
     variables = list(getattr(step_function, "__globals__", {}).values())
     if type(caller) is MethodType:
         variables += [caller.__self__, *read_attributes(caller.__self__).values()]
-    function = inspect.unwrap(caller)
-    variables += getattr(function, "__globals__", {}).values()
-    variables += getattr(function, "__defaults__", None) or ()
-    for cell in getattr(function, "__closure__", None) or ():
-        with suppress(ValueError):  # the variable has no value yet
-            variables.append(cell.cell_contents)
+    # A decorated function is in the closure of its wrapper.
+    functions, seen = [getattr(caller, "__func__", caller)], set()
+    while functions:
+        if type(function := functions.pop()) is not FunctionType or function in seen:
+            continue
+        seen.add(function)
+        enclosed = list(function.__defaults__ or ())
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # the variable has no value yet
+                enclosed.append(cell.cell_contents)
+        functions += [*enclosed, getattr(function, "__wrapped__", None)]
+        variables += [*enclosed, *function.__globals__.values()]
     yield from variables
     for module in {id(each): each for each in variables if type(each) is ModuleType}.values():
         yield from list(vars(module).values())
