@@ -39,6 +39,7 @@ _MAX_DEPTH = 50  # levels of nesting that are examined
 _ONLY_STR = frozenset({str})
 _TEXT_TYPES = date, time, timedelta, Decimal, UUID, PurePath  # identified by their `str`
 
+_ALL_CHANGES_LOST = Describer().pack([False, []])
 _ADVICE = (
     "An earlier step put that object into one of its arguments. Return plain data from the step"
     " instead"
@@ -95,6 +96,14 @@ def _form_of_leaf(value: Any) -> Any:
     return base.__getnewargs__(value)[0] if base in (str, bytes, int, float) else None
 
 
+def _public_scalars(value: object) -> dict[str, Any]:
+    """Return the public attributes of an object that are None, numbers or strings."""
+    if issubclass(type(value), type | ModuleType) or not type(value).__dictoffset__:
+        return {}
+    attributes = list(object.__getattribute__(value, "__dict__").items())
+    return {k: v for k, v in attributes if type(v) in SCALAR_TYPES and not k.startswith("_")}
+
+
 def _form_of_flat_content(content: Any) -> Any:
     """Return the form of a list or dict of scalars, or else None. This is only a fast path."""
     if type(content) is list:
@@ -119,6 +128,8 @@ class StepArguments:
             function = function.func
         self._function = function
         self._snapshots: dict[int, _Snapshot] = {}  # by the id of the object
+        # Objects that are not data, such as Django models, each with its path and public values.
+        self._others: list[tuple[object, tuple[Any, ...], dict[str, Any]]] = []
         forms = [self._examine_argument(value, at) for at, value in enumerate(args)]
         if named:
             forms.append({key: self._examine_argument(named[key], key) for key in sorted(named)})
@@ -148,7 +159,8 @@ class StepArguments:
             return None
         content = _read_content(value)
         if content is None:
-            form = _form_of_leaf(value)
+            if (form := _form_of_leaf(value)) is None:
+                self._others.append((value, path, _public_scalars(value)))
         elif (form := _form_of_flat_content(content)) is None:
             self._snapshots[id(value)] = _Snapshot(value, path, content, None)  # breaks cycles
             form = self._examine_content(content, path)
@@ -188,22 +200,22 @@ class StepArguments:
             if before.content is not None
             and not _is_unchanged(before.content, after := _read_content(before.value))
         ]
-        if changed:
+        # Repeating a change to another object could break it, as with a client that has connected.
+        lost = [path for value, path, before in self._others if _public_scalars(value) != before]
+        if changed or lost:
             lasting = set(map(id, _lasting_objects(caller, self._function)))
             roots = [each.path for each in self._snapshots.values() if id(each.value) in lasting]
-            changed = [
-                (before, after)
-                for before, after in changed
-                if not any(before.path[: len(root)] == root for root in roots)
-            ]
-        if not changed:
+            changed = [each for each in changed if not _is_below(each[0].path, roots)]
+            lost = [path for path in lost if not _is_below(path, roots)]
+        if not changed and not lost:
             return None
         describer = Describer(self._address_of)
         try:
-            packed = describer.pack([_describe_change(describer, *each) for each in changed])
+            descriptions = [_describe_change(describer, *each) for each in changed]
+            packed = describer.pack([not lost, descriptions])
         except Exception:  # noqa: BLE001 - too large, or a user-defined `__eq__` has raised
             packed = None
-        return packed if packed and len(packed) <= _MAX_CHANGE_BYTES else Describer().pack(None)
+        return packed if packed and len(packed) <= _MAX_CHANGE_BYTES else _ALL_CHANGES_LOST
 
     def _address_of(self, value: object) -> bytes | None:
         snapshot = self._snapshots.get(id(value))
@@ -220,14 +232,18 @@ class StepArguments:
         snapshots = {_digest(each.path): each for each in self._snapshots.values()}
         rebuilder = Rebuilder(changes, _ADVICE)
         rebuilder.objects.update({address: each.value for address, each in snapshots.items()})
-        is_complete = rebuilder.descriptions is not None
-        for address, *change in rebuilder.descriptions or ():
+        is_complete: bool = rebuilder.descriptions[0]
+        for address, *change in rebuilder.descriptions[1]:
             try:
                 is_complete &= _apply_change(rebuilder, snapshots[address], *change)
             except Exception:  # noqa: BLE001 - the arguments have another structure this time
                 is_complete = False
         rebuilder.on_verdict = on_verdict
         return is_complete
+
+
+def _is_below(path: tuple[Any, ...], roots: list[tuple[Any, ...]]) -> bool:
+    return any(path[: len(root)] == root for root in roots)
 
 
 def _is_unchanged(before: Any, after: Any) -> bool:

@@ -487,6 +487,15 @@ def test_an_unrecordable_object_is_left_out_of_a_dict_and_has_a_stand_in_in_a_li
         pool[0].close()
 
 
+def test_a_change_to_an_object_that_is_not_data_is_reported_as_lost():
+    def log_in(session, counts):
+        session.auth, counts["logins"] = "hunter2", 1
+
+    _, (session, counts), is_complete = replay_changes(lambda: [requests.Session(), {}], log_in)
+
+    assert (session.auth, counts, is_complete) == (None, {"logins": 1}, False)
+
+
 def test_a_change_that_is_too_large_is_reported_as_lost():
     _, again, is_complete = replay_changes(lambda: [[]], lambda rows: rows.extend(range(200_000)))
 
