@@ -227,7 +227,9 @@ METRICS: Mapping[str, Metric] = {
         "worker processes that can run a durable function", Unit.NUMBER, "function"
     ),
     "raft.runs.oldestReadyAge": _gauge(
-        "longest time that a ready run has been waiting for a worker", Unit.MILLISECONDS, "function"
+        "longest time that a ready run or a due schedule has been waiting",
+        Unit.MILLISECONDS,
+        "function",
     ),
     "raft.runs.events": _counter(
         "runs of a durable function that started, finished, failed or were retried",

@@ -1,7 +1,8 @@
 """`raft doctor`: diagnose failed elections and stalled commands, and suggest fixes.
 
 Each node reports the problems that it can detect itself (`Raft.explain`). This module adds the
-checks that need two samples from one node, or a comparison of several nodes.
+checks that need two samples from one node or a comparison of several nodes, and those of schedules
+and runs.
 """
 
 from __future__ import annotations
@@ -26,11 +27,14 @@ from raft.cli.admin import (
 from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.service.operations import advise_on_socket, wait_for
+from raft.shared.client.connection import SharedConnection
 from raft.shared.client.discovery import connect
+from raft.shared.inspection import diagnose_functions
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
 
 _SAMPLE_INTERVAL = 1.0  # seconds between the two samples of a node's stats
 _WRITE_TIMEOUT = 3.0  # seconds to wait for the test write
+_QUERY_TIMEOUT = 1.0  # seconds to wait for each query about durable functions
 # Report a write that takes more seconds than this. A round trip alone may take 0.35 s.
 _SLOW_WRITE_THRESHOLD = 0.5
 _MIN_FAULT_TOLERANT_VOTERS = 3  # the fewest voters that can tolerate one failure
@@ -50,6 +54,7 @@ class NodeReport(NamedTuple):
     # Problems reported by this node's leader, if it was queried.
     leader_problems: Sequence[str] | None = None
     voters: int = 0  # number of voters in the node's configuration
+    function_problems: Sequence[str] = ()  # from replicated state, so the same on all nodes
 
     def is_leader(self) -> bool:
         """Return True if this node considers itself the leader."""
@@ -73,6 +78,8 @@ def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
         ]
         problems += [(asked.leader, trouble) for trouble in more]
     problems += [("", trouble) for trouble in compare([view for view in views if view.stats])]
+    of_functions = next((view.function_problems for view in views if view.function_problems), ())
+    problems += [("", trouble) for trouble in of_functions]
     own = views[0].id if len(views) == 1 else ""
     lines = [one_line(text if who in ("", own) else f"{who}: {text}") for who, text in problems]
     if leader is not None:
@@ -119,13 +126,24 @@ def _collect_report(address: str) -> NodeReport:
                 # The leader may be unreachable from this node.
                 with suppress(RaftError, TimeoutError):
                     of_leader = client.explain(of_leader=True)
+            of_functions = _check_functions(client, stats) if leader else []
     except (RaftError, TimeoutError) as error:
         return NodeReport(address, [f"{advise_on_socket(error)}."])
     ahead = float(stats["wall_clock"]) - clock
     timeouts = settings.heartbeat_timeout, settings.election_timeout
-    return NodeReport(
+    report = NodeReport(
         stats["server_id"], troubles, stats, leader, peers, ahead, timeouts, of_leader, len(voters)
     )
+    return report._replace(function_problems=of_functions)
+
+
+def _check_functions(client: RaftClient, stats: dict[str, str]) -> list[str]:
+    """Return the problems of schedules and runs, if the node has the shared primitives."""
+    if "shared" in stats:
+        with suppress(RaftError, TimeoutError):  # other checks explain why queries fail
+            parts = SharedConnection(client, _QUERY_TIMEOUT)
+            return list(diagnose_functions(parts, float(stats["wall_clock"])))
+    return []
 
 
 def _check_write_latency(client: RaftClient) -> Iterator[str]:

@@ -395,7 +395,15 @@ def _add_durable_commands(add: _AddCommand) -> None:
         default=100,
         help="maximum number of runs to list (default: %(default)s)",
     )
-    run_parser = add("run", runs.run)
+    actions = runs_parser.add_mutually_exclusive_group()
+    text = "delete the listed runs; needs a function, and --failed or --state done"
+    actions.add_argument("--delete", action="store_true", help=text)
+    text = "remove the function's schedule, which no worker may have any more"
+    actions.add_argument("--remove-schedule", action="store_true", help=text)
+    _add_run_options(add("run", runs.run))
+
+
+def _add_run_options(run_parser: argparse.ArgumentParser) -> None:
     run_parser.add_argument(
         "number", type=types.name, help="run number, as listed by `raft runs FUNCTION`"
     )
@@ -408,6 +416,15 @@ def _add_durable_commands(add: _AddCommand) -> None:
         action="store_true",
         help="retry the run, resuming after its last completed step",
     )
+    actions.add_argument("--delete", action="store_true", help="delete a run that has ended")
+    text = "send a message to the run's receive(NAME); the value is JSON, such as '\"yes\"' or 17"
+    actions.add_argument("--send", nargs=2, metavar=("NAME", "VALUE"), help=text)
+    text = "with --cancel: let the function run its cleanup steps"
+    run_parser.add_argument("--cleanup", action="store_true", help=text)
+    text = "with --delete: allow the run's id to start another run"
+    run_parser.add_argument("--free-id", action="store_true", help=text)
+    text = "with --send: drop the message if one with this id was already sent"
+    run_parser.add_argument("--message-id", type=types.name, metavar="ID", help=text)
     run_parser.add_argument(
         "--after",
         type=types.name,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import json
 import logging
 import os
 import sys
@@ -24,10 +25,13 @@ from raft.service.operations import format_local_time
 from raft.shared import RunInfo, Shared, Worker
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.discovery import wait_for_address
+from raft.shared.client.validation import Value
+from raft.shared.durable.findings import failing_step
 from raft.shared.durable.functions import connections_with_functions
-from raft.shared.durable.handles import list_runs
+from raft.shared.durable.handles import Run, list_runs
 from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
-from raft.shared.fsm.run_store import STATES
+from raft.shared.fsm.run_store import DONE, FAILED, FINAL_STATES, STATES, WAITING
+from raft.shared.inspection import format_zoned_time, list_schedules, remove_schedule
 from raft.types import one_line, sanitize_for_log
 from raft.util.process_one import exit_immediately
 
@@ -35,6 +39,13 @@ _log = logging.getLogger("raft.work")
 
 _POLL_INTERVAL = 0.5  # seconds between checks for a failed worker
 _SUMMARY_FIELDS = ("number", "function", "id", "state", "why", "since", "started", "tries")
+# The options of `raft run` that modify an action, each with that action.
+_REQUIRED_ACTIONS = {
+    "after": "repeat",
+    "cleanup": "cancel",
+    "free_id": "delete",
+    "message_id": "send",
+}
 
 
 def work(options: argparse.Namespace) -> CommandResult:
@@ -122,24 +133,23 @@ def _import_durable_functions(names: Sequence[str]) -> SharedConnection:
 
 
 def runs(client: RaftClient, options: argparse.Namespace) -> CommandResult:
-    """List durable functions, or their runs."""
+    """List durable functions and their schedules, or their runs."""
     parts = SharedConnection(client)
-    if options.function or options.state:
-        found = list_runs(parts, options.function, options.state, options.most)
-        rows = [
-            (
-                run.number,
-                run.function,
-                run.id,
-                run.state,
-                _format_time(run.since),
-                sanitize_for_log(run.why),
-            )
-            for run in found
-        ]
-        text = _format_table(("run", "function", "id", "state", "since", "why"), rows)
-        data = [{name: getattr(run, name) for name in _SUMMARY_FIELDS} for run in found]
-        return CommandResult(text if found else "No matching runs.", {"runs": data})
+    if options.remove_schedule:
+        if not options.function or options.state:
+            raise UsageError("--remove-schedule requires a function, and no state")
+        remove_schedule(parts, options.function)
+        text = one_line(f"Removed the schedule of {options.function}.")
+        return CommandResult(text, {"removed": options.function})
+    if options.delete and not (options.function and options.state in FINAL_STATES):
+        raise UsageError("--delete requires a function, and --failed or --state done")
+    if not (options.function or options.state):
+        return _list_functions(parts)
+    found = list_runs(parts, options.function, options.state, options.most)
+    return _delete_runs(parts, found, options) if options.delete else _show_runs(found)
+
+
+def _list_functions(parts: SharedConnection) -> CommandResult:
     functions = parts.query_runs("functions")
     for each in functions.values():
         del each["events"]  # event counts are local to this server, not cluster-wide
@@ -153,39 +163,114 @@ def runs(client: RaftClient, options: argparse.Namespace) -> CommandResult:
         for name, each in functions.items()
     ]
     text = _format_table(("function", *STATES, "workers", "ready for"), counts)
-    return CommandResult(text if counts else "No runs and no workers.", {"functions": functions})
+    data = {"functions": functions}
+    if schedules := list_schedules(parts, time.time()):
+        rows = [
+            (function, schedule, zone, format_zoned_time(due) if due else "unknown", status)
+            for function, schedule, zone, due, status in schedules
+        ]
+        text += "\n\n" + _format_table(("function", "schedule", "zone", "next due", "status"), rows)
+        data["schedules"] = [each._asdict() for each in schedules]
+    return CommandResult(text if counts else "No runs and no workers.", data)
+
+
+def _show_runs(found: Sequence[RunInfo]) -> CommandResult:
+    rows = [
+        (
+            run.number,
+            run.function,
+            run.id,
+            run.state,
+            _format_time(run.since),
+            _add_failing_step(sanitize_for_log(run.why), run),
+        )
+        for run in found
+    ]
+    text = _format_table(("run", "function", "id", "state", "since", "why"), rows)
+    data = [{name: getattr(run, name) for name in _SUMMARY_FIELDS} | _step_of(run) for run in found]
+    return CommandResult(text if found else "No matching runs.", {"runs": data})
+
+
+def _step_of(run: RunInfo) -> dict[str, str]:
+    """Return the JSON member that names a run's failing step, if there is such a step."""
+    step = failing_step(run) if run.state in (FAILED, WAITING) else ""
+    return {"failing_step": step} if step else {}
+
+
+def _add_failing_step(why: str, run: RunInfo) -> str:
+    return " ".join([why, *(f"(in step {step!r})" for step in _step_of(run).values())])
+
+
+def _delete_runs(
+    parts: SharedConnection, found: Sequence[RunInfo], options: argparse.Namespace
+) -> CommandResult:
+    deleted = [run.number for run in found if Run(parts, run.number).delete()]
+    left = parts.query_runs("functions").get(options.function, {}).get(options.state, 0)
+    text = f"Deleted {len(deleted):,} of {len(deleted) + left:,} {options.state} runs."
+    if left and len(found) == len(deleted):
+        text += " Repeat the command, or raise --most, to delete more."
+    return CommandResult(text, {"deleted": deleted, "left": left})
 
 
 def run(client: RaftClient, options: argparse.Namespace) -> CommandResult:
-    """Show, cancel or retry one run of a durable function."""
-    if options.after is not None and not options.repeat:
-        raise UsageError("--after requires --repeat")
-    if not options.number.isdecimal() or int(options.number) >> 62:
-        raise RaftError(_advise_on_run_id(SharedConnection(client), options.number))
-    found = Shared(client).run(options.number)
-    if options.cancel and not found.cancel() and found.look().state != "failed":
+    """Show, cancel, retry or delete one run of a durable function, or send it a message."""
+    for option, action in _REQUIRED_ACTIONS.items():
+        if getattr(options, option) and not getattr(options, action):
+            raise UsageError(f"--{option.replace('_', '-')} requires --{action}")
+    message = _parse_message(*options.send) if options.send else None
+    found = _find_run(client, options.number)
+    if options.delete:
+        if not found.delete(free_id=options.free_id):
+            raise RaftError(
+                f"{_describe_state(found.look())}. A run can be deleted only after it has ended:"
+                " use --cancel, and wait for the end of its current step"
+            )
+        return CommandResult(f"Deleted run {found.number}.", {"deleted": [found.number]})
+    if message and not found.send(*message, id=options.message_id or ""):
+        raise RaftError(f"{_describe_state(found.look())}. It did not accept the message")
+    is_refused = options.cancel and not found.cancel(cleanup=options.cleanup)
+    if is_refused and found.look().state == DONE:
         raise RaftError(f"run {found.number} is done, so it cannot be cancelled")
     if options.repeat and not found.repeat(options.after):
-        info = found.look()
         raise RaftError(
-            f"run {found.number} is {info.state}{info.why and ': '}{info.why}. A run can be"
-            " repeated only if it has failed, or is waiting for a retry or for a worker with"
-            " matching code"
+            f"{_describe_state(found.look())}. A run can be repeated only if it has failed, or is"
+            " waiting for a retry or for a worker with matching code"
         )
     info = found.look()
-    data = {each.name: getattr(info, each.name) for each in fields(info)}
+    data = {each.name: getattr(info, each.name) for each in fields(info)} | _step_of(info)
     return CommandResult(_describe(info), data | {"steps": [step._asdict() for step in info.steps]})
 
 
-def _advise_on_run_id(parts: SharedConnection, typed: str) -> str:
-    """Return the error for an argument that is no run number, with the runs that have it as id."""
+def _parse_message(name: str, value: str) -> tuple[str, Value]:
+    try:
+        return name, json.loads(value)
+    except (ValueError, RecursionError):
+        raise UsageError(
+            f"the value of a message must be JSON, not {value!r:.100}. Write a string as '\"yes\"'"
+        ) from None
+
+
+def _describe_state(info: RunInfo) -> str:
+    return f"run {info.number} is {info.state}{info.why and ': '}{info.why}"
+
+
+def _find_run(client: RaftClient, typed: str) -> Run[object]:
+    """Return the run with the typed number. If a run's id was typed, raise with its command."""
+    parts = SharedConnection(client)
+    is_number = typed.isdecimal() and not int(typed) >> 62
+    if is_number and parts.query_runs("result", int(typed)) != b"":
+        return Run(parts, int(typed))
     commands = [
         f"`raft run {entries[typed][1]}` ({function})"
         for function in parts.query_runs("functions")
         if (entries := parts.query("get", RUN_IDS_PREFIX + function, [typed]))
     ]
+    if is_number and not commands:
+        return Run(parts, int(typed))  # its methods explain why there is no such run
     advice = f" For the run with this id, use {' or '.join(commands)}." if commands else ""
-    return f"{typed!r} is not a run number.{advice} `raft runs FUNCTION` lists numbers and ids"
+    raise RaftError(
+        f"{typed!r} is not a run number.{advice} `raft runs FUNCTION` lists numbers and ids"
+    )
 
 
 def _describe(run: RunInfo) -> str:
@@ -203,7 +288,7 @@ def _describe(run: RunInfo) -> str:
             for name, value in run.answers.items()
         ),
         f"{run.state} since {_format_time(run.since)}:"
-        f" {run.why or sanitize_for_log(repr(run.result))}",
+        f" {_add_failing_step(run.why, run) or sanitize_for_log(repr(run.result))}",
     ]
     return "\n".join([*map(one_line, lines), *run.error.splitlines()[1:]])
 

@@ -1,18 +1,26 @@
-"""Queries that list lock holders and the last runs of jobs, for the CLI and the web page."""
+"""Queries that list lock holders, jobs, schedules and stuck runs, for the CLI and the web page."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, tzinfo
+from shlex import quote
 from typing import Any, NamedTuple
 
+from raft.errors import InvalidConfigError, NotAppliedError
 from raft.shared.client.connection import SharedConnection
 from raft.shared.dicts import SharedDict
+from raft.shared.durable.schedules import find_zone
+from raft.shared.fsm.commands import RemoveSchedule
 from raft.types import sanitize_for_log
 
 LOCK_PREFIXES = ("lock/", "semaphore/")
 """Namespace prefixes of the primitives that an operator may forcibly release."""
 
 JOBS_NAMESPACE = "dict/raft jobs"
+
+_OVERDUE_SECONDS = 60.0  # a schedule is overdue if no worker has reported a due time for this long
 
 
 class Holder(NamedTuple):
@@ -25,6 +33,23 @@ class Holder(NamedTuple):
     seconds: float
     """Seconds until the lease expires, unless it is renewed."""
     tries: int
+
+
+class ScheduleInfo(NamedTuple):
+    """The schedule of a durable function, as the workers have last reported it."""
+
+    function: str
+    schedule: str
+    """The cron expression, or an interval such as `every 60 s`."""
+    zone: str
+    next_due: datetime | None
+    """In the schedule's zone. None if only a worker of 0.1.0 has reported the last due time."""
+    status: str
+    """`no worker`, `overdue`, `waits for the previous run`, or empty if all is well."""
+
+    def is_stopped(self) -> bool:
+        """Return True if no worker starts the schedule's runs."""
+        return self.status in ("no worker", "overdue")
 
 
 def list_holders(parts: SharedConnection, after: Sequence[str], limit: int) -> list[Holder]:
@@ -56,3 +81,82 @@ def list_jobs(parts: SharedConnection, limit: int | None = None) -> dict[str, di
         .items(most=limit)
         .items()
     }
+
+
+def list_schedules(parts: SharedConnection, now: float) -> list[ScheduleInfo]:
+    """Return the schedules, sorted by function. `now` is the node's Unix time.
+
+    The list is empty until version 4 of the shared primitives is in use.
+    """
+    rows = _query_if_supported(parts, "schedules") or []
+    functions = parts.query_runs("functions") if rows else {}
+    schedules = []
+    for row in rows:
+        name, text, zone, due = row["function"], row["text"], row["zone"], row["next_due"]
+        if not functions.get(name, {}).get("workers"):
+            status = "no worker"
+        elif due and now - due > _OVERDUE_SECONDS:
+            status = "overdue"
+        else:
+            status = "waits for the previous run" if row["held_since"] else ""
+        if text.startswith("every "):
+            text = f"{text.removesuffix('.0')} s"
+        next_due = due and datetime.fromtimestamp(due, _zone_or_utc(zone))
+        schedules.append(ScheduleInfo(name, text.removesuffix(f" {zone}"), zone, next_due, status))
+    return schedules
+
+
+def _zone_or_utc(name: str) -> tzinfo:
+    with suppress(InvalidConfigError):  # this host may lack the worker's time zone database
+        return find_zone(name)
+    return UTC
+
+
+def _query_if_supported(parts: SharedConnection, name: str) -> Any:
+    """Run a query without arguments, or return None if the node is too old for it."""
+    try:
+        return parts.query(name)
+    except ValueError:
+        return None
+
+
+def format_zoned_time(at: datetime) -> str:
+    """Format a time in its own zone, as in `2030-01-01 02:30:00 CET`."""
+    return at.strftime("%Y-%m-%d %H:%M:%S %Z")
+
+
+def remove_schedule(parts: SharedConnection, function: str) -> None:
+    """Remove a retired schedule. Raise `NotAppliedError` if there is none, or a worker has it."""
+    parts.require_version_4("removing a schedule")
+    is_removed = parts.apply_run_command(RemoveSchedule(function))
+    if is_removed is None:
+        raise NotAppliedError(f"{function} has no schedule")
+    if not is_removed:
+        raise NotAppliedError(
+            f"a running worker still has the schedule of {function}: first remove it from the code,"
+            " and restart the workers"
+        )
+
+
+def diagnose_functions(parts: SharedConnection, now: float) -> Iterator[str]:
+    """Yield a finding for each stopped schedule, and each function whose runs need other code."""
+    for each in list_schedules(parts, now):
+        if each.is_stopped():
+            name = sanitize_for_log(each.function)
+            due = f" It {_describe_due(each.next_due, now)}." if each.next_due else ""
+            yield (
+                f"No worker follows the schedule of {name} ({sanitize_for_log(each.schedule)})."
+                f"{due} Start a worker with `raft work MODULE`. If the schedule is retired, use"
+                f" `raft runs {quote(name)} --remove-schedule`."
+            )
+    for function, count, number in _query_if_supported(parts, "mismatches") or ():
+        name = sanitize_for_log(function)
+        subject = f"1 run of {name} waits" if count == 1 else f"{count:,} runs of {name} wait"
+        yield (
+            f"{subject} for other code: `raft run {number}` says why. Deploy the code that the run"
+            " began with, or end the wait with `--cancel` or `--repeat --after STEP`."
+        )
+
+
+def _describe_due(at: datetime, now: float) -> str:
+    return f"{'was' if at.timestamp() <= now else 'is'} due at {format_zoned_time(at)}"

@@ -75,8 +75,8 @@ def make_page(
     after logging in with `token`. Changing the token ends all login sessions.
 
     Operators see everything, including the arguments and results of runs. They can change the
-    cluster's membership, free locks, and cancel and repeat runs. Other users can access only the
-    login form, `/livez` and `/readyz`.
+    cluster's membership, free locks, control runs and remove schedules. Other users can access only
+    the login form, `/livez` and `/readyz`.
 
     Raises:
         InvalidConfigError: `is_operator` is not given, and `token` is shorter than 16 characters.
@@ -252,7 +252,7 @@ class _AdminPage:
 
     def overview(self) -> ResponseReturnValue:
         """Render the overview: the cluster's health, the shared primitives and the servers."""
-        return self._render_view("home", lambda parts, _: overview_context(parts))
+        return self._render_view("home", lambda parts, view: overview_context(parts, view.now))
 
     def list_runs(self) -> ResponseReturnValue:
         """Render the list of runs, or redirect to the run whose id or number was searched for."""

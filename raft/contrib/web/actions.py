@@ -5,6 +5,7 @@ Each handler takes the submitted form fields, and returns a message to show to t
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 
 from raft.client import RaftClient
@@ -16,9 +17,9 @@ from raft.errors import InvalidConfigError, NotAppliedError, NothingNewToSnapsho
 from raft.service.operations import check_id_unused, check_majority, wait_for
 from raft.shared.client.connection import SharedConnection
 from raft.shared.durable.handles import Run
-from raft.shared.durable.results import RunNotFoundError
+from raft.shared.durable.results import RunNotFoundError, StepError
 from raft.shared.fsm.commands import DeleteKeys
-from raft.shared.inspection import LOCK_PREFIXES
+from raft.shared.inspection import LOCK_PREFIXES, remove_schedule
 
 # Timeouts, in seconds, for membership changes and for commands on locks and runs.
 _MEMBERSHIP_CHANGE_TIMEOUT = 10.0
@@ -104,9 +105,39 @@ def _free_lock(client: RaftClient, form: Form) -> str:
 
 def _cancel_run(client: RaftClient, form: Form) -> str:
     run = _run_from_form(client, form)
-    if not run.cancel():
+    cleanup = "cleanup" in form
+    if not run.cancel(cleanup=cleanup):
         raise NotAppliedError(f"run {run.number} has already ended")
+    if cleanup:
+        return f"Asked run {run.number} to clean up and end."
     return f"Cancelled run {run.number}. A step that is in progress will still finish."
+
+
+def _delete_run(client: RaftClient, form: Form) -> str:
+    run = _run_from_form(client, form)
+    if not run.delete():
+        raise NotAppliedError(f"run {run.number} has not ended yet")
+    return f"Deleted run {run.number}."
+
+
+def _send_message(client: RaftClient, form: Form) -> str:
+    run = _run_from_form(client, form)
+    try:
+        value = json.loads(form.get("value", ""))
+    except (ValueError, RecursionError):
+        raise NotAppliedError('the message must be JSON, such as "yes" or 17') from None
+    try:
+        is_sent = run.send(form.get("name", ""), value)
+    except (ValueError, StepError) as error:  # the name or the value is invalid
+        raise NotAppliedError(str(error)) from None
+    if not is_sent:
+        raise NotAppliedError(f"run {run.number} did not accept the message")
+    return f"Sent the message to run {run.number}."
+
+
+def _remove_schedule(client: RaftClient, form: Form) -> str:
+    remove_schedule(SharedConnection(client, _COMMAND_TIMEOUT), function := form.get("id", ""))
+    return f"Removed the schedule of {function}."
 
 
 def _repeat_run(client: RaftClient, form: Form) -> str:
@@ -145,4 +176,7 @@ ACTIONS: dict[str, Callable[[RaftClient, Form], str]] = {
     "free": _free_lock,
     "cancel": _cancel_run,
     "repeat": _repeat_run,
+    "delete": _delete_run,
+    "send": _send_message,
+    "unschedule": _remove_schedule,
 }

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
-from raft.service.operations import format_local_time
+from raft.shared.inspection import format_zoned_time
 from raft.types import escape_unprintable, one_line
 
 _DURATION_UNITS = (86400, "days"), (3600, "h"), (60, "min")
@@ -38,7 +38,9 @@ def _format_precise_duration(seconds: float) -> str:
 
 
 def _format_timestamp(at: datetime | float) -> str:
-    return format_local_time(at.timestamp() if isinstance(at, datetime) else at)
+    """Format a time in this host's zone, which it names because the browser may be elsewhere."""
+    moment = at if isinstance(at, datetime) else datetime.fromtimestamp(at, UTC)
+    return format_zoned_time(moment.astimezone())
 
 
 def _safe_repr(value: object, max_length: int = 2000) -> str:
@@ -57,5 +59,6 @@ FILTERS: dict[str, Callable[..., Any]] = {
     "number": lambda number: f"{int(number):,}",
     "printable": escape_unprintable,
     "value": _safe_repr,
+    "zoned": format_zoned_time,
 }
 """Maps the filter names used in the templates to their functions."""

@@ -1,4 +1,4 @@
-"""Builds the admin web page's views of locks, durable functions, queues, jobs and data sizes."""
+"""Builds the admin web page's views of locks, functions, schedules, queues, jobs and sizes."""
 
 from __future__ import annotations
 
@@ -11,11 +11,18 @@ from raft.contrib.web.cluster import QUERY_TIMEOUT
 from raft.errors import NotAppliedError
 from raft.shared.client.connection import SharedConnection
 from raft.shared.fsm.run_store import FAILED, READY
-from raft.shared.inspection import JOBS_NAMESPACE, LOCK_PREFIXES, Holder, list_holders, list_jobs
+from raft.shared.inspection import (
+    JOBS_NAMESPACE,
+    LOCK_PREFIXES,
+    Holder,
+    list_holders,
+    list_jobs,
+    list_schedules,
+)
 from raft.types import sanitize_for_log
 
 _MAX_OVERVIEW_ROWS = 10  # maximum rows in the overview's tables of locks, queues and sizes
-_MAX_TABLE_ROWS = 100  # maximum rows in the tables of functions and jobs, and on the locks page
+_MAX_TABLE_ROWS = 100  # maximum rows in the other tables
 
 
 class LocalReader(SharedConnection):
@@ -45,7 +52,7 @@ class QueueView(NamedTuple):
     oldest: float | None = None  # Unix time at which the oldest item was enqueued
 
 
-def overview_context(parts: LocalReader) -> dict[str, Any]:
+def overview_context(parts: LocalReader, now: float) -> dict[str, Any]:
     """Return the template variables for the shared primitives on the overview page."""
     sizes = parts.query("sizes")
     keys: dict[str, int] = {str(part): count for part, count in sizes["keys"].items()}
@@ -54,8 +61,11 @@ def overview_context(parts: LocalReader) -> dict[str, Any]:
         part: n for part, n in keys.items() if not part.startswith((*LOCK_PREFIXES, "queue/"))
     }
     jobs = list_jobs(parts, _MAX_TABLE_ROWS) if JOBS_NAMESPACE in keys else {}
+    schedules = sorted(list_schedules(parts, now), key=lambda each: not each.is_stopped())
     return {
         **_functions_context(parts),
+        "schedules": schedules[:_MAX_TABLE_ROWS],
+        "schedule_count": len(schedules),
         "locks": _lock_holders(parts, "", _MAX_OVERVIEW_ROWS),
         "lock_count": sum(count for part, count in keys.items() if part.startswith(LOCK_PREFIXES)),
         "queues": _build_queue_views(parts, _largest_by_key_count(queues)),

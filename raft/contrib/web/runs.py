@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 from raft.contrib.web.cluster import ClusterView
 from raft.contrib.web.filters import format_count, format_duration, truncate_line
 from raft.contrib.web.primitives import LocalReader
+from raft.shared.durable.findings import failing_step
 from raft.shared.durable.handles import RunInfo, describe_run, list_records
 from raft.shared.durable.results import RunNotFoundError
 from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX
-from raft.shared.fsm.run_commands import RESULT_SIGNAL_PREFIX, RUN_IDS_PREFIX
+from raft.shared.fsm.run_commands import MESSAGE_SIGNAL_PREFIX, RESULT_SIGNAL_PREFIX, RUN_IDS_PREFIX
 from raft.shared.fsm.run_store import (
     DONE,
     FAILED,
@@ -41,7 +42,10 @@ class RunView(NamedTuple):
     """The number of the child run whose result this run is waiting for, or 0 if none."""
     seconds_left: float | None
     """Seconds until the run resumes or, if it has ended, is deleted. None if unknown or never."""
+    awaited_message: str
+    """The name that the run has passed to `receive`, or empty if it waits for no message."""
     can_cancel: bool
+    can_delete: bool
     repeat_label: str
     """The label of the button that resumes the run immediately; empty if it cannot be resumed."""
 
@@ -130,7 +134,9 @@ def _build_run_views(
                 status_text.strip(),
                 int(child) if child.isdecimal() else 0,
                 seconds,
+                _awaited_message(run),
                 can_cancel=bool(cluster.leader) and run.state not in FINAL_STATES,
+                can_delete=bool(cluster.leader) and run.state in FINAL_STATES,
                 repeat_label=_repeat_button_label(run) if cluster.leader else "",
             )
         )
@@ -157,6 +163,8 @@ def _describe_status(run: RunRecord, seconds: float | None) -> str:
     `seconds` is the time until the run's timer fires, or None if that is unknown.
     """
     error = truncate_line(run.error.partition("\n")[0], 300)
+    if step := failing_step(run):
+        error += f" (in step “{truncate_line(step)}”)"
     if run.state in FINAL_STATES:
         return "Finished." if run.state == DONE else error
     if run.state == RUNNING:
@@ -165,11 +173,7 @@ def _describe_status(run: RunRecord, seconds: float | None) -> str:
         )
     when = "" if seconds is None else f" in {format_duration(seconds)}"
     if run.awaits:
-        name = run.awaits.removeprefix(ANSWER_SIGNAL_PREFIX)
-        what = (
-            f"the result of {name}" if name == run.awaits else f"the answer “{truncate_line(name)}”"
-        )
-        return f"Waiting for {what}." + (when and f" The wait times out{when}.")
+        return f"Waiting for {_describe_signal(run)}." + (when and f" The wait times out{when}.")
     if run.alarm:
         return "Sleeping." + (when and f" It wakes{when}.")
     if not error:
@@ -180,6 +184,21 @@ def _describe_status(run: RunRecord, seconds: float | None) -> str:
             f" Last error: {error}"
         )
     return f"Waiting for a worker with matching code: {error}."
+
+
+def _awaited_message(run: RunRecord) -> str:
+    if not run.awaits.startswith(MESSAGE_SIGNAL_PREFIX):
+        return ""
+    return run.awaits.removeprefix(MESSAGE_SIGNAL_PREFIX).rpartition(" ")[0]  # without its number
+
+
+def _describe_signal(run: RunRecord) -> str:
+    """Describe the answer, message or other run that a run is waiting for."""
+    if run.awaits.startswith(ANSWER_SIGNAL_PREFIX):
+        return f"the answer “{truncate_line(run.awaits.removeprefix(ANSWER_SIGNAL_PREFIX))}”"
+    if name := _awaited_message(run):
+        return f"a message “{truncate_line(name)}”"
+    return f"the result of {run.awaits}" if run.began else "the end of the previous scheduled run"
 
 
 def _repeat_button_label(run: RunRecord) -> str:

@@ -118,7 +118,7 @@ def test_each_run_says_why_it_is_not_further_and_offers_what_can_work(
 ) -> None:
     listed = read(visitor, "/runs")
     for name, why, offered in (
-        ("finish", "", []),
+        ("finish", "", ["Delete run!"]),
         (
             "wait",
             "Waiting for the answer “approved”. The wait times out in 7 days.",
@@ -127,14 +127,18 @@ def test_each_run_says_why_it_is_not_further_and_offers_what_can_work(
         ("sleep", "Sleeping. It wakes in 3 h.", ["Cancel run!"]),
         ("delay", "its start delay. It starts in 10 min.", ["Start now", "Cancel run!"]),
         ("retry", " min. Last error: ConnectionError: the", ["Try now", "Cancel run!"]),
-        ("fail", "refuses the address of order 20", ["Repeat", "Discard and repeat!"]),
+        (
+            "fail",
+            "the address of order 20 (in step “2 ",
+            ["Repeat", "Delete run!", "Discard and repeat!"],
+        ),
     ):
         page = visitor.get(f"/runs/{runs[name].number}").text
         assert (why in words(page), why in listed, buttons(page)) == (True, True, offered), name
 
     failed = read(visitor, runs["fail"])
     assert "Argument 1 'order 20' Argument 2 900 Argument then 'fail'" in failed
-    assert re.search(r"1 charge [\d-]+ [\d:]+ [\d.]+ m?s 'payment of 900 for order 20'", failed)
+    assert re.search(r"1 charge [\d-]+ [\d:]+ \S+ [\d.]+ m?s 'payment of 900 for order 20'", failed)
     assert "Last error Traceback" in failed
     assert "Result 'payment of 900 for order 17'" in read(visitor, runs["finish"])
 
@@ -232,7 +236,7 @@ def test_a_lock_is_taken_from_the_owner_that_was_shown_and_from_no_other(
 def test_jobs_are_shown(visitor: FlaskClient, shared: Shared) -> None:
     shared.dict("raft jobs").set("cleanup", [480_000, "failed", 3600.0])
 
-    assert re.search(r"Jobs .* cleanup 2024-10-0\d [\d:]+ failed", read(visitor, "/"))
+    assert re.search(r"Jobs .* cleanup 2024-10-0\d [\d:]+ \S+ failed", read(visitor, "/"))
 
 
 def test_lists_have_an_end(
