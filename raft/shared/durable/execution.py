@@ -138,13 +138,16 @@ class Attempt(ExecutionContext):
         self._bytes = run.estimated_size()
         self._record_lock = threading.Lock()  # `asyncio.to_thread` lets other threads call steps
         self._has_acted = False  # a new step has begun, or something was recorded
+        self._real_errors: dict[int, Exception] = {}  # of the steps recorded here, by position
+        self._code: Callable[..., Any] | None = None  # the user's function
         self._report: ReportRun | None = None
-        self._begin_replay(by_digest=False)
+        self._begin_replay(History(run.steps, by_digest=False))
 
-    def _begin_replay(self, *, by_digest: bool) -> None:
+    def _begin_replay(self, history: History) -> None:
         """Set up the state that belongs to one call of the function."""
         self._call_counts.clear()
-        self._history = History(self.run.steps, by_digest=by_digest)
+        self._history = history
+        self._next_replay: History | None = None  # set if the function must be called again
         self._transactions = TransactionGuard(self.refuse)
         self._answer_reads = AnswerReads()
         self._received: Counter[str] = Counter()  # messages by name
@@ -155,7 +158,7 @@ class Attempt(ExecutionContext):
         self._verdict_step = ""
         self._catch_alls: list[source.CatchAll] = []  # handlers around the wait that is unwinding
         self._has_deferred_cleanup = self._has_borrowed = self._is_cancelled = False
-        self._has_ended = self._needs_second_replay = False
+        self._has_ended = False
 
     @property
     def max_tries(self) -> int:
@@ -172,10 +175,13 @@ class Attempt(ExecutionContext):
     def execute(self) -> ReportRun | None:
         """Execute the function and return the report to send, or None if the run was lost."""
         self._call_function()
-        if self._needs_second_replay:
-            self._begin_replay(by_digest=True)
+        while self._next_replay is not None:
+            self._begin_replay(self._next_replay)
             self._call_function()
         self._check_catch_alls()
+        # Tracebacks keep the function's frames alive. Free them now, so that a generator's cleanup
+        # cannot run in the middle of another attempt.
+        self._failed_step, self._recorded_errors, self._real_errors = None, [], {}
         return self._report
 
     def _call_function(self) -> None:
@@ -190,8 +196,7 @@ class Attempt(ExecutionContext):
             if self._has_ended:
                 return
             # The error may come from a result that belongs to another call.
-            self._needs_second_replay = self._history.is_replaying and self._may_replay_again()
-            if not self._needs_second_replay:
+            if not (self._history.is_replaying and self._plan_replay_by_digest()):
                 self._fail(error)
 
     def _prepare(self) -> Callable[[], Any]:
@@ -217,8 +222,22 @@ class Attempt(ExecutionContext):
             return partial(call.func, *args, **named)
         return call
 
-    def _may_replay_again(self) -> bool:
-        return not self._has_acted and self._history.may_match_by_digest()
+    def _plan_replay_by_digest(self) -> bool:
+        """Arrange to call the function again, if that can help. Return True if it can."""
+        if self._has_acted or not self._history.may_match_by_digest():
+            return False
+        self._next_replay = History(self.run.steps, by_digest=True)
+        return True
+
+    def _replay_for_cleanup(self) -> NoReturn:
+        """Call the function again, to run the cleanup steps that a handled error has passed.
+
+        This stays in the attempt, so that the handler gets the real error and not a rebuilt one.
+        """
+        self.run = self.run._replace(steps=tuple(self._history.steps), error="")
+        self._next_replay = History(self.run.steps, by_digest=self._history.by_digest)
+        self._has_ended = True
+        raise _AttemptEnded
 
     # ---- steps ----
 
@@ -248,6 +267,8 @@ class Attempt(ExecutionContext):
         try:
             with use_context(context):
                 packed = context.pack(name, work())
+            if self._verdict is not None:  # the step has used a stand-in, so its result is unsafe
+                raise self._verdict
         except Exception as error:
             if isinstance(error, StepError) and any(error is each for each in context.refusals):
                 self.refuse(error)
@@ -265,7 +286,7 @@ class Attempt(ExecutionContext):
 
     def _label(self, name: str) -> str:
         """Return a new step's position and name, as `Run.look` would list it."""
-        return f"{self._history.length + 1} {name}"
+        return f"{len(self._history.steps) + 1} {name}"
 
     def _take_record(self, name: str, digest: bytes | None = None) -> Record | None:
         """Return the record of a call, or None if it is new. End the attempt on a mismatch."""
@@ -273,8 +294,8 @@ class Attempt(ExecutionContext):
             return self._history.take(name, digest)
         except MismatchError as error:
             reason = str(error)
-        if self._may_replay_again():
-            self._needs_second_replay = self._has_ended = True
+        if self._plan_replay_by_digest():
+            self._has_ended = True
             raise _AttemptEnded
         self.report_mismatch(reason)
 
@@ -296,6 +317,8 @@ class Attempt(ExecutionContext):
         if "uncommitted" in mark:
             self._transactions.note_replayed(name, mark["uncommitted"])
         try:
+            if record.position in self._real_errors:
+                raise self._real_errors[record.position]
             return self.decode(record.packed)
         except Exception as error:
             self._recorded_errors.append((error, label))
@@ -315,7 +338,11 @@ class Attempt(ExecutionContext):
             )
 
     def _check_run_limits(self) -> None:
-        if self._history.length >= MAX_STEPS or self._bytes > MAX_RUN_BYTES:
+        # Marks have an allowance of their own, so that they do not take room from the results.
+        is_too_large = self._bytes > MAX_RUN_BYTES and (
+            self._bytes > MAX_RUN_BYTES + min(self._history.mark_bytes(), MAX_RUN_BYTES)
+        )
+        if is_too_large or len(self._history.steps) >= MAX_STEPS:
             raise self.refuse(
                 StepError(
                     f"this run is too large: a run may have at most {MAX_STEPS:,} steps and"
@@ -377,9 +404,10 @@ class Attempt(ExecutionContext):
             raise passing
         self._failed_step = None
         self._recorded_errors.append((failed.error, self._label(failed.name)))
+        self._real_errors[len(self._history.steps)] = failed.error
         self._record(failed.name, failed.packed)
-        if self._has_deferred_cleanup:  # an `except` has handled the error, so replay the cleanup
-            self._hand_back()
+        if self._has_deferred_cleanup:
+            self._replay_for_cleanup()
 
     def is_final(self, error: BaseException) -> bool:
         """Return True if `error` fails the run permanently, without a retry."""
@@ -431,7 +459,9 @@ class Attempt(ExecutionContext):
             )
             return
         call = failed.call if failed else self._last_try.call
-        this_try = FailedTry(self._history.length, self.tries, self._last_try.step_failures, call)
+        this_try = FailedTry(
+            len(self._history.steps), self.tries, self._last_try.step_failures, call
+        )
         result = add_mark(result, this_try.to_mark())
         self._report = self._make_report(WAITING, delay, result=result, error=text)
 
@@ -590,14 +620,16 @@ class Attempt(ExecutionContext):
         """End the attempt without using up a try, and make the run ready for any worker."""
         run = self.run
         self.tries -= 1
-        if self._history.length > len(run.steps):  # a new record has made the last error obsolete
+        if len(self._history.steps) > len(
+            run.steps
+        ):  # a new record has made the last error obsolete
             self._end_attempt(READY, None)
         self._end_attempt(READY, None, result=run.result if run.error else b"", error=run.error)
 
     def _record(self, name: str, packed: bytes) -> None:
         with self._record_lock:
             self._send_step(name, packed)
-            self._history.length += 1
+            self._history.steps.append((name, 0, packed))
             self._bytes += len(packed)
             self.tries, self._last_try, self._has_acted = 1, FailedTry(), True
         if self.on_recorded is not None:
@@ -605,7 +637,7 @@ class Attempt(ExecutionContext):
 
     def _send_step(self, name: str, packed: bytes) -> None:
         run = self.run
-        command = RecordStep(run.number, run.version, self._history.length, name, packed)
+        command = RecordStep(run.number, run.version, len(self._history.steps), name, packed)
         if (sent_at := self._send(command)) is None:
             _log.warning(
                 "run was cancelled or reassigned to another worker function=%s run=%d",

@@ -13,6 +13,7 @@ from bisect import bisect
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from raft.encoding.values import dump_value
 from raft.shared.durable import source
 from raft.shared.durable.records import read_mark
 from raft.shared.durable.results import unpack_result
@@ -44,11 +45,11 @@ class History:
     """The records of a run, and which of them one replay has used."""
 
     def __init__(self, steps: Sequence[tuple[str, int, bytes]], *, by_digest: bool) -> None:
-        self.length = 0
-        """The number of records, including those that this attempt has added."""
+        self.steps: list[tuple[str, int, bytes]] = []
+        """All records, including those that this attempt has added."""
+        self.by_digest = by_digest
         self.changes: set[str] = set()
         """The names for which `changed` has returned True in this run."""
-        self._by_digest = by_digest
         self._unused: list[int] = []  # positions in ascending order
         self._latest = -1  # the position of the record that was used last
         self._marks: dict[int, dict[str, Any]] = {}
@@ -59,8 +60,8 @@ class History:
         self.extend(steps)
 
     def extend(self, steps: Sequence[tuple[str, int, bytes]]) -> None:
-        """Take all of the run's records, and offer those beyond `length` to the next calls."""
-        for position in range(self.length, len(steps)):
+        """Take all of the run's records, and offer the new ones to the next calls."""
+        for position in range(len(self.steps), len(steps)):
             name = steps[position][0]
             if name == CANCEL_STEP:
                 self._cancel_position = position
@@ -68,7 +69,11 @@ class History:
                 self.changes.add(name.removeprefix(CHANGE_PREFIX))
             else:
                 self._unused.append(position)
-        self._steps, self.length = steps, len(steps)
+        self.steps = list(steps)
+
+    def mark_bytes(self) -> int:
+        """Return the size of all marks."""
+        return sum(len(dump_value(self._mark(position))) for position in range(len(self.steps)))
 
     @property
     def is_replaying(self) -> bool:
@@ -77,14 +82,14 @@ class History:
 
     def next_name(self) -> str:
         """Return the name of the next record, or "" if all have been used."""
-        return self._steps[self._next_position()][0] if self._unused else ""
+        return self.steps[self._next_position()][0] if self._unused else ""
 
     def _next_position(self) -> int:
         return self._unused[bisect(self._unused, self._latest) % len(self._unused)]
 
     def _mark(self, position: int) -> dict[str, Any]:
         if position not in self._marks:
-            self._marks[position] = read_mark(self._steps[position][2])
+            self._marks[position] = read_mark(self.steps[position][2])
         return self._marks[position]
 
     # ---- matching calls ----
@@ -95,8 +100,8 @@ class History:
             if digest is not None and (name, digest) in self._lent:
                 raise _out_of_order(name)
             return None
-        position = self._search(name, digest) if self._by_digest else self._next_position()
-        recorded_name, _, packed = self._steps[position]
+        position = self._search(name, digest) if self.by_digest else self._next_position()
+        recorded_name, _, packed = self.steps[position]
         if recorded_name != name:
             raise MismatchError(
                 f"step '{position + 1} {recorded_name}' of the run is {name!r} in this code"
@@ -116,15 +121,15 @@ class History:
     def _search(self, name: str, digest: bytes | None) -> int:
         """Return the best unused record: by name, then by digest, and then the next in line."""
         following = self._next_position()
-        named = [position for position in self._unused if self._steps[position][0] == name]
+        named = [position for position in self._unused if self.steps[position][0] == name]
         best = [each for each in named if self._mark(each).get("call") == digest] or named
         return following if following in best or not best else best[0]
 
     def may_match_by_digest(self) -> bool:
         """Return True if a call has missed its record, so that a second replay may do better."""
-        if self._by_digest or not self._unmatched:
+        if self.by_digest or not self._unmatched:
             return False
-        calls = ((step[0], self._mark(at).get("call")) for at, step in enumerate(self._steps))
+        calls = ((step[0], self._mark(at).get("call")) for at, step in enumerate(self.steps))
         return not self._unmatched.isdisjoint(calls)
 
     # ---- loops over sets ----
@@ -143,7 +148,7 @@ class History:
         """
         if failed_call is not None and failed_call["call"] != digest:
             self._note_set_loops(failed_call)
-        elif has_crashed and self._by_digest:
+        elif has_crashed and self.by_digest:
             self._note_set_loops(self._mark(self._latest))
         loops, self._reordered_loops = self._reordered_loops, set()
         return bool(loops) and not loops.isdisjoint(source.find_set_loops())
@@ -164,7 +169,7 @@ class History:
         position = self._cancel_position
         if position is None or (self._unused and self._unused[0] < position):
             return False
-        return awaits not in unpack_result(self._steps[position][2])
+        return awaits not in unpack_result(self.steps[position][2])
 
     def take_cancel_request(self) -> None:
         """Note that the function has been told of the cancellation."""

@@ -18,7 +18,7 @@ from collections import ChainMap
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from traceback import walk_tb
-from types import CodeType, FrameType, ModuleType
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
 from raft.shared.durable.results import StepError
@@ -142,8 +142,9 @@ def _api_name(node: ast.expr, code: CodeType, names: Mapping[str, Any]) -> str:
         case ast.Name() if isinstance(value := _last_assignment(code, node), ast.Call):
             return _api_name(value, code, names)
     function = _resolve(node, names)
-    is_api = inspect.isfunction(function) and function.__module__ == _API_MODULE
-    return getattr(function, "__name__", "") if is_api else ""
+    if type(function) is FunctionType and function.__module__ == _API_MODULE:
+        return function.__name__
+    return ""
 
 
 def _calls(nodes: Iterable[ast.AST]) -> Iterator[ast.Call]:
@@ -358,7 +359,9 @@ def find_set_loops() -> list[SetLoop]:
             names = {**_names(frame), **inner}
             for loop in [node] if isinstance(node, ast.For) else node.generators:
                 items = [names.get(n.id) for n in ast.walk(loop.target) if isinstance(n, ast.Name)]
-                has_seeded_item = any(not isinstance(each, int | float | None) for each in items)
+                has_seeded_item = any(
+                    not issubclass(type(each), int | float | None) for each in items
+                )
                 if has_seeded_item and _has_set_order(loop.iter, code, names):
                     found.append(SetLoop(frame, node.lineno))
         inner = {} if code.co_name.isidentifier() else {**frame.f_locals, **inner}
@@ -394,7 +397,7 @@ def _has_set_order(node: ast.expr, code: CodeType, names: Mapping[str, Any]) -> 
     if isinstance(node, ast.Name) and type(value) in (list, tuple):  # as in `list(set(names))`
         is_sorted = f"{node.id}.sort" in map(ast.unparse, _find(code, ast.Attribute))
         return not is_sorted and (made := _last_assignment(code, node)) is not None and check(made)
-    return isinstance(value, set | frozenset) and type(value) in (set, frozenset) and len(value) > 1
+    return (type(value) is set or type(value) is frozenset) and len(value) > 1
 
 
 # ---- loops that reread an answer ----
@@ -565,7 +568,7 @@ class _Evaluator:
             raise LookupError
         self._forget(call)
         function = _resolve(call.func, self._names)
-        code = function.__code__ if inspect.isfunction(function) else None
+        code = function.__code__ if type(function) is FunctionType else None
         if self._helpers and code is self._helpers[-1].f_code and (helper := _parse(code)):
             inner = _Evaluator(self._helpers[-1], self._helpers[:-1], self._name, self._answer)
             match helper.body:

@@ -303,6 +303,21 @@ def test_an_error_that_is_handled_beyond_a_cleanup_is_not_retried(driver, act, f
     assert driver.acts == ["charge", "release", "declined"]
 
 
+def test_a_handler_beyond_a_cleanup_gets_the_real_error(driver, act):
+    declined = ConnectionError(object())
+
+    def charge():
+        raise declined
+
+    def function():
+        try:
+            in_finally(lambda: step(charge), lambda: step(act, "release"))
+        except ConnectionError as error:
+            return error is declined
+
+    assert (driver.execute(function).result, driver.acts) == (True, ["release"])
+
+
 def test_an_except_in_a_context_manager_handles_the_error(driver, act, fail):
     @contextmanager
     def saga():
@@ -377,6 +392,16 @@ def test_the_limit_of_steps_cannot_be_swallowed(driver, monkeypatch):
                 step(int)
 
     assert "at most 3 steps" in driver.execute(function).why
+
+
+@pytest.mark.parametrize(("steps", "state"), [(15, "done"), (25, "failed")])
+def test_marks_have_their_own_share_of_the_size_limit(driver, monkeypatch, steps, state):
+    monkeypatch.setattr("raft.shared.durable.execution.MAX_RUN_BYTES", 10_000)
+
+    def fill(page):
+        page["text"] = "x" * 1000
+
+    assert driver.execute(lambda: [step(fill, {}) for _ in range(steps)]).state == state
 
 
 def test_other_step_errors_are_ordinary_errors(driver, fail):
