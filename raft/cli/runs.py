@@ -71,7 +71,7 @@ def work(options: argparse.Namespace) -> CommandResult:
         signals.put(number)
 
     on_stop_signal(stop)
-    worker = Worker(parts, options.threads)
+    worker = Worker(parts, options.threads, is_whole_process=True)
     systemd.notify("READY=1")
     while worker.failure is None:
         try:

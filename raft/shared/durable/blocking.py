@@ -15,11 +15,18 @@ WaitHandler = Callable[[int], AbstractContextManager[None]]
 wait_handler: ContextVar[WaitHandler | None] = ContextVar("raft.shared wait handler", default=None)
 """Set by a worker for the duration of each attempt."""
 
+process_wait_handlers: list[WaitHandler] = []
+"""The handler for all other threads, if the process is nothing but a worker.
+
+The threads of a step's pool do not inherit context variables. In a web server, they cannot be told
+from the threads that serve requests.
+"""
+
 
 def waiting_for_run(number: int) -> AbstractContextManager[None]:
     """Return a context manager for a block that waits for the run `number` to end.
 
-    It does nothing outside a worker's attempt. It raises `StepError` if too many steps are waiting.
+    It does nothing outside a worker. It raises `StepError` if too many steps are waiting.
     """
-    handler = wait_handler.get()
+    handler = wait_handler.get() or next(iter(process_wait_handlers), None)
     return nullcontext() if handler is None else handler(number)

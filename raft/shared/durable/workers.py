@@ -29,7 +29,7 @@ from raft.runtime import (
 )
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, nanoseconds
-from raft.shared.durable.blocking import wait_handler
+from raft.shared.durable.blocking import process_wait_handlers, wait_handler
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.functions import Function, functions_for_node
 from raft.shared.durable.results import StepError
@@ -68,7 +68,9 @@ BETWEEN_RUN_HOOKS: list[Callable[[], object]] = []
 class Worker:
     """Executes the durable functions defined in this process. `Shared.work` creates one."""
 
-    def __init__(self, parts: SharedConnection, threads: int) -> None:
+    def __init__(
+        self, parts: SharedConnection, threads: int, *, is_whole_process: bool = False
+    ) -> None:
         self._parts = parts
         self._threads = check_count("threads", threads, 1)
         self.functions = functions_for_node(parts)
@@ -82,6 +84,8 @@ class Worker:
         self._stopping = threading.Event()
         self._throttle = Throttle(THREADS, _WARNING_INTERVAL)
         self._reset_state()
+        if is_whole_process:
+            process_wait_handlers[:] = [partial(self._replace_blocked_thread, None)]
         self._start_threads()
         after_fork_in_child(self._after_fork)
 
@@ -93,7 +97,8 @@ class Worker:
         self._state_changed = threading.Condition()  # guards the next three attributes
         # Thread id -> run number, or 0 while the thread is claiming a run.
         self._active_runs: dict[int, int] = {}
-        self._blocked: Counter[Attempt] = Counter()  # calls of `Run.result` that are waiting
+        # Waiting calls of `Run.result` by attempt, or by thread if the attempt is unknown.
+        self._blocked: Counter[object] = Counter()
         self._spare_threads = 0
         self._suspect_slot = SuspectSlot()
 
@@ -128,6 +133,7 @@ class Worker:
             # A server's handler only notes the signal, so `Pool.terminate` would wait forever.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             wait_handler.set(None)
+        process_wait_handlers.clear()
         self._stopping = threading.Event()
         self._reset_state()
         if should_restart:
@@ -338,14 +344,18 @@ class Worker:
     # ---- spare threads ----
 
     @contextmanager
-    def _replace_blocked_thread(self, attempt: Attempt, awaited: int) -> Iterator[None]:
+    def _replace_blocked_thread(self, attempt: Attempt | None, awaited: int) -> Iterator[None]:
         """Let a spare thread execute runs while a step of `attempt` waits for the run `awaited`."""
-        self._suspect_slot.release(attempt)  # the awaited run may be a suspect, too
+        waiter = attempt or threading.current_thread()
+        if attempt is not None:
+            self._suspect_slot.release(attempt)  # the awaited run may be a suspect, too
         with self._state_changed:
-            self._blocked[attempt] += 1
-            needs_spare = self._spare_threads < min(len(self._blocked), _MAX_SPARE_THREADS)
+            self._blocked[waiter] += 1
+            wanted = 0 if self._stopping.is_set() else min(len(self._blocked), _MAX_SPARE_THREADS)
+            needs_spare = self._spare_threads < wanted
             self._spare_threads += needs_spare
-            is_starved = len(self._blocked) >= self._threads + _MAX_SPARE_THREADS
+            blocked_attempts = sum(isinstance(each, Attempt) for each in self._blocked)
+            is_starved = blocked_attempts >= self._threads + _MAX_SPARE_THREADS
         try:
             if needs_spare:
                 start_thread("raft-worker-spare", self._run_loop)
@@ -354,7 +364,7 @@ class Worker:
             yield
         finally:
             with self._state_changed:
-                self._blocked -= Counter([attempt])
+                self._blocked -= Counter([waiter])
 
     def _check_served_elsewhere(self, number: int) -> None:
         """Raise `StepError` if a run may need one of this worker's threads, which all wait."""

@@ -6,6 +6,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
+from types import SimpleNamespace
 
 import pytest
 
@@ -129,6 +130,13 @@ def test_steps_use_their_own_loops_while_the_shared_one_is_blocked(monkeypatch, 
     assert [each.is_closed() for each in own_loops] == [True, True]
     assert caplog.text.count("blocking the event loop") == 1
     assert run_async_step(current_loop()) is blocker.result()
+
+
+def test_each_step_has_its_own_loop_under_gevent(monkeypatch):
+    monkey = SimpleNamespace(is_module_patched=lambda name: name == "threading")
+    monkeypatch.setitem(sys.modules, "gevent.monkey", monkey)
+
+    assert run_async_step(current_loop()).is_closed()
 
 
 def test_an_async_step_can_call_another():

@@ -14,7 +14,7 @@ import pytest
 
 from raft.errors import InvalidConfigError, OperationIDError
 from raft.shared import RunFailedError, Shared, SharedMachine, StepError, sleep, step
-from raft.shared.durable import suspects, workers
+from raft.shared.durable import blocking, suspects, workers
 from raft.shared.durable.context import current_context
 from raft.shared.durable.task_starts import TaskStarts, task_starts
 from raft.shared.fsm.commands import ClaimRun, RemoveWorker, RenewWorker
@@ -109,6 +109,29 @@ def test_steps_that_wait_for_runs_leave_threads_for_those_runs(shared, how):
         until(lambda: double.start(0).result(TIMEOUT) == 0 and worker_threads() == 1)
 
 
+def test_a_process_that_is_only_a_worker_also_notices_waits_in_a_thread_pool(shared):
+    @shared.durable
+    def double(number):
+        return 2 * number
+
+    def ask_all():
+        with ThreadPoolExecutor(2) as pool:
+            return list(pool.map(lambda each: double.start(each).result(TIMEOUT), [1, 2]))
+
+    @shared.durable(tries=1)
+    def parent():
+        return step(ask_all)
+
+    runs = [parent.start() for _ in range(3)]
+    try:
+        with workers.Worker(shared._parts, 1, is_whole_process=True):
+            until(lambda: all(run.look().state == "done" for run in runs))
+    finally:
+        blocking.process_wait_handlers.clear()
+
+    assert [run.result() for run in runs] == [[2, 4]] * 3
+
+
 def test_a_step_is_refused_when_no_spare_thread_is_left(shared, monkeypatch):
     monkeypatch.setattr(workers, "_MAX_SPARE_THREADS", 0)
 
@@ -131,6 +154,17 @@ def test_a_step_is_refused_when_no_spare_thread_is_left(shared, monkeypatch):
 
 
 # ---- crashes ----
+
+
+def test_a_worker_that_has_missed_its_heartbeats_names_the_gil(shared, monkeypatch, caplog):
+    shared.durable(worker_threads)
+    worker = shared.work(1)
+    worker.stop()
+    monkeypatch.setattr(workers, "_WORKER_LEASE_TTL", -1.0)  # any pause exceeds it
+
+    worker._wait_for_next_heartbeat()
+
+    assert "interpreter lock (GIL)" in caplog.text
 
 
 def crash(shared, function, runs, times):
