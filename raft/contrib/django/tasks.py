@@ -15,6 +15,7 @@ from dataclasses import asdict, replace
 from datetime import datetime
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -51,6 +52,8 @@ _ALLOWED_OPTIONS = {"tries", "pause", "most", "keep"}
 _ERROR_PREFIX = "error "
 _MAX_EARLIER_ERRORS = 100
 
+# The runs for which each attempt has sent a signal. An attempt may call its function again.
+_signalled: WeakKeyDictionary[Attempt, set[int]] = WeakKeyDictionary()
 # The exception that has left the task in the current attempt.
 _task_error: ContextVar[BaseException | None] = ContextVar("raft task error", default=None)
 
@@ -108,7 +111,8 @@ class RaftBackend(BaseTaskBackend):
         attempt = current_context.get()
         if not isinstance(attempt, Attempt) or attempt.is_legacy:
             task_enqueued.send(type(self), task_result=result)
-        elif number > attempt.run.taken:  # otherwise an earlier attempt has enqueued the task
+        elif number > attempt.run.taken and _is_first_signal(attempt, number):
+            # A lower number means that an earlier attempt has enqueued the task.
             with _receiver_context(number, "task_enqueued"):
                 task_enqueued.send(type(self), task_result=result)
         return result
@@ -209,7 +213,7 @@ def _execute_task(
             task_started.send(sender, task_result=result)
         else:
             task_starts.set(TaskStarts(attempt))
-            if not _is_resuming(attempt.run):
+            if _is_first_signal(attempt, attempt.run.number) and not _is_resuming(attempt.run):
                 with _receiver_context(attempt.run.number, "task_started"):
                     task_started.send(sender, task_result=result)
         context = [TaskContext(task_result=result)] if task.takes_context else []
@@ -217,6 +221,14 @@ def _execute_task(
     except (Exception, SystemExit) as error:
         _task_error.set(error)
         raise
+
+
+def _is_first_signal(attempt: Attempt, number: int) -> bool:
+    """Return True the first time that an attempt asks about the run `number`."""
+    numbers = _signalled.setdefault(attempt, set())
+    is_first = number not in numbers
+    numbers.add(number)
+    return is_first
 
 
 def _is_resuming(run: RunRecord) -> bool:

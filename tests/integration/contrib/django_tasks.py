@@ -97,6 +97,18 @@ def enqueue_and_sleep():
     return child
 
 
+@task
+def enqueue_and_clean_up():
+    child = add.enqueue(time.time()).id
+    try:
+        try:
+            step(int, "no number")
+        finally:
+            step(time.time)
+    except ValueError:
+        return child
+
+
 async def fetch():
     return 7
 
@@ -229,6 +241,12 @@ class Tests(unittest.TestCase):
         result = ended(enqueue_and_sleep.enqueue())
 
         assert shared.dict("replayed children").items() == {result.return_value: 2}
+        assert signals_of(result)["started RUNNING"] == 1
+        assert signals_of(add.get_result(result.return_value))["enqueued READY"] == 1
+
+    def test_the_replay_for_a_cleanup_step_sends_no_signal_again(self):
+        result = ended(enqueue_and_clean_up.enqueue())
+
         assert signals_of(result)["started RUNNING"] == 1
         assert signals_of(add.get_result(result.return_value))["enqueued READY"] == 1
 
