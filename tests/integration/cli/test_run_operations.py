@@ -31,6 +31,7 @@ NEXT_YEAR = datetime.now(ZoneInfo("Asia/Tokyo")).year + 1
 @pytest.fixture(autouse=True)
 def patient_and_quick(monkeypatch):
     monkeypatch.setattr(doctor, "_SAMPLE_INTERVAL", 0.0)
+    monkeypatch.setattr("raft.ipc.departures._PROCESS_EXIT_GRACE", 0.0)  # delays the teardown
     monkeypatch.setattr(doctor, "_QUERY_TIMEOUT", ANSWER)
     monkeypatch.setattr("raft.contrib.web.actions._COMMAND_TIMEOUT", ANSWER)
     for module in ("actions", "cluster", "primitives"):
