@@ -16,16 +16,15 @@ from functools import partial
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from raft.encoding.values import dump_value
-from raft.errors import RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, reraise_if_thread_exit
 from raft.shared.client.connection import SharedConnection
-from raft.shared.client.validation import nanoseconds
 from raft.shared.durable import source
 from raft.shared.durable.answers import AnswerReads, reread_advice
 from raft.shared.durable.arguments import StepArguments
+from raft.shared.durable.claims import Claim
 from raft.shared.durable.context import ExecutionContext, check_wait_time, pack_step, use_context
-from raft.shared.durable.findings import Finding, FindingKind, failing_step, with_failing_step
+from raft.shared.durable.findings import Finding, FindingKind, failing_step
 from raft.shared.durable.history import CHANGE_PREFIX, History, MismatchError, Record, mark_call
 from raft.shared.durable.records import (
     add_mark,
@@ -33,11 +32,11 @@ from raft.shared.durable.records import (
     pack_step_error,
     unpack_record,
 )
-from raft.shared.durable.results import StepError, describe_failure, pack_error
-from raft.shared.durable.retries import FailedTry, StepOptions, retry_delay
+from raft.shared.durable.results import StepError
+from raft.shared.durable.retries import StepOptions, retry_delay
 from raft.shared.durable.sorted_sets import with_sorted_sets
 from raft.shared.durable.transactions import TransactionGuard
-from raft.shared.fsm.commands import RecordStep, ReportRun
+from raft.shared.fsm.commands import ReportRun
 from raft.shared.fsm.run_commands import (
     CANCEL_STEP,
     CANCELLED_MESSAGE,
@@ -46,16 +45,13 @@ from raft.shared.fsm.run_commands import (
     MIN_OWNERSHIP_NS,
     message_signal,
 )
-from raft.shared.fsm.run_store import DONE, FAILED, READY, WAITING, RunRecord
+from raft.shared.fsm.run_store import RunRecord
 
 _log = get_logger(__name__)
 
-FAILED_RUN_RETENTION = 30 * 86400.0  # seconds for which a failed run is retained
 # Seconds for which a worker can rely on owning a run after sending an accepted command. The margin
 # allows clock rates to differ by 2%.
 _SAFE_OWNERSHIP_SECONDS = 0.98 * MIN_OWNERSHIP_NS / 1e9
-_MAX_MISMATCH_DELAY = 60.0  # maximum seconds until a run is offered again after a replay mismatch
-_GIL_HINT = "a call held the interpreter lock (GIL) for 15 seconds"
 
 
 class ExecutableFunction(Protocol):
@@ -119,7 +115,6 @@ class Attempt(ExecutionContext):
         """
         super().__init__(_step_key_prefix(run))
         self.run = run
-        self.tries = run.tries
         self.is_legacy = began_without_marks(run.steps)
         """True if a worker of 0.1.0 began the run. It keeps the order of its sets, and the checks
         that 0.1.0 lacked only warn."""
@@ -130,14 +125,10 @@ class Attempt(ExecutionContext):
         self.before_first_step: Callable[[], object] | None = None
         """Called once, before the next step or wait. It may call `step` itself."""
         self._function = function
-        self._confirmed_at = claimed_at
-        self._parts = parts
-        self._on_error = on_error
+        self._claim = Claim(run, claimed_at, parts, on_error)
         self._is_stopping = is_stopping
-        self._last_try = FailedTry.of_run(run)
-        self._bytes = run.estimated_size()
         self._record_lock = threading.Lock()  # `asyncio.to_thread` lets other threads call steps
-        self._has_acted = False  # a new step has begun, or something was recorded
+        self._has_begun_step = False
         self._real_errors: dict[int, Exception] = {}  # of the steps recorded here, by position
         self._code: Callable[..., Any] | None = None  # the user's function
         self._report: ReportRun | None = None
@@ -161,14 +152,19 @@ class Attempt(ExecutionContext):
         self._has_ended = False
 
     @property
+    def tries(self) -> int:
+        """The number of this try at the current step."""
+        return self._claim.tries
+
+    @property
     def max_tries(self) -> int:
         """The number of the last try. Failures that `step.using` has counted add to it."""
-        return self._function.tries + self._last_try.step_failures
+        return self._function.tries + self._claim.last_try.step_failures
 
     @property
     def lost_tries(self) -> int:
         """The number of tries at the current step whose worker was lost, since the last failure."""
-        return max(0, self.tries - 1 - self._last_try.number)
+        return max(0, self.tries - 1 - self._claim.last_try.number)
 
     # ---- calling the function ----
 
@@ -190,7 +186,7 @@ class Attempt(ExecutionContext):
                 value = source.call_user_code(self._prepare())
             self._settle()
             self._take_record("the end of the function")
-            self._end_attempt(DONE, self._function.keep, result=pack_step(self.run.function, value))
+            self._end(self._claim.done(pack_step(self.run.function, value), self._function.keep))
         except BaseException as error:  # noqa: BLE001 - user code, which may call sys.exit
             reraise_if_thread_exit(error)
             if self._has_ended:
@@ -206,10 +202,10 @@ class Attempt(ExecutionContext):
         except TypeError as error:
             self.report_mismatch(f"the arguments of the run do not fit this code: {error}")
         if self.tries > self.max_tries:
-            self.tries -= 1
+            self._claim.tries -= 1
             raise StepError(
-                f"the worker process ended during attempt {self.tries} of {self.max_tries}, or"
-                f" {_GIL_HINT}"
+                f"the worker process ended during attempt {self.tries} of {self.max_tries},"
+                " or a call held the interpreter lock (GIL) for 15 seconds"
             )
         is_plain_retry = run.result and not failing_step(run)
         if is_plain_retry and len(run.steps) == 1 and run.steps[0][0] == CANCEL_STEP:
@@ -224,7 +220,8 @@ class Attempt(ExecutionContext):
 
     def _plan_replay_by_digest(self) -> bool:
         """Arrange to call the function again, if that can help. Return True if it can."""
-        if self._has_acted or not self._history.may_match_by_digest():
+        has_acted = self._has_begun_step or self._claim.has_recorded
+        if has_acted or not self._history.may_match_by_digest():
             return False
         self._next_replay = History(self.run.steps, by_digest=True)
         return True
@@ -234,10 +231,9 @@ class Attempt(ExecutionContext):
 
         This stays in the attempt, so that the handler gets the real error and not a rebuilt one.
         """
-        self.run = self.run._replace(steps=tuple(self._history.steps), error="")
+        self.run = self.run._replace(steps=tuple(self._history.steps))
         self._next_replay = History(self.run.steps, by_digest=self._history.by_digest)
-        self._has_ended = True
-        raise _AttemptEnded
+        self._end(None)
 
     # ---- steps ----
 
@@ -263,7 +259,7 @@ class Attempt(ExecutionContext):
             return self._replay(name, record, arguments)
         self._check_new_step(arguments.digest)
         work, context = self._transactions.watch(name, work), ExecutionContext(key, is_step=True)
-        self._has_acted = True
+        self._has_begun_step = True
         try:
             with use_context(context):
                 packed = context.pack(name, work())
@@ -295,8 +291,7 @@ class Attempt(ExecutionContext):
         except MismatchError as error:
             reason = str(error)
         if self._plan_replay_by_digest():
-            self._has_ended = True
-            raise _AttemptEnded
+            self._end(None)
         self.report_mismatch(reason)
 
     def _replay(self, name: str, record: Record, arguments: StepArguments) -> Any:
@@ -328,7 +323,9 @@ class Attempt(ExecutionContext):
         self._check_run_limits()
         self._confirm_ownership()
         has_crashed = self.lost_tries > 0
-        if self._history.is_in_reordered_loop(digest, self._last_try.call, has_crashed=has_crashed):
+        if self._history.is_in_reordered_loop(
+            digest, self._claim.last_try.call, has_crashed=has_crashed
+        ):
             raise self.refuse(
                 StepError(
                     "this loop goes through a set, which has another order in this process than in"
@@ -339,9 +336,8 @@ class Attempt(ExecutionContext):
 
     def _check_run_limits(self) -> None:
         # Marks have an allowance of their own, so that they do not take room from the results.
-        is_too_large = self._bytes > MAX_RUN_BYTES and (
-            self._bytes > MAX_RUN_BYTES + min(self._history.mark_bytes(), MAX_RUN_BYTES)
-        )
+        excess = self._claim.size - MAX_RUN_BYTES
+        is_too_large = excess > 0 and excess > min(self._history.mark_bytes(), MAX_RUN_BYTES)
         if is_too_large or len(self._history.steps) >= MAX_STEPS:
             raise self.refuse(
                 StepError(
@@ -370,13 +366,12 @@ class Attempt(ExecutionContext):
         self._failed_step = _FailedStep(name, error, packed, call, is_final=options is not None)
         if options is None or self._verdict is not None:
             return
-        failures = self._last_try.step_failures + 1
+        failures = self._claim.last_try.step_failures + 1
         if failures < (options.tries or self._function.tries) and not options.is_final(error):
             pause = self._function.pause if options.pause is None else options.pause
-            self._last_try = self._last_try._replace(step_failures=failures)
+            self._claim.last_try = self._claim.last_try._replace(step_failures=failures)
             self._report_error(error, retry_delay(pause, failures))
-            self._has_ended = True
-            raise _AttemptEnded
+            self._end(self._report)
 
     def _proceed(self) -> None:
         """Prepare for the function's next step or wait."""
@@ -393,8 +388,7 @@ class Attempt(ExecutionContext):
             raise _AttemptEnded
         if self._verdict is not None:
             self._fail(self._verdict)
-            self._has_ended = True
-            raise _AttemptEnded
+            self._end(self._report)
         if (failed := self._failed_step) is None:
             return
         passing = None if self.is_final(failed.error) else source.find_passing_error(failed.error)
@@ -427,43 +421,37 @@ class Attempt(ExecutionContext):
         """Set the report for an error that has left the function."""
         error = self._verdict or error
         if self._is_cancellation(error):
-            result = pack_error(RaftError(CANCELLED_MESSAGE))
-            self._report = self._make_report(
-                FAILED, FAILED_RUN_RETENTION, result=result, error=CANCELLED_MESSAGE
-            )
+            self._report = self._claim.cancelled()
             return
         is_from_step = self._failed_step is not None and self._failed_step.error is error
         is_final = self.is_final(error) or (
             not is_from_step and self._transactions.forbids_retry(error)
         )
-        failures = self.tries - self._last_try.step_failures
+        failures = self.tries - self._claim.last_try.step_failures
         self._report_error(error, None if is_final else retry_delay(self._function.pause, failures))
 
     def _report_error(self, error: BaseException, delay: float | None) -> None:
         """Set a report that retries the run after `delay` seconds, or fails it if that is None."""
-        run, failed = self.run, self._failed_step
+        run, claim, failed = self.run, self._claim, self._failed_step
         (_log.error if delay is None else _log.warning)(
             "run failed%s function=%s run=%d try=%d",
             " permanently" if delay is None else ", will retry",
-            *(run.function, run.number, self.tries),
+            *(run.function, run.number, claim.tries),
             exc_info=error,
         )
         if self._verdict is not None:
             step = self._verdict_step
         else:
             step = self._label(failed.name) if failed else self._step_that_recorded(error)
-        result, text = pack_error(error), with_failing_step(describe_failure(error), step)
         if delay is None:
-            self._report = self._make_report(
-                FAILED, FAILED_RUN_RETENTION, result=result, error=text
-            )
+            self._report = claim.failed(error, step)
             return
-        call = failed.call if failed else self._last_try.call
-        this_try = FailedTry(
-            len(self._history.steps), self.tries, self._last_try.step_failures, call
+        this_try = claim.last_try._replace(
+            position=len(self._history.steps),
+            number=claim.tries,
+            call=failed.call if failed else claim.last_try.call,
         )
-        result = add_mark(result, this_try.to_mark())
-        self._report = self._make_report(WAITING, delay, result=result, error=text)
+        self._report = claim.retrying(error, step, delay, this_try)
 
     # ---- waits, messages, changes and cancellation ----
 
@@ -488,18 +476,17 @@ class Attempt(ExecutionContext):
             self._transactions.check_wait()
             if (error := source.find_unsafe_finally()) is not None:
                 raise self.refuse(error)
-            self.tries = 0
-            self._suspend(self._make_report(WAITING, seconds, awaits=awaits, alarm=alarm))
+            self._suspend(self._claim.waiting(seconds, awaits, alarm))
 
     def _suspend(self, report: ReportRun) -> None:
         """End the attempt at a wait. A subclass may instead wait in place, and call `_resume`."""
         self._catch_alls = source.find_catch_alls()
-        self._report, self._has_ended = report, True
-        raise _AttemptEnded
+        self._end(report)
 
     def _resume(self, run: RunRecord) -> None:
         """Continue the same call of the function with a run that has been claimed again."""
-        self.run, self.tries, self._last_try = run, run.tries, FailedTry.of_run(run)
+        self.run = run
+        self._claim.take(run)
         self._history.extend(run.steps)
 
     def _check_catch_alls(self) -> None:
@@ -508,7 +495,6 @@ class Attempt(ExecutionContext):
             if handler.is_conditional or self.is_legacy:
                 self._warn("cleanup", handler.advice, handler.location)
             else:
-                self.tries = 1
                 self._fail(self.refuse(StepError(handler.advice), handler.location))
                 break
         self._catch_alls = []
@@ -530,7 +516,7 @@ class Attempt(ExecutionContext):
             raise self.refuse(StepError(reread_advice(name)))
         if finding:
             self._warn("answer", reread_advice(name))
-        if THREADS.elapsed() - self._confirmed_at >= _SAFE_OWNERSHIP_SECONDS:
+        if not self._is_surely_owner():
             self._confirm_ownership()  # lets `cancel` end a loop that has no step
 
     def receive(self, name: str, timeout: object) -> bytes | None:
@@ -597,13 +583,12 @@ class Attempt(ExecutionContext):
             *(run.function, run.number, reason),
         )
         self._notify("mismatch", reason)
-        # This report replaces the error whose mark exempts the tries of `step.using`.
-        self.tries -= 1 + self._last_try.step_failures
-        self._end_attempt(
-            WAITING, min(2.0 ** min(run.offers - run.tries, 10), _MAX_MISMATCH_DELAY), error=reason
-        )
+        self._end(self._claim.mismatched(reason))
 
-    # ---- ownership, recording and reporting ----
+    # ---- ownership and the end of the attempt ----
+
+    def _is_surely_owner(self) -> bool:
+        return THREADS.elapsed() - self._claim.confirmed_at < _SAFE_OWNERSHIP_SECONDS
 
     def _confirm_ownership(self) -> None:
         """Block until this worker is certain to own the run, so that a step may safely begin.
@@ -611,72 +596,32 @@ class Attempt(ExecutionContext):
         If the worker is stopping, hand the run back, unless that would roll back a recorded step.
         """
         while not self._is_stopping() or self._transactions.is_open():
-            if THREADS.elapsed() - self._confirmed_at < _SAFE_OWNERSHIP_SECONDS:
+            if self._is_surely_owner():
                 return
-            self._send_step("", b"")
+            if not self._claim.confirm(len(self._history.steps)):
+                self._give_up()
         self._hand_back()
-
-    def _hand_back(self) -> NoReturn:
-        """End the attempt without using up a try, and make the run ready for any worker."""
-        run = self.run
-        self.tries -= 1
-        if len(self._history.steps) > len(
-            run.steps
-        ):  # a new record has made the last error obsolete
-            self._end_attempt(READY, None)
-        self._end_attempt(READY, None, result=run.result if run.error else b"", error=run.error)
 
     def _record(self, name: str, packed: bytes) -> None:
         with self._record_lock:
-            self._send_step(name, packed)
-            self._history.steps.append((name, 0, packed))
-            self._bytes += len(packed)
-            self.tries, self._last_try, self._has_acted = 1, FailedTry(), True
+            if is_owner := self._claim.record(len(self._history.steps), name, packed):
+                self._history.steps.append((name, 0, packed))
+        if not is_owner:
+            self._give_up()
         if self.on_recorded is not None:
             self.on_recorded()
 
-    def _send_step(self, name: str, packed: bytes) -> None:
-        run = self.run
-        command = RecordStep(run.number, run.version, len(self._history.steps), name, packed)
-        if (sent_at := self._send(command)) is None:
-            _log.warning(
-                "run was cancelled or reassigned to another worker function=%s run=%d",
-                *(run.function, run.number),
-            )
-            self._has_ended = True
-            raise _AttemptEnded
-        self._confirmed_at = sent_at
-
-    def _send(self, command: RecordStep) -> float | None:
-        """Retry a command until it is applied, because a finished step must not run again.
-
-        Return the time at which the successful request was sent, or None if this worker has lost
-        the run.
-        """
-        while True:
-            sent_at = THREADS.elapsed()
-            try:
-                return sent_at if self._parts.apply_run_command(command) else None
-            except (RaftError, TimeoutError) as error:
-                if self._parts.is_permanent_error(error):
-                    return None
-                self._on_error(error)
-
-    def _end_attempt(self, state: str, seconds: float | None, **fields: Any) -> NoReturn:
-        self._report, self._has_ended = self._make_report(state, seconds, **fields), True
-        raise _AttemptEnded
-
-    def _make_report(
-        self,
-        state: str,
-        seconds: float | None,
-        *,
-        awaits: str = "",
-        alarm: str = "",
-        result: bytes = b"",
-        error: str = "",
-    ) -> ReportRun:
-        run, delay = self.run, None if seconds is None else nanoseconds(seconds)
-        return ReportRun(
-            run.number, run.version, state, delay, self.tries, awaits, alarm, result, error
+    def _give_up(self) -> NoReturn:
+        _log.warning(
+            "run was cancelled or reassigned to another worker function=%s run=%d",
+            *(self.run.function, self.run.number),
         )
+        self._end(None)
+
+    def _hand_back(self) -> NoReturn:
+        self._end(self._claim.handed_back())
+
+    def _end(self, report: ReportRun | None) -> NoReturn:
+        """Unwind the function. Any step or wait that it still calls unwinds it further."""
+        self._report, self._has_ended = report, True
+        raise _AttemptEnded

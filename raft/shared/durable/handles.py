@@ -16,8 +16,9 @@ from raft.shared.client import async_bridge
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import Value, check_count, check_delay, nanoseconds
 from raft.shared.durable.blocking import waiting_for_run
+from raft.shared.durable.claims import FAILED_RUN_RETENTION
 from raft.shared.durable.context import current_context
-from raft.shared.durable.execution import FAILED_RUN_RETENTION, Attempt
+from raft.shared.durable.execution import Attempt
 from raft.shared.durable.results import (
     RunFailedError,
     RunNotFoundError,
