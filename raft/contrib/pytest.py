@@ -20,6 +20,7 @@ from raft.node import Raft
 from raft.service.dev_node import open_dev_node
 from raft.shared import SharedMachine
 from raft.shared.client.connection import redirect_to
+from raft.testing.clock import allow_skipping
 
 _STARTUP_TIMEOUT = (
     30.0  # seconds to wait for the node to become leader; allows for a heavily loaded machine
@@ -40,6 +41,7 @@ def raft_node(raft_machine: FSM) -> Iterator[Raft]:
     `Shared` objects and caches that were configured with an address are redirected to this node.
     Child processes find the node through the RAFT_SOCKET environment variable.
     """
+    allow_skipping(raft_machine)
     # Avoid pytest's `tmp_path`, which can exceed the length limit for a Unix socket path.
     is_short = len(os.fsencode(tempfile.gettempdir())) <= _MAX_TMPDIR_BYTES
     with tempfile.TemporaryDirectory(prefix="raft-", dir=None if is_short else "/tmp") as folder:

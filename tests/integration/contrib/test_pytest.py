@@ -80,4 +80,4 @@ def test_each_test_of_the_guide_and_of_others_has_a_fresh_node(tmp_path: Path) -
     )
 
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "8 passed" in done.stdout
+    assert "11 passed" in done.stdout
