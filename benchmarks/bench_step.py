@@ -1,0 +1,128 @@
+"""Measure the CPU time of a step of a durable function, in turns with release 0.1.0.
+
+    python -m benchmarks.bench_step
+
+Each version runs in a process of its own, with a single node and a worker. So the time is that of
+the worker and the node together, without the sockets and followers that would dilute a difference.
+The two processes take short turns, and the result is the median ratio of adjacent turns.
+
+The exit status is 1 if a new step costs more than `--limit` times as much as in the release.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from raft.folder import open_node
+from raft.shared import Shared, SharedMachine, sleep, step
+from raft.transport import InmemTransport
+
+ROOT = Path(__file__).resolve().parents[1]
+STEPS = 20  # of each run
+RUNS = 10  # of each case in one turn
+ORDER = {"id": 17, "customer": "ada@example.com", "lines": [{"sku": "tea", "cents": 900}] * 3}
+CASES = {
+    "numbers": "a step with two numbers as arguments",
+    "order": "a step with a nested dict as argument",
+    "replays": "a step and a sleep, with the replays that follow",
+}
+LIMITED_CASES = "numbers", "order"
+
+
+def charge(*_: Any) -> str:
+    """Do nothing, so that only the library's own time is measured."""
+    return "payment 17"
+
+
+def task(case: str, order: dict[str, Any]) -> None:
+    """Run the steps of one case."""
+    for number in range(STEPS):
+        step(charge, order if case == "order" else 17, number)
+        if case == "replays":
+            sleep(0)
+
+
+def serve(folder: str) -> None:
+    """For each case named on standard input, print the CPU seconds per step."""
+    transport = InmemTransport("n1:0")
+    with open_node(folder, SharedMachine(), "n1", {"n1": "n1:0"}, transport=transport) as node:
+        shared = Shared(node, timeout=60)
+        function = shared.durable(task)
+        with shared.work(threads=1):
+            for line in sys.stdin:
+                began = time.process_time()
+                for _ in range(RUNS):
+                    function.start(line.strip(), ORDER).result(60)
+                print((time.process_time() - began) / (RUNS * STEPS), flush=True)
+
+
+def _start(stack: ExitStack, sources: Path, folder: Path) -> subprocess.Popen[str]:
+    # With -P, Python does not import `raft` from the working directory.
+    command = [sys.executable, "-P", "-m", __spec__.name, "--serve", str(folder)]
+    variables = os.environ | {"PYTHONPATH": f"{sources}:{ROOT}"}
+    pipe = subprocess.PIPE
+    return stack.enter_context(
+        subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=variables)
+    )
+
+
+def _measure(process: subprocess.Popen[str], case: str) -> float:
+    assert process.stdin is not None
+    assert process.stdout is not None
+    print(case, file=process.stdin, flush=True)
+    return float(process.stdout.readline())
+
+
+def compare(rounds: int) -> dict[str, float]:
+    """Print and return the ratio of this checkout's CPU time to the release's, for each case."""
+    from tests.released.nodes import unpack  # not needed in the measured processes
+
+    ratios = {}
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raft-bench-")))
+        release = unpack(ROOT / "tests" / "released" / "0.1.0" / "sources.tar.xz", folder)
+        old, new = _start(stack, release, folder / "old"), _start(stack, ROOT, folder / "new")
+        for case, title in CASES.items():
+            times: dict[object, list[float]] = {old: [], new: []}
+            for number in range(rounds + 1):
+                for process in (old, new) if number % 2 else (new, old):
+                    times[process].append(_measure(process, case))
+            before, after = times[old][1:], times[new][1:]  # the first round warms up
+            samples = [b / a for a, b in zip(before, after, strict=True)]
+            low, ratios[case], high = statistics.quantiles(samples)
+            print(
+                f"{title}: {1e6 * statistics.median(after):.0f} us, against"
+                f" {1e6 * statistics.median(before):.0f} us with 0.1.0;"
+                f" ratio {ratios[case]:.3f} (quartiles {low:.2f} and {high:.2f})",
+                flush=True,
+            )
+    return ratios
+
+
+def main() -> int:
+    """Run the benchmark as the command line says, and return the exit status."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--rounds", type=int, default=40, help="turns of each version and case")
+    parser.add_argument("--limit", type=float, default=1.1, help="the highest acceptable ratio")
+    parser.add_argument("--serve", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.serve:
+        serve(options.serve)
+        return 0
+    if options.rounds < 2:
+        parser.error("--rounds must be at least 2")
+    ratios = compare(options.rounds)
+    return int(any(ratios[case] > options.limit for case in LIMITED_CASES))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
