@@ -162,6 +162,16 @@ class Nemesis:
     def _one(self) -> ServerProcess:
         return self._chance.choice(list(self._world.servers.values()))
 
+    def _one_to_demote(self) -> ServerProcess:
+        """Return any server but the first one of a release, whose vote holds new versions back.
+
+        Without it, the others could activate a version that the release can never apply.
+        """
+        servers = list(self._world.servers.values())
+        if self._world.released is not None:
+            del servers[1:2]
+        return self._chance.choice(servers)
+
     def _leader(self) -> ServerProcess:
         return self._world.leader() or self._one()
 
@@ -301,14 +311,14 @@ class Nemesis:
 
     def _remove(self) -> ServerProcess | None:
         """Return whom the leader has certainly removed."""
-        target = self._one()
+        target = self._one_to_demote()
         self._is_out.add(target.id)
         answer = self._leader().ask({"do": "remove", "server": target.id})
         return target if "ok" in answer else None
 
     def demote_voter(self) -> None:
         """Take a server's vote away for a while."""
-        leader, target = self._leader(), self._one()
+        leader, target = self._leader(), self._one_to_demote()
         self._is_out.add(target.id)
         leader.ask({"do": "demote", "server": target.id})
 

@@ -145,6 +145,7 @@ class Workers:
     """Processes at work, some of which are killed or stopped now and then."""
 
     program = "tests.faults.torture.parts"
+    options: tuple[str, ...] = ()  # appended to the program's arguments
 
     def __init__(self, world: World, folder: Path, seed: int) -> None:
         self._chance = random.Random(seed)
@@ -167,7 +168,13 @@ class Workers:
         program = [sys.executable, "-m", self.program]
         with path.with_suffix(".log").open("ab") as log:
             return subprocess.Popen(
-                [*program, address, str(path.with_suffix(".notes")), str(self._starts)],
+                [
+                    *program,
+                    address,
+                    str(path.with_suffix(".notes")),
+                    str(self._starts),
+                    *self.options,
+                ],
                 stderr=log,
                 **options_for(sources),
             )

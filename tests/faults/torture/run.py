@@ -13,8 +13,8 @@ if one did take effect, it shows up as a read of a value that was never written.
 - `--runs` makes those workers run durable functions instead.
 - `--mixed` runs every second server as the Go program in benchmarks/hashicorp, which has the same
   control protocol, commands, snapshots and state.
-- `--released NAME` runs every second server, and half of the `--shared` workers, from the sources
-  of that release in tests/released.
+- `--released [NAME]` runs every second server, and half of the workers, from the sources of that
+  release in tests/released. The default is 0.1.0.
 
 Exit status: 0 on success, 1 if a check failed (the directory with logs, stores and histories is
 kept), 2 if the test could not be run.
@@ -210,7 +210,11 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
         "--mixed", action="store_true", help="have every other server run hashicorp/raft"
     )
     others.add_argument(
-        "--released", metavar="NAME", help="have every other server run a state of tests/released"
+        "--released",
+        nargs="?",
+        const="0.1.0",
+        metavar="NAME",
+        help="have every other server run a state of tests/released (default: %(const)s)",
     )
     parser.add_argument(
         "--default-timeouts", action="store_true", help="not the short ones of a test"
@@ -221,13 +225,18 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "--shared", action="store_true", help="have clients use the parts of raft.shared"
     )
-    others.add_argument("--runs", action="store_true", help="have workers run durable functions")
+    parser.add_argument("--runs", action="store_true", help="have workers run durable functions")
     parser.add_argument(
         "--stale-reads", action="store_true", help="put a bug in, which must be found"
     )
     parser.add_argument("--porcupine", action="store_true", help="fail without Go")
     options = parser.parse_args(arguments)
+    if options.runs and options.mixed:
+        parser.error("--runs cannot be used with --mixed: Go servers have no durable functions")
+    if options.runs and options.released and options.members:
+        parser.error("--runs --released needs a voter of the release, which --members may remove")
     needed = "raft.shared" if options.shared else "raft.endpoint"
+    needed = "raft.shared.step" if options.runs else needed
     if options.released and options.released not in (names := states_with(needed)):
         parser.error(
             f"--released {options.released}: this run needs a released state that has {needed}."

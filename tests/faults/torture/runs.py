@@ -1,9 +1,11 @@
-"""Torture test workers that run a durable function, and a checker for their events.
+"""Torture test workers that run durable functions, and a checker for their events.
 
-    python -m tests.faults.torture.runs ADDRESS NOTES SEED
+    python -m tests.faults.torture.runs ADDRESS NOTES SEED [--released]
 
 Each attempt of a step returns a different random string. The events therefore show which attempt
-was recorded, and whether all replays saw the same result.
+was recorded, and whether all replays saw the same result. Besides plain orders, some runs receive
+messages and are deleted, and some are cancelled with a cleanup. With `--released`, the workers use
+only what release 0.1.0 has.
 """
 
 from __future__ import annotations
@@ -14,73 +16,150 @@ import random
 import sys
 import threading
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import raft.shared
 from raft.errors import RaftError
-from raft.shared import Shared, sleep, step, step_key, wait_for
+from raft.shared import RunNotFoundError, Shared, sleep, step, step_key, wait_for
 from tests.faults.torture import parts
 from tests.faults.torture.parts import Note
 
-STEPS = 4  # of each run; the last one is of its child
+if TYPE_CHECKING:
+    from tests.faults.torture.servers import World
+
+STEPS = 4  # of each order; the last one is of its child
+MESSAGES = 3  # of each chat
 PATIENCE = 120.0  # seconds in which all runs end after the last repair
 LONG_PAUSE = 17.0  # seconds: more than the lease of a worker
 
 
-def work(address: str, path: Path, seed: int) -> None:
-    """Start runs and work on them, until the process is killed."""
-    shared, chance = Shared(address, timeout=parts.PATIENCE), random.Random(seed)
-    notes = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+class Shop:
+    """The durable functions of one process, and the clients that start them."""
 
-    def say(kind: str, **note: Any) -> None:
-        os.write(notes, json.dumps({"kind": kind, "at": time.monotonic()} | note).encode() + b"\n")
+    def __init__(self, address: str, path: Path, seed: int, *, has_release: bool) -> None:
+        self._shared, self._chance = Shared(address, timeout=parts.PATIENCE), random.Random(seed)
+        self._notes = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        self._path, self._name, self._has_release = path, f"{path.stem}.{seed}", has_release
+        durable = self._shared.durable(tries=100, pause=0.1)
+        self._pack = self._shared.durable(self.pack, tries=100, pause=0.1, most=3)
+        self._sell, self._reserve, self._chat = map(durable, (self.sell, self.reserve, self.chat))
 
-    def act(order: str, place: int) -> str:
+    def _say(self, kind: str, **note: Any) -> None:
+        line = json.dumps({"kind": kind, "at": time.monotonic()} | note)
+        os.write(self._notes, line.encode() + b"\n")
+
+    def _pause(self, longest: float) -> None:
+        time.sleep(longest * self._chance.random())
+
+    # ---- steps and durable functions ----
+
+    def act(self, order: str, place: int | str) -> str:
         mark = os.urandom(6).hex()
-        say("begun", step=f"{order}/{place}", key=step_key(), mark=mark)
-        time.sleep(chance.random() * (0.2 if chance.random() < 0.95 else 4.0))
-        if chance.random() < 0.05:
+        self._say("begun", step=f"{order}/{place}", key=step_key(), mark=mark)
+        self._pause(0.2 if self._chance.random() < 0.95 else 4.0)
+        # In release 0.1.0, a step in `finally` turns off the retries of the steps before it.
+        may_fail = not (self._has_release and ".cancel" in order)
+        if may_fail and self._chance.random() < 0.05:
             raise InterruptedError(mark)
         return mark
 
-    def recorded(order: str, place: int) -> str:
-        mark = step(act, order, place)
-        say("recorded", step=f"{order}/{place}", mark=mark)
+    def _recorded(self, order: str, place: int, call: Any = step) -> str:
+        mark = call(self.act, order, place)
+        self._say("recorded", step=f"{order}/{place}", mark=mark)
         return mark
 
-    @shared.durable(tries=100, pause=0.1, most=3)
-    def pack(order: str) -> str:
-        return recorded(order, 3)
+    def pack(self, order: str) -> str:
+        return self._recorded(order, 3)
 
-    @shared.durable(tries=100, pause=0.1)
-    def sell(order: str) -> list[str]:
-        marks = [recorded(order, 0), recorded(order, 1)]
+    def sell(self, order: str) -> list[str]:
+        marks = [self._recorded(order, 0), self._recorded(order, 1)]
         sleep(0.2)
-        marks.append(recorded(order, 2))
+        marks.append(self._recorded(order, 2))
         wait_for("approved", timeout=1.0)
-        return [*marks, pack.start(order).result()]
+        return [*marks, self._pack.start(order).result()]
 
-    shared.work(threads=3)
-    for number in count():
-        order = f"{path.stem}.{seed}.{number}"
-        if (path.parent / "enough").exists():
-            threading.Event().wait()
-        with suppress(RaftError, TimeoutError):
-            run = sell.using(id=order).start(order)
-            say("started", order=order, number=run.number)
-            time.sleep(2.0 * chance.random())
-            say("started", order=order, number=sell.using(id=order).start(order).number)
-            run.answer("approved")
-        time.sleep(2.0 * chance.random())
+    def reserve(self, order: str) -> str:
+        try:
+            self._recorded(order, 0)
+            sleep(2.0)
+        finally:
+            step(self.act, order, "release")
+        return "expired"
+
+    def chat(self, order: str) -> list[int]:
+        messages: list[int] = []
+        while len(messages) < MESSAGES:
+            message = raft.shared.receive("line", timeout=3.0)
+            self._say("received", step=f"{order}/message {len(messages)}", mark=message)
+            if message is None:
+                break
+            if raft.shared.changed("reply"):
+                self._recorded(order, message, step.using(tries=100, pause=0.1))
+            messages.append(message)
+        return messages
+
+    # ---- clients ----
+
+    def _start(self, function: Any, order: str) -> Any:
+        run = function.using(id=order).start(order)
+        self._say("started", order=order, number=run.number, function=function.name)
+        return run
+
+    def _buy(self, order: str) -> None:
+        run = self._start(self._sell, order)
+        self._pause(2.0)
+        self._start(self._sell, order)
+        run.answer("approved")
+
+    def _cancel(self, order: str) -> None:
+        run = self._start(self._reserve, order)
+        self._pause(2.5)
+        if self._has_release:
+            self._say("abandoned", order=order)
+            run.cancel()
+        else:
+            run.cancel(cleanup=True)
+
+    def _talk(self, order: str) -> None:
+        run = self._start(self._chat, order)
+        for number in range(2 * MESSAGES):
+            run.send("line", number // 2, id=f"line {number // 2}")  # each message twice
+            self._pause(0.3)
+        if self._chance.random() < 0.5:
+            self._say("ended", number=run.number, result=run.result(parts.PATIENCE))
+            run.delete()
+            self._start(self._chat, order)  # the id outlives its run
+
+    def _repeat(self, client: Callable[[str], None], longest_pause: float) -> None:
+        for number in count():
+            if (self._path.parent / "enough").exists():
+                return
+            with suppress(RaftError, TimeoutError):
+                client(f"{self._name}.{client.__name__[1:]}{number}")
+            self._pause(longest_pause)
+
+    def run(self) -> None:
+        """Start runs and work on them, until the process is killed."""
+        self._shared.work(threads=3)
+        for client in [self._cancel] if self._has_release else [self._cancel, self._talk]:
+            threading.Thread(target=self._repeat, args=(client, 8.0), daemon=True).start()
+        self._repeat(self._buy, 2.0)
+        threading.Event().wait()
 
 
 class Workers(parts.Workers):
     """Such processes, some of which are killed or paused now and then."""
 
     program = "tests.faults.torture.runs"
+
+    def __init__(self, world: World, folder: Path, seed: int) -> None:
+        self.options = ("--released",) if world.released else ()
+        super().__init__(world, folder, seed)
 
     def _pause_seconds(self) -> float:
         return LONG_PAUSE if self._chance.random() < 0.03 else super()._pause_seconds()
@@ -90,54 +169,94 @@ class Workers(parts.Workers):
         (self._folder / "enough").touch()
         shared, until = Shared(self._addresses[0], timeout=PATIENCE), time.monotonic() + PATIENCE
         with (self._folder / "worker-ends.notes").open("w") as ends:
-            known: set[int] = set()
-            while new := {n["number"] for n in self.notes() if n["kind"] == "started"} - known:
-                known |= new
-                for number in new:
+            while unfinished := self._unfinished_runs():
+                for number in unfinished:
                     try:
                         result = shared.run(number).result(max(0.0, until - time.monotonic()))
+                    except RunNotFoundError as error:
+                        if number not in self._unfinished_runs():
+                            continue  # its client has just noted the result, and deleted the run
+                        result = repr(error)
                     except (RaftError, TimeoutError) as error:
                         result = repr(error)
                     note = {"kind": "ended", "number": number, "result": result}
                     print(json.dumps(note), file=ends, flush=True)
         shared.close()
 
+    def _unfinished_runs(self) -> set[int]:
+        notes = self.notes()
+        started = {note["number"] for note in notes if note["kind"] == "started"}
+        return started - {note["number"] for note in notes if note["kind"] == "ended"}
+
 
 def figures(notes: list[Note]) -> str:
     """Return how much was done."""
-    counts = Counter(note["kind"] for note in notes)
+    results = {note["number"]: note["result"] for note in notes if note["kind"] == "ended"}
     steps = {note["step"] for note in notes if note["kind"] == "recorded"}
-    return f"runs={counts['ended']} steps={len(steps)} tries-of-steps={counts['begun']}"
+    messages = {
+        note["step"] for note in notes if note["kind"] == "received" and note["mark"] is not None
+    }
+    return (
+        f"runs={len(results)} steps={len(steps)}"
+        f" tries-of-steps={sum(note['kind'] == 'begun' for note in notes)}"
+        f" messages={len(messages)} cancelled={sum(map(_is_cancelled, results.values()))}"
+    )
+
+
+def _is_cancelled(result: object) -> bool:
+    return "the run was cancelled" in str(result)
 
 
 def violations(notes: list[Note], _: object = None) -> list[str]:
     """Return what is wrong with the notes."""
     steps: dict[str, list[Note]] = defaultdict(list)
-    numbers: dict[str, set[int]] = defaultdict(set)
     for note in notes:
         if "step" in note:
             steps[note["step"]].append(note)
-        elif note["kind"] == "started":
-            numbers[note["order"]].add(note["number"])
     wrong, marks = [], {}
     for name, some in steps.items():
         begun = [each for each in some if each["kind"] == "begun"]
-        recorded = [each for each in some if each["kind"] == "recorded"]
+        recorded = [each for each in some if each["kind"] != "begun"]
         marks[name] = recorded[0]["mark"] if recorded else None
         if len({each["key"] for each in begun}) > 1:
             wrong.append(f"step {name} has had two keys")
         if len({each["mark"] for each in recorded}) > 1:
             wrong.append(f"step {name} was recorded twice")
-        if recorded and max(e["at"] for e in begun) > min(e["at"] for e in recorded):
+        if begun and recorded and max(e["at"] for e in begun) > min(e["at"] for e in recorded):
             wrong.append(f"step {name} began after it was recorded")
+    return wrong + _wrong_runs(notes, marks)
+
+
+def _wrong_runs(notes: list[Note], marks: dict[str, Any]) -> list[str]:
+    """Check the runs. `marks` has the recorded result of each step that has begun, or None."""
+    numbers: dict[tuple[str, str], set[int]] = defaultdict(set)
+    for note in notes:
+        if note["kind"] == "started":
+            numbers[note["function"], note["order"]].add(note["number"])
     results = {note["number"]: note["result"] for note in notes if note["kind"] == "ended"}
-    for order, (number, *more) in numbers.items():
+    abandoned = {note["order"] for note in notes if note["kind"] == "abandoned"}
+    wrong = []
+    for (function, order), (number, *more) in numbers.items():
         if more:
             wrong.append(f"order {order} has two runs")
-        elif results.get(number, []) not in ([], [marks.get(f"{order}/{n}") for n in range(STEPS)]):
-            wrong.append(f"order {order} has ended with {results[number]}")
+        if more or number not in results:
+            continue
+        result = results[number]
+        if function == "sell":
+            is_right = result == [marks.get(f"{order}/{n}") for n in range(STEPS)]
+        elif function == "chat":
+            is_right = result == [n for n in range(MESSAGES) if marks.get(f"{order}/{n}")]
+            is_right = is_right and result == list(range(len(result)))
+        else:
+            is_right = result == "expired" or _is_cancelled(result)
+            if f"{order}/0" in marks and f"{order}/release" not in marks and order not in abandoned:
+                wrong.append(f"order {order} was not cleaned up")
+        if not is_right:
+            wrong.append(f"order {order} has ended with {result}")
     return wrong
 
 
 if __name__ == "__main__":
-    work(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
+    Shop(
+        sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), has_release="--released" in sys.argv
+    ).run()

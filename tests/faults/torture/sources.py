@@ -11,10 +11,15 @@ ROOT = Path(__file__).resolve().parents[3]
 RELEASED = ROOT / "tests" / "released"
 
 
-def states_with(module: str) -> list[str]:
-    """Return the names of the released states that have a module."""
-    promises = sorted(RELEASED.glob("*/api.json"))
-    return [at.parent.name for at in promises if module in json.loads(at.read_text())["modules"]]
+def states_with(name: str) -> list[str]:
+    """Return the names of the released states that have a module, or a name in a module."""
+    parent, _, attribute = name.rpartition(".")
+    found = []
+    for path in sorted(RELEASED.glob("*/api.json")):
+        modules = json.loads(path.read_text())["modules"]
+        if name in modules or attribute in modules.get(parent, ()):
+            found.append(path.parent.name)
+    return found
 
 
 def options_for(sources: Path) -> dict[str, Any]:

@@ -65,6 +65,12 @@ def test_beside_a_released_state_every_other_server_from_the_second_on_has_its_s
     assert kinds(5, 4, is_mixed=False, has_released=True) == "prprp"
 
 
+def test_durable_functions_can_run_beside_the_latest_release() -> None:
+    options = parse_arguments(["--runs", "--released"])
+
+    assert (options.runs, options.released) == (True, "0.1.0")
+
+
 @pytest.mark.parametrize(
     ("name", "programs"),
     [
@@ -91,6 +97,7 @@ def test_the_programs_of_the_bench_run_with_released_sources(
         (["--released", "1234567"], "0.1.0, 2236290, 8be7f14"),
         (["--released", "cef9055"], "0.1.0, 2236290, 8be7f14"),
         (["--released", "2236290", "--shared"], "0.1.0, 8be7f14"),
+        (["--released", "8be7f14", "--runs"], "0.1.0"),
     ],
 )
 def test_a_state_that_the_bench_cannot_run_is_refused_with_the_names_of_those_that_it_can(

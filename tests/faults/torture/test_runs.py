@@ -5,7 +5,7 @@ import pytest
 from tests.faults.torture.runs import STEPS, violations
 
 NOTES = [
-    {"kind": "started", "order": "o", "number": 1},
+    {"kind": "started", "function": "sell", "order": "o", "number": 1},
     {"kind": "begun", "step": "o/0", "key": "k0", "mark": "lost", "at": 0.5},
     *(
         {"kind": "begun", "step": f"o/{n}", "key": f"k{n}", "mark": n, "at": 1}
@@ -23,7 +23,7 @@ NOTES = [
         ({"kind": "recorded", "step": "o/0", "mark": "lost", "at": 3}, "recorded twice"),
         ({"kind": "begun", "step": "o/0", "key": "k0", "at": 3}, "began after it was recorded"),
         ({"kind": "begun", "step": "o/0", "key": "k", "at": 1}, "two keys"),
-        ({"kind": "started", "order": "o", "number": 2}, "two runs"),
+        ({"kind": "started", "function": "sell", "order": "o", "number": 2}, "two runs"),
         ({"kind": "ended", "number": 1, "result": "TimeoutError()"}, "has ended with"),
     ],
 )
@@ -31,3 +31,23 @@ def test_what_does_not_fit_is_told(more, wrong):
     found = violations([*NOTES, more])
 
     assert [wrong in text for text in found] == ([True] if wrong else [])
+
+
+@pytest.mark.parametrize(
+    ("function", "steps", "result", "wrong"),
+    [
+        ("chat", [0, 1], [0, 1], []),
+        ("chat", [0], [0, 0], ["order o has ended with [0, 0]"]),
+        ("chat", [1], [1], ["order o has ended with [1]"]),
+        ("reserve", [0, "release"], "RunFailedError('the run was cancelled')", []),
+        ("reserve", [0], "RunFailedError('the run was cancelled')", ["order o was not cleaned up"]),
+    ],
+)
+def test_messages_and_cleanups_are_checked(function, steps, result, wrong):
+    notes = [
+        {"kind": "started", "function": function, "order": "o", "number": 1},
+        *({"kind": "recorded", "step": f"o/{each}", "mark": "m", "at": 1} for each in steps),
+        {"kind": "ended", "number": 1, "result": result},
+    ]
+
+    assert violations(notes) == wrong
