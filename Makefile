@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test coverage simulate bugs mutants torture fuzz stalls races interrupts interop wan crash-images released suites lint format demo bench bench-quick bench-stores bench-parts docs release clean
+.PHONY: help venv test coverage simulate bugs mutants oracle torture fuzz stalls races interrupts interop wan crash-images released suites lint format demo bench bench-quick bench-stores bench-parts docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -56,6 +56,9 @@ bugs: $(VENV)/.installed-dev  ## put known bugs in, one by one: does the simulat
 
 mutants: $(VENV)/.installed-dev  ## break the deciding rules one by one: do the tests notice?
 	$(RUN) -m tests.faults.mutants.run $(ARGS)
+
+oracle: $(VENV)/.installed-dev  ## compare random durable functions, replayed at every step, with plain Python
+	$(RUN) -m tests.faults.oracle.run $(ARGS)
 
 torture: $(VENV)/.installed-dev  ## real processes under faults for MINUTES; what clients saw is checked
 	$(RUN) -m tests.faults.torture.run --minutes $(MINUTES) $(ARGS)

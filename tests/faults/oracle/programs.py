@@ -105,9 +105,12 @@ _LOOP_HEADS = {
     "for each$n in produce$n():",
 }
 LOOPS = {
-    kind: head + "\n    x$n = $x + each$n\n    step(visit, $n, x$n)\n    $body"
+    kind: head + "\n    x$n = $x + each$n\n    out.append([x$n, step(visit, $n, x$n)])\n    $body"
     for kind, head in _LOOP_HEADS.items()
 }
+# A replay may go through the function's own set in another order, if each call gets its own record.
+for _kind in "for_own_set", "for_own_variable":
+    LOOPS[_kind] = f"at$n = len(out)\n{LOOPS[_kind]}\nout[at$n:] = sorted(out[at$n:], key=repr)"
 _CLASS = (
     "class Manager$n:\n    def __enter__(self):\n        step(act, $n, $x)\n"
     "    def __exit__(self, kind, error, traceback):\n        step(show, $n, kind is None)\n"
@@ -157,6 +160,8 @@ _RAISING = ("flaky", "broken", "using", "using_final", "using_predicate", "raise
 NEW_KINDS = {kind for kind in TEMPLATES if kind.startswith(("using", "receive"))}
 NEW_KINDS |= {"changed", "cancel"}
 """The statements that release 0.1.0 cannot execute."""
+RECORDED_SET_LOOPS = {kind for kind in LOOPS if "<<" in LOOPS[kind] and "own" not in kind}
+"""The loops over a set that comes from the log."""
 MAY_STOP = {"unrecordable", "endless_reread", "for_own_set", "for_own_variable"}
 MAY_STOP |= {"error:object", "error:long_text"}
 """The features that allow a run to stop with advice. Any other stop is needless."""
@@ -184,6 +189,8 @@ def generate(seed: int, *, has_new_kinds: bool = True) -> Program:
         count = len(re.findall(r"\$body|\$other", TEMPLATES[kind]))
         if (count and depth >= _MAX_DEPTH) or (kind in LOOPS and loops >= _MAX_LOOP_DEPTH):
             kind, count = "act", 0
+        # An error could end the loop in a handler or context manager, so there it only warns.
+        kind = "bounded_reread" if kind == "endless_reread" and depth else kind
         label = next(labels)
         blocks = [block(depth + 1, loops + (kind in LOOPS)) for _ in range(count)]
         if kind in HANDLERS:

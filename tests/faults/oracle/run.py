@@ -31,7 +31,9 @@ import tempfile
 import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -39,6 +41,7 @@ from typing import Any, NamedTuple
 from tests.faults.oracle import plain
 from tests.faults.oracle.programs import (
     MAY_STOP,
+    RECORDED_SET_LOOPS,
     Program,
     features,
     generate,
@@ -94,12 +97,20 @@ class Oracle:
 
     def __init__(self, stack: ExitStack, *, has_release: bool) -> None:
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="oracle-")))
+        self.has_release = has_release
         self._paths: dict[str, str] = {}  # by source
         self._first = Process(stack, ROOT, 1)
         if has_release:
             self._release = Process(stack, unpack_sources(_RELEASE, self._folder), 1)
         else:
             self._second = Process(stack, ROOT, 2)
+
+    def modes(self, program: Program) -> tuple[str, ...]:
+        """Return the modes in which a program must be right."""
+        if not self.has_release:
+            return MODES
+        # The release cannot continue a loop that this code has begun in sorted order.
+        return RELEASED_MODES[:-1] if features(program) & RECORDED_SET_LOOPS else RELEASED_MODES
 
     def _plans(self, mode: str, seed: int) -> Iterator[Plan]:
         chance, first = random.Random(seed), self._first
@@ -212,30 +223,32 @@ def compare(
     return Verdict("same")
 
 
-def check(
-    seeds: Iterable[int], *, has_release: bool = False, max_reports: int = 10
-) -> tuple[Counter[str], list[str]]:
+def check(oracle: Oracle, seeds: Iterable[int], max_reports: int) -> tuple[Counter[str], list[str]]:
     """Return how many programs got each verdict, and reports of differently shaped wrong runs."""
     counts: Counter[str] = Counter()
     reports: dict[frozenset[str], str] = {}
-    with open_oracle(has_release=has_release) as oracle:
-        for seed in seeds:
-            program = generate(seed, has_new_kinds=not has_release)
-            if has_release and oracle.judge(program, "release", seed).name != "same":
-                counts["not right in the release"] += 1
-                continue
-            modes = RELEASED_MODES if has_release else MODES
-            verdicts = {oracle.judge(program, mode, seed).name: mode for mode in modes}
-            counts[next(name for name in ("wrong", "stopped", "same") if name in verdicts)] += 1
-            is_known = any(shape <= features(program) for shape in reports)
-            if (mode := verdicts.get("wrong")) and not is_known and len(reports) < max_reports:
-                small = oracle.shrink(program, mode, seed)
-                source = render(small).partition("\n\n")[2]
-                reports[frozenset(features(small) - {"act", "sleep"})] = (
-                    f"seed {seed}, mode {mode}: {oracle.judge(small, mode, seed).reason}\n"
-                    + textwrap.indent(source, "    ")
-                )
+    for seed in seeds:
+        program = generate(seed, has_new_kinds=not oracle.has_release)
+        if oracle.has_release and oracle.judge(program, "release", seed).name != "same":
+            counts["not right in the release"] += 1
+            continue
+        verdicts = {oracle.judge(program, mode, seed).name: mode for mode in oracle.modes(program)}
+        counts[next(name for name in ("wrong", "stopped", "same") if name in verdicts)] += 1
+        is_known = any(shape <= features(program) for shape in reports)
+        if (mode := verdicts.get("wrong")) and not is_known and len(reports) < max_reports:
+            small = oracle.shrink(program, mode, seed)
+            source = render(small).partition("\n\n")[2]
+            reports[frozenset(features(small) - {"act", "sleep"})] = (
+                f"seed {seed}, mode {mode}: {oracle.judge(small, mode, seed).reason}\n"
+                + textwrap.indent(source, "    ")
+            )
     return counts, list(reports.values())
+
+
+def _run_job(options: argparse.Namespace, job: int) -> tuple[Counter[str], list[str]]:
+    seeds = range(options.seed + job, options.seed + options.programs, options.jobs)
+    with open_oracle(has_release=options.released) as oracle:
+        return check(oracle, seeds, options.reports)
 
 
 def main() -> int:
@@ -244,11 +257,16 @@ def main() -> int:
     parser.add_argument("--programs", type=int, default=2000)
     parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed")
     parser.add_argument("--released", action="store_true", help="share the runs with release 0.1.0")
-    parser.add_argument("--reports", type=int, default=10, help="how many wrong runs to shrink")
+    parser.add_argument(
+        "--reports", type=int, default=10, help="wrong runs to shrink, for each job"
+    )
+    parser.add_argument("--jobs", type=int, default=2, help="how many programs run at a time")
     options = parser.parse_args()
     print(f"seed={options.seed}", flush=True)
-    seeds = range(options.seed, options.seed + options.programs)
-    counts, reports = check(seeds, has_release=options.released, max_reports=options.reports)
+    with ProcessPoolExecutor(options.jobs) as pool:
+        results = list(pool.map(partial(_run_job, options), range(options.jobs)))
+    counts = sum((each for each, _ in results), Counter[str]())
+    reports = [report for _, some in results for report in some]
     print(*reports, ", ".join(f"{name}: {n}" for name, n in sorted(counts.items())), sep="\n")
     return int(counts["wrong"] > 0)
 

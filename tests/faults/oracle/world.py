@@ -209,7 +209,9 @@ def classify(error: BaseException) -> str:
     """Return an error's key in `ERRORS`, or the name of its class if it has none."""
     names = {each.__name__ for each in type(error).__mro__}
     keys = (key for key, kind in ERRORS.items() if kind.caught_as.rpartition(".")[2] in names)
-    return next(keys, type(error).__name__)
+    key = next(keys, type(error).__name__)
+    # A client gets a run's last error only as the nearest class that it can rebuild by name.
+    return "Exception" if key in ("group", "made_class") else key
 
 
 # ---- steps; `label` identifies the statement, and `item` the iteration of the loops around it ----
@@ -246,8 +248,9 @@ def added(label: int, item: str) -> None:
     _perform("added", label, item)
 
 
-def visit(label: int, item: str) -> None:
+def visit(label: int, item: str) -> str:
     _perform("visit", label, item)
+    return item
 
 
 def ping(ignored: object = None) -> int:

@@ -1,0 +1,79 @@
+"""Run the oracle with fixed seeds, and test that it would notice a wrong run."""
+
+import pytest
+
+from tests.amounts import amount
+from tests.faults.oracle.programs import (
+    TEMPLATES,
+    Statement,
+    features,
+    generate,
+    render,
+    simplifications,
+)
+from tests.faults.oracle.run import check, compare, open_oracle
+from tests.faults.oracle.world import Effect
+
+SEEDS = range(amount(40, full=1000))
+A, B, DONE = Effect(("a",), "k1"), Effect(("b",), "k2"), ("done", 1)
+STOPPED = "stopped", "advice"
+
+pytestmark = pytest.mark.timeout(amount(120, full=900))
+
+
+@pytest.fixture(scope="module")
+def with_release():
+    with open_oracle(has_release=True) as oracle:
+        yield oracle
+
+
+def test_random_programs_do_what_plain_python_does():
+    with open_oracle() as oracle:
+        counts, reports = check(oracle, SEEDS, max_reports=1)
+
+    assert not counts["wrong"], reports[0]
+    assert counts["stopped"] <= 0.2 * len(SEEDS)
+
+
+def test_programs_that_the_release_gets_right_stay_right_and_survive_an_upgrade(with_release):
+    counts, reports = check(with_release, SEEDS[::2], max_reports=1)
+
+    assert not counts["wrong"], reports[0]
+    assert counts["same"] >= len(SEEDS) / 8
+
+
+def test_the_oracle_finds_that_the_release_loses_a_changed_argument(with_release):
+    program = Statement("modify_dict", 1), Statement("act", 2)
+
+    verdicts = [with_release.judge(program, mode, 0).name for mode in ("release", "replayed")]
+
+    assert verdicts == ["wrong", "same"]
+
+
+@pytest.mark.parametrize(
+    ("effects", "end", "may_stop", "verdict"),
+    [
+        ([A, B], DONE, False, "same"),
+        ([A], STOPPED, True, "stopped"),
+        ([A], STOPPED, False, "wrong"),
+        ([B], STOPPED, True, "wrong"),
+        ([A], DONE, True, "wrong"),
+        ([A, A, B], DONE, True, "wrong"),
+        ([A, B._replace(key=A.key)], DONE, True, "wrong"),
+        ([A, B, Effect(("child",), "k3")], DONE, True, "wrong"),
+        ([A, B], ("done", 2), True, "wrong"),
+    ],
+)
+def test_effects_keys_and_results_are_compared(effects, end, may_stop, verdict):
+    assert compare(effects, end, [A, B], DONE, may_stop=may_stop).name == verdict
+
+
+def test_every_kind_of_statement_is_generated():
+    assert set().union(*(features(generate(seed)) for seed in range(500))) >= TEMPLATES.keys()
+
+
+def test_simplified_programs_are_valid_python():
+    sources = [render(each) for seed in range(3) for each in simplifications(generate(seed))]
+
+    assert all(compile(each, "<program>", "exec") for each in sources)
+    assert len(sources) > 10
