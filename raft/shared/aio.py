@@ -201,7 +201,8 @@ class AsyncQueue(_AsyncWrapper):
         except BaseException as error:
             # A task whose loop has closed gets here when it is garbage collected, and cannot await.
             if not work._lease.is_released():
-                await async_bridge.in_thread(partial(work.__exit__, type(error), error, None))
+                put_back = partial(work.__exit__, type(error), error, None)
+                await async_bridge.release_in_thread(put_back, error)
             raise
         # If `done` fails, the item is still leased, and a cancelled task would never learn that.
         await async_bridge.in_thread(work.done, on_abandoned=work.put_back)

@@ -197,7 +197,7 @@ class Lock:
         hold = self._exit_block(error, sys._getframe(1))
         # A task whose loop has closed gets here when it is garbage collected, and cannot await.
         if hold and not (kind is GeneratorExit and hold.is_released()):
-            await async_bridge.in_thread(partial(self._release, hold, error))
+            await async_bridge.release_in_thread(partial(self._release, hold, error), error)
 
     def _release(self, hold: HeldLease, error: object) -> None:
         """Release a block's lease. Raise `LockLostError` if it was lost and `error` is None."""

@@ -28,6 +28,10 @@ from raft.shared.client import cancellation
 
 T = TypeVar("T")
 
+# Seconds that a cancelled task waits for its release. A healthy node answers sooner, so the code
+# that follows the cancellation finds the lock or item free.
+_CANCELLED_RELEASE_TIMEOUT = 1.0
+
 _callback_tasks: set[asyncio.Task[object]] = set()  # an event loop refers to tasks only weakly
 
 
@@ -175,6 +179,20 @@ async def in_thread(
     else:
         start_thread("raft-shared-call", lambda: call.offer_outcome(work) or on_abandoned())
     return await call.take_outcome()
+
+
+async def release_in_thread(release: Callable[[], object], error: object) -> None:
+    """Call `release` on a new thread, at the end of a block that raised `error`, or None.
+
+    A task is cancelled only once, so nothing would interrupt this wait while the node hangs. After
+    a cancellation, wait only briefly, and let the thread finish in the background.
+    """
+    if isinstance(error, asyncio.CancelledError):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CANCELLED_RELEASE_TIMEOUT):
+                await in_thread(release)
+    else:
+        await in_thread(release)
 
 
 async def acquire_in_thread(

@@ -1,5 +1,6 @@
 """Test that the holder of a lease gives it up in time, whatever its node does."""
 
+import asyncio
 import threading
 from contextlib import suppress
 
@@ -12,7 +13,7 @@ from raft.shared.fsm.commands import DeleteKeys
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds
-ACQUIRE, RENEW = b"take", b"keep"  # wire names
+ACQUIRE, RENEW, RELEASE = b"take", b"keep", b"leave"  # wire names
 
 
 class FaultyNode:
@@ -175,3 +176,30 @@ def test_an_expired_item_that_is_put_back_with_a_delay_is_not_deleted(node, expi
 
     assert ttl() is None
     assert mails.take(ANSWER).value == "a"
+
+
+@pytest.mark.parametrize("part", ["lock", "queue"])
+def test_a_timeout_ends_a_block_although_its_release_hangs(node, resumed, part):
+    is_released = []
+
+    def hang(send):
+        resumed.wait(ANSWER)
+        is_released.append(True)
+        return send()
+
+    shared, other = Shared(FaultyNode(node, RELEASE, hang)), Shared(node)
+    other.queue("a").put(1)
+
+    async def time_out():
+        block = shared.lock("a", ttl=600) if part == "lock" else shared.aio.queue("a").take()
+        async with asyncio.timeout(None) as timeout, block:
+            timeout.reschedule(0)
+            await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        asyncio.run(time_out())
+
+    assert not is_released
+    resumed.set()
+    with other.lock("a", wait=ANSWER), other.queue("a").take(ANSWER):
+        assert is_released
