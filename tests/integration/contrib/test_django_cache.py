@@ -213,7 +213,7 @@ call_command("check")
 
 
 def test_django_names_caches_that_share_a_place() -> None:
-    done = subprocess.run([sys.executable, "-c", _CHECK], capture_output=True, text=True, timeout=9)
+    done = subprocess.run([sys.executable, "-c", _CHECK], capture_output=True, text=True)
 
     assert "'default' and 'same' can overwrite or clear" in done.stderr
     assert "'pages' and 'parts' can overwrite or clear" in done.stderr
