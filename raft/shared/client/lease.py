@@ -19,7 +19,7 @@ from raft.errors import RaftError
 from raft.logs import get_logger
 from raft.runtime import THREADS, start_thread
 from raft.shared.client.connection import Lease, SharedConnection
-from raft.shared.fsm.commands import ReleaseLeases, SetTTL
+from raft.shared.fsm.commands import DelayItem, ReleaseLeases, SetTTL
 
 _log = get_logger(__name__)
 
@@ -185,16 +185,25 @@ class HeldLease:
     def release_after(self, delay: float) -> None:
         """Give up a queue item, and let the cluster redeliver it after `delay` seconds.
 
-        The cluster deletes an item whose TTL was set while nobody had leased it. So an item whose
-        lease may have expired is released at once instead.
+        An item whose lease has expired is redelivered at once instead.
         """
         if not self.is_held():
             self.release()
         elif self.mark_released():
-            try:
-                self._parts.apply(SetTTL(self.part, self.key, self.token, delay))
-            finally:
-                if THREADS.elapsed() >= self.valid_until:  # it may have been applied too late
-                    # Release first: an item that is leased and has no TTL would never come back.
-                    self._parts.apply(ReleaseLeases(self._owner, self.part))
-                    self._parts.apply(SetTTL(self.part, self.key, self.token, None))
+            if self._parts.has_version_4():
+                self._parts.apply(DelayItem(self.part, self.key, self.token, float(delay)))
+            else:
+                self._delay_with_version_1(delay)
+
+    def _delay_with_version_1(self, delay: float) -> None:
+        """Set the item's TTL, and undo that if the lease may have expired first.
+
+        The cluster deletes an item whose TTL was set while nobody had leased it.
+        """
+        try:
+            self._parts.apply(SetTTL(self.part, self.key, self.token, delay))
+        finally:
+            if THREADS.elapsed() >= self.valid_until:
+                # Release first: an item that is leased and has no TTL would never come back.
+                self._parts.apply(ReleaseLeases(self._owner, self.part))
+                self._parts.apply(SetTTL(self.part, self.key, self.token, None))

@@ -9,11 +9,11 @@ import pytest
 from raft.errors import EnqueueTimeoutError
 from raft.runtime import THREADS
 from raft.shared import LockLostError, Shared, SharedMachine
-from raft.shared.fsm.commands import DeleteKeys
+from raft.shared.fsm.commands import DeleteKeys, ReleaseLeases
 from raft.testing.cluster import Cluster, wait_for
 
 ANSWER = 20.0  # seconds
-ACQUIRE, RENEW, RELEASE = b"take", b"keep", b"leave"  # wire names
+ACQUIRE, RENEW, RELEASE, DELAY = b"take", b"keep", b"leave", b"delay"  # wire names
 
 
 class FaultyNode:
@@ -155,8 +155,10 @@ def test_a_lock_that_is_granted_late_does_not_block_its_own_caller(node):
 
 
 @pytest.mark.parametrize("expires", ["before the request", "during the request"])
-def test_an_expired_item_that_is_put_back_with_a_delay_is_not_deleted(node, expires):
+def test_an_expired_item_that_is_put_back_with_a_delay_is_not_deleted(node, expires, monkeypatch):
+    """This tests the fallback for clusters in which a voter lacks version 4."""
     parts = Shared(node)._parts
+    monkeypatch.setattr(type(parts), "has_version_4", lambda _: False)
 
     def ttl():
         (row,) = parts.query("get", "queue/mails", [work._lease.key]).values()
@@ -175,6 +177,25 @@ def test_an_expired_item_that_is_put_back_with_a_delay_is_not_deleted(node, expi
     work.put_back(600)
 
     assert ttl() is None
+    assert mails.take(ANSWER).value == "a"
+
+
+def test_a_delay_that_times_out_and_is_applied_after_the_lease_has_ended_has_no_effect(node):
+    stalled = []
+
+    def stall(send):
+        stalled.append(send)
+        raise TimeoutError
+
+    parts = Shared(node)._parts
+    parts.try_version_4()
+    mails = Shared(FaultyNode(node, DELAY, stall)).queue("mails", lease=600)
+    mails.put("a")
+    work = mails.take(ANSWER)
+    work.put_back(0.001)
+    parts.apply(ReleaseLeases(work._lease._owner, "queue/mails"))  # as its expiry would
+
+    assert [send() for send in stalled] == [False]
     assert mails.take(ANSWER).value == "a"
 
 
