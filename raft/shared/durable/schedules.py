@@ -107,7 +107,7 @@ def _evaluate(fields: Sequence[str], at: datetime, *, reverse: bool = False) -> 
 def _parse_cron(cron: str) -> list[str]:
     """Return the fields of a cron expression, or raise `InvalidConfigError`."""
     try:
-        fields = split_cron(cron if isinstance(cron, str) else "")
+        fields = split_cron(str(cron))
     except ValueError as error:
         fault = str(error)
     else:
