@@ -240,7 +240,7 @@ class Describer:
         with suppress(Exception):
             # Strings are left out, because a client or a request may hold credentials in them.
             numbers = [
-                (name, int(each) if isinstance(each, Enum) else each)
+                (name, each.value if isinstance(each, Enum) else each)
                 for name, each in read_attributes(value).items()
                 if not name.startswith("_") and _is_number(each)
             ]

@@ -73,7 +73,8 @@ class _RecordedClass(NamedTuple):
 
 
 def _all_subclasses(base: type) -> Iterator[type]:
-    for cls in type.__subclasses__(base):
+    subclasses: list[type] = type.__subclasses__(base)
+    for cls in subclasses:
         yield cls
         yield from _all_subclasses(cls)
 
@@ -245,7 +246,7 @@ class Rebuilder:
                 slots[name].__set__(error, value)  # an OSError would print a filename of None
         return error
 
-    def _error_class(self, classes: list[int]) -> type[BaseException]:
+    def _error_class(self, classes: list[int]) -> Any:
         """Return the error's class, or else a substitute that derives from all that are found."""
         recorded, nearest = self._recorded(classes), self._nearest_imported(classes)
         if not issubclass(nearest, BaseException):
@@ -294,9 +295,10 @@ class Rebuilder:
 
     def _preserve_texts(self, error: BaseException, texts: list[str]) -> None:
         """Make `str` and `repr` return the recorded texts, even if they read a lost attribute."""
+        converters: dict[str, Callable[[Any], str]] = {"__str__": str, "__repr__": repr}
         methods = {
-            f"__{convert.__name__}__": lambda _, text=text: text
-            for convert, text in zip((str, repr), texts, strict=True)
+            name: lambda _, text=text: text
+            for (name, convert), text in zip(converters.items(), texts, strict=True)
             if safe_text(convert, error, MAX_MESSAGE_CHARS) != text
         }
         if methods:
