@@ -1,0 +1,192 @@
+"""Test the promises of docs/functions.md, and that each "never" and "once" there has a test."""
+
+import enum
+import re
+from collections import Counter
+from contextlib import suppress
+from datetime import datetime, timedelta
+from pathlib import Path
+from zoneinfo import ZoneInfo
+
+import pytest
+import requests
+
+from raft.shared import receive, sleep, step, wait_for
+from raft.shared.fsm.commands import RemoveWorker, RenewWorker
+from tests.integration.shared.replay_driver import Driver
+
+ROOT = Path(__file__).parents[3]
+
+PROMISES = {
+    "a recorded step never runs again": "test_a_recorded_step_never_runs_again",
+    "when it runs once without a crash": "test_random_programs_do_what_plain_python_does",
+    "That step runs once": "test_a_step_in_finally_runs_once_at_the_end",
+    "never in another run": "test_a_context_variable_does_not_reach_the_next_run",
+    "The cleanup runs once": "test_a_cleanup_step_runs_once_after_the_last_try",
+    "never gives a string in its place": "test_a_handler_cannot_swallow_an_unrecorded_attribute",
+    "once and in order": "test_receive_returns_each_message_once_and_a_timeout_stays_a_timeout",
+    "`asyncio.CancelledError` once": (
+        "test_cleanup_runs_once_and_a_late_answer_does_not_move_the_cancellation"
+    ),
+    "Each child run starts only once": (
+        "test_children_start_once_and_their_parent_waits_without_a_thread"
+    ),
+    "never begins before the previous one has ended": (
+        "test_a_run_begins_only_after_the_previous_one_has_ended"
+    ),
+    "never tried a second time": "test_with_one_try_neither_an_error_nor_a_crash_is_retried",
+    "or starts only once": "test_a_time_of_day_comes_once_in_nights_when_clocks_change",
+    "decides once for each name": "test_an_old_run_keeps_the_old_branch_to_its_end",
+}
+
+
+def test_each_never_and_once_of_the_page_names_a_test():
+    page = " ".join((ROOT / "docs/functions.md").read_text().split())
+    tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
+
+    assert [promise for promise in PROMISES if page.count(promise) != 1] == []
+    assert [name for name in PROMISES.values() if f"def {name}(" not in tests] == []
+    rest = re.sub("|".join(map(re.escape, PROMISES)), "", page)
+    assert re.findall(r".{0,40}\b(?i:never|once)\b.{0,40}", rest) == []
+
+
+@pytest.fixture
+def driver():
+    return Driver()
+
+
+def test_a_recorded_step_never_runs_again(driver):
+    act, fail = driver.steps()
+
+    def function():
+        step(act, "before a deployment")
+        step(act, "before a wait")
+        sleep(1)
+        with suppress(ConnectionError):
+            step(fail, "caught", 1)
+        step(fail, "repeated", 2)
+
+    run = driver.start(function, tries=2)
+    assert driver.attempt(stop_after=1).state == "ready"
+    assert driver.finish().state == "failed"
+    run.repeat()
+
+    assert driver.finish().state == "done"
+    assert driver.acts == ["before a deployment", "before a wait", "caught", *["repeated"] * 3]
+
+
+def test_with_one_try_neither_an_error_nor_a_crash_is_retried():
+    failing, crashing = Driver(), Driver()
+    assert failing.execute(lambda: step(failing.steps()[1], "a", 1), tries=1).state == "failed"
+
+    crashing.start(lambda: step(crashing.steps()[0], "a"), tries=1)
+    crashing.claim()
+    crashing._send(RemoveWorker(-1))
+    crashing._send(RenewWorker(-1, "", {"f": 0}, 10**18, 0, []))
+
+    assert crashing.finish().state == "failed"
+    assert (failing.acts, crashing.acts) == (["a"], [])
+
+
+def fetch():
+    response = requests.Response()
+    response.status_code, response._content = 404, b'{"code": "gone"}'
+    response.raise_for_status()
+
+
+def test_a_handler_that_logs_an_unrecorded_attribute_goes_on(driver):
+    def function():
+        try:
+            step(fetch)
+        except requests.HTTPError as error:
+            sleep(1)
+            return [f"{error.response}", error.response.status_code]
+
+    assert driver.execute(function).result == ["<Response [404]>", 404]
+
+
+def read_code(response):
+    with suppress(Exception):
+        return response.json()["code"]
+
+
+@pytest.mark.parametrize("read", [read_code, lambda response: step(read_code, response)])
+def test_a_handler_cannot_swallow_an_unrecorded_attribute(driver, read):
+    def function():
+        try:
+            step(fetch)
+        except requests.HTTPError as error:
+            sleep(1)
+            step(driver.steps()[0], read(error.response))
+
+    info = driver.execute(function)
+
+    assert (info.state, driver.acts) == ("failed", [])
+    assert "Response.json" in info.why
+    assert [each.name for each in info.steps] == ["1 fetch", "2 sleep"]
+
+
+def test_a_replay_repeats_what_a_step_changed_even_if_the_step_raised(driver):
+    def discount(order, error=None):
+        order["cents"] -= 300
+        if error:
+            raise error
+
+    def function(order):
+        step(discount, order)
+        with suppress(KeyError):
+            step(discount, order, KeyError)
+        sleep(1)
+        return order
+
+    assert driver.execute(function, {"cents": 1000}).result == {"cents": 400}
+    assert driver.findings == []
+
+
+def test_a_replay_does_not_fill_a_lasting_list_again(driver):
+    outbox = []
+
+    def function():
+        step(outbox.append, "mail")
+        sleep(1)
+
+    driver.start(function)
+    driver.attempt()
+    assert outbox.pop() == "mail"
+
+    assert (driver.finish().state, outbox) == ("done", [])
+
+
+def test_sets_in_arguments_results_answers_and_messages_are_sorted(driver):
+    letters = "abcdefghijklmnop"
+
+    def function(given):
+        found = given, step(set, letters), wait_for("answer"), receive("message")
+        return ["".join(each) for each in found]
+
+    run = driver.start(function, set(letters))
+    run.answer("answer", set(letters))
+    run.send("message", set(letters))
+
+    assert driver.finish().result == [letters] * 4
+
+
+class Status(enum.StrEnum):
+    PAID = "paid"
+
+
+def test_values_change_on_their_way_through_the_log_as_the_page_says(driver):
+    zone = ZoneInfo("Europe/Berlin")
+    values = [(1,), Status.PAID, datetime(2026, 3, 28, 12, tzinfo=zone), Counter("a")]
+    seen = []
+
+    def function(given):
+        seen.extend([given, step(values.copy)])
+
+    driver.execute(function, values)
+    driver.shared.durable(function)(values)
+
+    assert seen.pop(2) is values  # the argument of the direct call
+    for each in seen:
+        assert list(map(type, each)) == [list, str, datetime, dict]
+        assert (each[2], each[2].tzinfo.utcoffset(None)) == (values[2], timedelta(hours=1))
