@@ -28,7 +28,7 @@ from raft.transport import InmemTransport
 
 ROOT = Path(__file__).resolve().parents[1]
 STEPS = 20  # of each run
-RUNS = 10  # of each case in one turn
+RUNS = {"numbers": 3, "order": 3, "replays": 1}  # in one turn
 ORDER = {"id": 17, "customer": "ada@example.com", "lines": [{"sku": "tea", "cents": 900}] * 3}
 CASES = {
     "numbers": "a step with two numbers as arguments",
@@ -59,10 +59,10 @@ def serve(folder: str) -> None:
         function = shared.durable(task)
         with shared.work(threads=1):
             for line in sys.stdin:
-                began = time.process_time()
-                for _ in range(RUNS):
-                    function.start(line.strip(), ORDER).result(60)
-                print((time.process_time() - began) / (RUNS * STEPS), flush=True)
+                case, began = line.strip(), time.process_time()
+                for _ in range(RUNS[case]):
+                    function.start(case, ORDER).result(60)
+                print((time.process_time() - began) / (RUNS[case] * STEPS), flush=True)
 
 
 def _start(stack: ExitStack, sources: Path, folder: Path) -> subprocess.Popen[str]:
@@ -111,7 +111,7 @@ def compare(rounds: int) -> dict[str, float]:
 def main() -> int:
     """Run the benchmark as the command line says, and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=40, help="turns of each version and case")
+    parser.add_argument("--rounds", type=int, default=100, help="turns of each version and case")
     parser.add_argument("--limit", type=float, default=1.1, help="the highest acceptable ratio")
     parser.add_argument("--serve", help=argparse.SUPPRESS)
     options = parser.parse_args()
