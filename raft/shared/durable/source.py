@@ -429,10 +429,41 @@ def is_in_endless_loop(name: str, answer: object, *, is_spinning: bool) -> bool:
 
 def _may_catch(frame: FrameType, line: int) -> bool:
     """Return True if an exception at this line might be handled, and so end a loop on purpose."""
-    code = frame.f_code
-    guards = [each for each in _tries(code) if each.handlers] + _find(code, ast.With)
-    is_unknown = code.co_name.isidentifier() and _parse(code) is None
-    return is_unknown or any(_spans(each.body, line) for each in guards)
+    code, names = frame.f_code, _names(frame)
+    if code.co_name.isidentifier() and _parse(code) is None:
+        return True
+    blocks = (each for each in _find(code, ast.With) if _spans(each.body, line))
+    return any(_spans(_guarded(each), line) and _may_swallow(each) for each in _tries(code)) or any(
+        _manager_may_swallow(item.context_expr, names) for each in blocks for item in each.items
+    )
+
+
+def _may_swallow(statement: ast.Try) -> bool:
+    """Return False if every exception in a `try` statement also leaves it."""
+    nodes = (
+        node for part in (*statement.handlers, *statement.finalbody) for node in ast.walk(part)
+    )
+    return any(isinstance(node, ast.Return | ast.Break | ast.Continue) for node in nodes) or any(
+        not isinstance(handler.body[-1], ast.Raise) for handler in statement.handlers
+    )
+
+
+def _manager_may_swallow(node: ast.expr, names: Mapping[str, Any]) -> bool:
+    """Return False if the source of a context manager shows that it lets all exceptions pass."""
+    made_by = (
+        _resolve(node.func, names) if isinstance(node, ast.Call) else type(_resolve(node, names))
+    )
+    if type(made_by) is FunctionType and made_by.__globals__.get("__name__") == "contextlib":
+        code = getattr(vars(made_by).get("__wrapped__"), "__code__", None)  # of `@contextmanager`
+        if code is None or _parse(code) is None or _find(code, ast.With):
+            return True
+        return any(map(_may_swallow, _tries(code)))
+    is_class = issubclass(type(made_by), type)
+    method = inspect.getattr_static(made_by, "__exit__", None) if is_class else None
+    if type(method) is not FunctionType or _parse(method.__code__) is None:
+        return True
+    returns = map(ast.unparse, _find(method.__code__, ast.Return))
+    return any(each not in ("return", "return None", "return False") for each in returns)
 
 
 _COMPARISONS: dict[type[ast.cmpop], Callable[[Any, Any], Any]] = {

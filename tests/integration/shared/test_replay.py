@@ -467,6 +467,28 @@ def through_helper(act):
         sleep(60)
 
 
+class Held:
+    def __enter__(self):
+        pass
+
+    def __exit__(self, *_):
+        return False
+
+
+@contextmanager
+def logged():
+    try:
+        yield
+    except Exception:
+        logging.getLogger("shop").debug("failed")
+        raise
+
+
+def in_blocks_that_let_errors_pass(act):
+    with Held(), logged():
+        in_condition(act)
+
+
 def without_exit(act):
     while True:
         wait_for("review")
@@ -474,7 +496,15 @@ def without_exit(act):
 
 
 @pytest.mark.parametrize(
-    "loop", [in_condition, with_break, read_ahead, through_helper, without_exit]
+    "loop",
+    [
+        in_condition,
+        with_break,
+        read_ahead,
+        through_helper,
+        in_blocks_that_let_errors_pass,
+        without_exit,
+    ],
 )
 def test_a_loop_that_cannot_end_stops_before_it_acts_twice(driver, act, loop):
     driver.start(lambda: loop(act)).answer("review", {"verdict": "no"})
