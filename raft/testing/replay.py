@@ -89,7 +89,8 @@ class _Execution(Attempt):
 
     def _add_event(self, verb: str, what: Snapshot) -> None:
         if not self._has_ended:  # `finally` blocks still call steps while the attempt unwinds
-            self.events.append(_Event(verb, what, source.caller_location()))
+            is_located = self._is_traced and verb != "raises"  # the function has left the stack
+            self.events.append(_Event(verb, what, source.caller_location() if is_located else ""))
 
     def execute(self) -> ReportRun | None:
         with self.trace.switched(is_on=self._is_traced):
@@ -180,7 +181,9 @@ class _FirstExecution(_Execution):
         traced = (self.replay(record, is_traced=True) for _ in range(_MAX_TRACED_REPLAYS))
         replay = next(filter(self.compare, traced), replay)
         ours, theirs = cast(tuple[_Event, _Event], self.compare(replay))
-        fallback = theirs.location or ours.location or self.trace.last_location(), ""
+        verdicts = [each.location for each in replay.findings if each.kind == "verdict"]
+        places = *verdicts, theirs.location, replay.trace.last_location(), ours.location
+        fallback = next(filter(None, places), self.trace.last_location()), ""
         location, how = first_difference(self.trace.lines, replay.trace.lines) or fallback
         steps = record.steps
         point = f"after step '{len(steps)} {steps[-1][0]}'" if steps else "before its first step"

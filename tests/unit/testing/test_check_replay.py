@@ -180,6 +180,22 @@ def test_a_lost_change_of_an_object_is_found_when_another_step_gets_it(shared):
     assert_blames_the_marked_line(error_of(sell), sell)
 
 
+def test_a_read_of_an_error_that_was_not_recorded_is_blamed(shared):
+    def decline():
+        error = ConnectionError()
+        error.cart = Cart()
+        raise error
+
+    @shared.durable
+    def sell():
+        try:
+            step(decline)
+        except ConnectionError as error:
+            return error.cart.add()  # here
+
+    assert_blames_the_marked_line(error_of(sell), sell)
+
+
 def test_differences_that_reach_no_step_and_no_result_pass(shared):
     client = Cart()
 
