@@ -7,6 +7,7 @@ member would then match its records to the wrong members after a takeover.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from copy import deepcopy
 from typing import Any
 
 _SET_TAG = b"\xd9\x01\x02"  # every CBOR-encoded set begins with these bytes
@@ -22,6 +23,16 @@ class SortedSet(set[Any]):
 
     def __repr__(self) -> str:
         return f"{{{', '.join(map(repr, self))}}}" if self else "set()"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The reader of a pickle, such as a cache's other client, may not have this class.
+        return set, (list(self),)
+
+    def __copy__(self) -> SortedSet:
+        return SortedSet(self)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> SortedSet:
+        return SortedSet(deepcopy(member, memo) for member in self)
 
     def pop(self) -> Any:
         if not self:
