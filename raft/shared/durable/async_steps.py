@@ -1,7 +1,8 @@
-"""Runs the async steps of this process on one event loop, which lasts as long as the process.
+"""Runs async steps, each on a new event loop or on one that lasts as long as the process.
 
-An async client keeps its connections on the loop that opened them. With a new loop for each step, a
-shared client would send its request and then fail with "Event loop is closed".
+A new loop on the caller's thread is the default, because a step may rely on that thread's locals
+and locks, or block its loop. But an async client keeps its connections on the loop that opened
+them, so steps that share a client ask for the lasting loop.
 """
 
 from __future__ import annotations
@@ -26,6 +27,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _START_TIMEOUT = 1.0  # seconds that a step waits for a blocked loop before it uses its own
+_SHARED_CLIENT_ADVICE = (
+    "Each async step has its own event loop. Create the client inside the step, or call all steps"
+    " that share it with step.using(shared_loop=True)."
+)
 
 ASYNC_STEP_SCOPES: list[Callable[[], AbstractAsyncContextManager[object]]] = []
 """Context managers that are entered around each async step, like middleware around a request."""
@@ -34,7 +39,9 @@ _step_executor: ContextVar[ThreadPoolExecutor] = ContextVar("raft.shared step ex
 _loops: dict[int, _SharedLoop] = {}  # by process id, because a forked child needs its own
 
 
-def run_async_step(coroutine: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
+def run_async_step(
+    coroutine: Coroutine[Any, Any, T], timeout: float | None = None, *, shared_loop: bool = False
+) -> T:
     """Run a step's coroutine with the caller's context variables, and block until it has ended.
 
     After `timeout` seconds, cancel the coroutine and raise `TimeoutError`. Like `asyncio.run`, this
@@ -43,6 +50,13 @@ def run_async_step(coroutine: Coroutine[Any, Any, T], timeout: float | None = No
     step = _run_in_scopes(coroutine, timeout)
     if _has_green_threads():
         return asyncio.run(step)
+    if not shared_loop:
+        try:
+            return _run_on_new_loop(step)
+        except RuntimeError as error:
+            if error.args == ("Event loop is closed",):
+                error.add_note(_SHARED_CLIENT_ADVICE)
+            raise
     loop = _loops.get(os.getpid()) or _loops.setdefault(os.getpid(), _SharedLoop())
     submission = _Submission(step)
     try:
@@ -51,6 +65,10 @@ def run_async_step(coroutine: Coroutine[Any, Any, T], timeout: float | None = No
     except BaseException:
         loop.cancel(submission)  # the caller may have been interrupted, for example by Ctrl-C
         raise
+    return _run_on_new_loop(step)
+
+
+def _run_on_new_loop(step: Coroutine[Any, Any, T]) -> T:
     if not in_event_loop():
         return asyncio.run(step)
     with ThreadPoolExecutor(1) as thread:
