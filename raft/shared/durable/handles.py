@@ -174,6 +174,7 @@ class Run(Generic[T]):
     """A handle to a run of a durable function. See `Function.start` and `Function.run`."""
 
     _is_unrecorded = False  # started without an id by a thread that no durable function controls
+    _is_repeated_by_run = False  # a durable function has repeated the run through this handle
 
     def __init__(
         self, parts: SharedConnection, number: int, *, function: str = "", id: str = ""
@@ -238,6 +239,13 @@ class Run(Generic[T]):
             raise self._not_found()
         outcome = decode_result(packed)
         if isinstance(outcome, Raised):
+            if isinstance(attempt, Attempt) and self._is_repeated_by_run:
+                raise attempt.refuse(
+                    StepError(
+                        f"run {self.number} was repeated, but this function would get its earlier"
+                        " failure again. Start a new run instead of calling repeat()"
+                    )
+                )
             raise RunFailedError(
                 f"run {self.number} has failed: {outcome.error!r}"
             ) from outcome.error
@@ -369,9 +377,12 @@ class Run(Generic[T]):
 
         Returns False if the run is executing, sleeping, waiting for an answer, or done.
         """
-        return self._parts.apply_run_command(
+        is_repeated = self._parts.apply_run_command(
             RetryRun(self.number, steps_to_keep=self._resolve_step_position(after))
         )
+        if is_repeated and current_context.get() is not None:
+            self._is_repeated_by_run = True
+        return is_repeated
 
     def _resolve_step_position(self, after: Any) -> int | None:
         if after is None:

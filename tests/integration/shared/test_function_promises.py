@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 import requests
 
-from raft.shared import receive, sleep, step, wait_for
+from raft.shared import RunFailedError, receive, sleep, step, wait_for
 from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from tests.integration.shared.replay_driver import Driver
 
@@ -190,3 +190,20 @@ def test_values_change_on_their_way_through_the_log_as_the_page_says(driver):
     for each in seen:
         assert list(map(type, each)) == [list, str, datetime, dict]
         assert (each[2], each[2].tzinfo.utcoffset(None)) == (values[2], timedelta(hours=1))
+
+
+def test_a_parent_that_repeats_its_child_stops_instead_of_getting_the_old_failure(driver):
+    child = driver.shared.durable(lambda: 1, name="child")
+
+    def parent():
+        run = child.start()
+        step(run.cancel)
+        with suppress(RunFailedError):
+            run.result()
+        step(run.repeat)
+        with suppress(RunFailedError):
+            run.result()
+
+    info = driver.execute(parent)
+    assert info.state == "failed"
+    assert "Start a new run" in info.why
