@@ -419,6 +419,8 @@ def _add_run_options(run_parser: argparse.ArgumentParser) -> None:
     actions.add_argument("--delete", action="store_true", help="delete a run that has ended")
     text = "send a message to the run's receive(NAME); the value is JSON, such as '\"yes\"' or 17"
     actions.add_argument("--send", nargs=2, metavar=("NAME", "VALUE"), help=text)
+    text = "answer the run's wait_for(NAME); the value is JSON, such as true"
+    actions.add_argument("--answer", nargs=2, metavar=("NAME", "VALUE"), help=text)
     text = "with --cancel: let the function run its cleanup steps"
     run_parser.add_argument("--cleanup", action="store_true", help=text)
     text = "with --delete: allow the run's id to start another run"

@@ -9,7 +9,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields
 from datetime import datetime
 from pathlib import Path
@@ -28,8 +28,8 @@ from raft.shared.client.discovery import wait_for_address
 from raft.shared.client.validation import Value
 from raft.shared.durable.findings import failing_step
 from raft.shared.durable.functions import connections_with_functions
-from raft.shared.durable.handles import Run, list_runs
-from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
+from raft.shared.durable.handles import Run, describe_run, describe_signals, list_runs
+from raft.shared.fsm.run_commands import MESSAGE_SIGNAL_PREFIX, RUN_IDS_PREFIX
 from raft.shared.fsm.run_store import DONE, FAILED, FINAL_STATES, STATES, WAITING
 from raft.shared.inspection import format_zoned_time, list_schedules, remove_schedule
 from raft.types import one_line, sanitize_for_log
@@ -213,11 +213,12 @@ def _delete_runs(
 
 
 def run(client: RaftClient, options: argparse.Namespace) -> CommandResult:
-    """Show, cancel, retry or delete one run of a durable function, or send it a message."""
+    """Show, cancel, retry or delete one run, or send it a message or an answer."""
     for option, action in _REQUIRED_ACTIONS.items():
         if getattr(options, option) and not getattr(options, action):
             raise UsageError(f"--{option.replace('_', '-')} requires --{action}")
-    message = _parse_message(*options.send) if options.send else None
+    message = _parse_value("a message", *options.send) if options.send else None
+    answer = _parse_value("an answer", *options.answer) if options.answer else None
     found = _find_run(client, options.number)
     if options.delete:
         if not found.delete(free_id=options.free_id):
@@ -228,6 +229,10 @@ def run(client: RaftClient, options: argparse.Namespace) -> CommandResult:
         return CommandResult(f"Deleted run {found.number}.", {"deleted": [found.number]})
     if message and not found.send(*message, id=options.message_id or ""):
         raise RaftError(f"{_describe_state(found.look())}. It did not accept the message")
+    if answer and not found.answer(*answer):
+        raise RaftError(
+            f"{_describe_state(found.look())}. The answer came too late, or the run is full"
+        )
     is_refused = options.cancel and not found.cancel(cleanup=options.cleanup)
     if is_refused and found.look().state == DONE:
         raise RaftError(f"run {found.number} is done, so it cannot be cancelled")
@@ -236,17 +241,21 @@ def run(client: RaftClient, options: argparse.Namespace) -> CommandResult:
             f"{_describe_state(found.look())}. A run can be repeated only if it has failed, or is"
             " waiting for a retry or for a worker with matching code"
         )
-    info = found.look()
+    record = found._read_record()
+    info, messages = describe_run(record), describe_signals(record, MESSAGE_SIGNAL_PREFIX)
     data = {each.name: getattr(info, each.name) for each in fields(info)} | _step_of(info)
-    return CommandResult(_describe(info), data | {"steps": [step._asdict() for step in info.steps]})
+    data["steps"] = [step._asdict() for step in info.steps]
+    if messages:
+        data["messages"] = messages
+    return CommandResult(_describe(info, messages), data)
 
 
-def _parse_message(name: str, value: str) -> tuple[str, Value]:
+def _parse_value(what: str, name: str, value: str) -> tuple[str, Value]:
     try:
         return name, json.loads(value)
     except (ValueError, RecursionError):
         raise UsageError(
-            f"the value of a message must be JSON, not {value!r:.100}. Write a string as '\"yes\"'"
+            f"the value of {what} must be JSON, not {value!r:.100}. Write a string as '\"yes\"'"
         ) from None
 
 
@@ -273,7 +282,7 @@ def _find_run(client: RaftClient, typed: str) -> Run[object]:
     )
 
 
-def _describe(run: RunInfo) -> str:
+def _describe(run: RunInfo, messages: Mapping[str, Value]) -> str:
     arguments = [*map(repr, run.args), *(f"{name}={value!r}" for name, value in run.named.items())]
     lines = [
         f"run {run.number}: {run.function}({sanitize_for_log(', '.join(arguments))})"
@@ -287,6 +296,7 @@ def _describe(run: RunInfo) -> str:
             f"  answer {name}: {sanitize_for_log(repr(value))}"
             for name, value in run.answers.items()
         ),
+        *(f"  message {name}: {sanitize_for_log(repr(value))}" for name, value in messages.items()),
         f"{run.state} since {_format_time(run.since)}:"
         f" {_add_failing_step(run.why, run) or sanitize_for_log(repr(run.result))}",
     ]

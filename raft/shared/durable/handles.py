@@ -43,8 +43,10 @@ from raft.shared.fsm.run_commands import (
     CANCELLED_MESSAGE,
     MAX_RUN_BYTES,
     MAX_STEPS,
+    MESSAGE_SIGNAL_PREFIX,
     RESULT_SIGNAL_PREFIX,
     RUN_IDS_PREFIX,
+    message_signal,
 )
 from raft.shared.fsm.run_store import READY, RUNNING, STATES, WAITING, RunRecord
 from raft.types import check_name
@@ -98,9 +100,6 @@ class RunInfo:
 def describe_run(run: RunRecord) -> RunInfo:
     """Convert a stored run record to the public `RunInfo`."""
     args, named, *_ = load_value(run.data) if run.data else ([], {})
-    answers = {
-        name: value for name, value in run.answers.items() if name.startswith(ANSWER_SIGNAL_PREFIX)
-    }
     return RunInfo(
         number=run.number,
         function=run.function,
@@ -122,13 +121,31 @@ def describe_run(run: RunRecord) -> RunInfo:
             )
             for position, (name, version, packed) in enumerate(run.steps, 1)
         ],
-        answers={
-            name.removeprefix(ANSWER_SIGNAL_PREFIX): _decode_for_display(value)
-            for name, value in answers.items()
-        },
+        answers=describe_signals(run, ANSWER_SIGNAL_PREFIX),
         result=_decode_for_display(run.result),
         error=run.error,
     )
+
+
+def describe_signals(run: RunRecord, prefix: str) -> dict[str, Value]:
+    """Return the values of a run's signals whose names have `prefix`, by the rest of the name."""
+    return {
+        name.removeprefix(prefix): _decode_for_display(value)
+        for name, value in run.answers.items()
+        if name.startswith(prefix)
+    }
+
+
+def _wrong_signal_hint(run: RunRecord) -> str:
+    """Return a hint if a caller seems to have confused `send` with `answer`, or else ""."""
+    if run.awaits.startswith(ANSWER_SIGNAL_PREFIX):
+        if message_signal(run.awaits.removeprefix(ANSWER_SIGNAL_PREFIX), 1) in run.answers:
+            return ", but has a message of that name, which only receive() reads"
+    elif run.awaits.startswith(MESSAGE_SIGNAL_PREFIX):
+        name = run.awaits.removeprefix(MESSAGE_SIGNAL_PREFIX).rpartition(" ")[0]
+        if ANSWER_SIGNAL_PREFIX + name in run.answers:
+            return ", but has an answer of that name, which only wait_for() reads"
+    return ""
 
 
 def _status_line(run: RunRecord) -> str:
@@ -140,7 +157,7 @@ def _status_line(run: RunRecord) -> str:
     if run.state != WAITING:
         return error
     if run.awaits or run.alarm:
-        return f"waits for {run.awaits}" if run.awaits else "sleeps"
+        return f"waits for {run.awaits}{_wrong_signal_hint(run)}" if run.awaits else "sleeps"
     if not error:
         return "waits for the end of its delay"
     return (
@@ -192,15 +209,18 @@ class Run(Generic[T]):
 
         Raises `RunNotFoundError` if the run is no longer retained.
         """
+        return describe_run(self._read_record())
+
+    def _read_record(self) -> RunRecord:
         row = self._parts.query_runs("run", self.number)
         if row is None:
             raise self._not_found()
-        return describe_run(RunRecord(*row))
+        return RunRecord(*row)
 
     def _not_found(self) -> RunNotFoundError:
         return RunNotFoundError(
             f"there is no run {self.number}. Finished runs are deleted after the function's"
-            " `keep` period, which is one day by default"
+            " `keep` period, which is one day by default, or earlier by delete()"
         )
 
     def result(self, timeout: float | None = None) -> T:

@@ -240,6 +240,31 @@ def test_an_operator_sends_messages(shared, raft, visitor):
     assert "is done. It did not accept" in raft("run", run.number, "--send", "the user", "1")[2]
 
 
+def test_an_operator_sees_a_message_sent_in_place_of_an_answer_and_answers(shared, raft):
+    sell = shared.durable(lambda: wait_for("approved"), name="sell")
+    with shared.work(1):
+        run = suspended(sell.start())
+        text = raft("run", run.number, "--send", "approved", '"yes"')[1]
+        assert "  message approved 1: 'yes'\n" in text
+        assert "has a message of that name, which only receive() reads" in text
+        shown = json.loads(raft("run", run.number, "--json")[1])
+        assert shown["messages"] == {"approved 1": "yes"}
+
+        assert raft("run", run.number, "--answer", "approved", "17")[0] == 0
+        assert run.result(ANSWER) == 17
+    assert "The answer came too late" in raft("run", run.number, "--answer", "approved", "1")[2]
+
+
+def test_the_status_names_an_answer_sent_in_place_of_a_message(shared):
+    chat = shared.durable(lambda: receive("the user"), name="chat")
+    with shared.work(1):
+        run = suspended(chat.start())
+        run.answer("another name")
+        assert run.look().why == "waits for message the user 1"
+        run.answer("the user")
+        assert "has an answer of that name, which only wait_for() reads" in run.look().why
+
+
 @pytest.mark.parametrize("way", ["command", "page"])
 def test_an_operator_cancels_a_run_with_cleanup(shared, raft, visitor, way):
     released = []
@@ -277,6 +302,7 @@ def test_the_page_names_the_zone_of_a_time(shared, visitor):
         ("run 1 --free-id", "--free-id requires --delete"),
         ("run 1 --message-id a", "--message-id requires --send"),
         ("run 1 --send user yes", "must be JSON"),
+        ("run 1 --answer user yes", "must be JSON"),
         ("runs --failed --delete", "--delete requires a function"),
         ("runs sell --delete", "--failed or --state done"),
         ("runs --remove-schedule", "requires a function"),
