@@ -15,8 +15,9 @@ from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from itertools import chain, islice
 from pathlib import PurePath
-from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -38,6 +39,11 @@ _MAX_CHANGE_BYTES = 128 * 1024  # size limit of the changes that one step makes
 _MAX_DEPTH = 50  # levels of nesting that are examined
 _ONLY_STR = frozenset({str})
 _TEXT_TYPES = date, time, timedelta, Decimal, UUID, PurePath  # identified by their `str`
+# Files and cursors are iterators too, but steps share them for other reasons than to read on.
+_ITERATOR_TYPES = frozenset(
+    {GeneratorType, map, filter, zip, enumerate, chain, islice}
+    | {type(iter(each)) for each in ([0], (), range(0), {0}, {0: 0})}
+)
 
 _ALL_CHANGES_LOST = Describer().pack([False, []])
 _ADVICE = (
@@ -222,6 +228,20 @@ class StepArguments:
         return None if snapshot is None else _digest(snapshot.path)
 
     # ---- replaying ----
+
+    def iterators(self, caller: object) -> dict[int, object]:
+        """Return the arguments that are iterators made by the durable function `caller`, by id.
+
+        A replay makes them anew, and cannot advance them as the step did.
+        """
+        found = {
+            id(value): value
+            for value, path, _ in self._others
+            if type(value) in _ITERATOR_TYPES and len(path) == 1
+        }
+        for each in _lasting_objects(caller, self._function) if found else ():
+            found.pop(id(each), None)
+        return found
 
     def reapply(self, changes: bytes, on_verdict: VerdictHook | None = None) -> bool:
         """Repeat the recorded `changes`. Return False if any of them is lost.

@@ -143,6 +143,7 @@ class Attempt(ExecutionContext):
         self._answer_reads = AnswerReads()
         self._received: Counter[str] = Counter()  # messages by name
         self._changes: dict[str, bool] = {}
+        self._rewound_iterators: dict[int, object] = {}  # arguments of replayed steps, by id
         self._failed_step: _FailedStep | None = None
         self._recorded_errors: list[tuple[BaseException, str]] = []  # each with its step
         self._verdict: StepError | None = None
@@ -257,6 +258,8 @@ class Attempt(ExecutionContext):
         arguments = StepArguments(function, args, named or {})
         if (record := self._take_record(name, arguments.digest)) is not None:
             return self._replay(name, record, arguments)
+        if self._rewound_iterators:
+            self._check_iterators(name, arguments)
         self._check_new_step(arguments.digest)
         work, context = self._transactions.watch(name, work), ExecutionContext(key, is_step=True)
         self._has_begun_step = True
@@ -314,10 +317,24 @@ class Attempt(ExecutionContext):
         try:
             if record.position in self._real_errors:
                 raise self._real_errors[record.position]
-            return self.decode(record.packed)
+            result = self.decode(record.packed)
         except Exception as error:
             self._recorded_errors.append((error, label))
             raise
+        self._rewound_iterators |= arguments.iterators(self._code)
+        return result
+
+    def _check_iterators(self, name: str, arguments: StepArguments) -> None:
+        """Stop the run if a new step would read the items that a recorded step has read."""
+        if self._rewound_iterators.keys().isdisjoint(arguments.iterators(self._code)):
+            return
+        advice = (
+            f"step '{self._label(name)}' gets an iterator that an earlier step has read, but a"
+            " replay begins at its first item again. Pass each step a list of its items"
+        )
+        if not self.is_legacy:
+            raise self.refuse(StepError(advice))
+        self._warn("arguments", advice)
 
     def _check_new_step(self, digest: bytes) -> None:
         self._check_run_limits()
