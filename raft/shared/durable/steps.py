@@ -12,6 +12,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 from raft.shared.client.validation import Value, check_count, check_delay, check_seconds
 from raft.shared.durable.async_steps import run_async_step
 from raft.shared.durable.context import ExecutionContext, current_context
+from raft.shared.durable.finalizers import is_collecting_garbage
 from raft.shared.durable.results import StepError
 from raft.shared.durable.retries import FinalErrors, StepOptions
 from raft.types import check_name
@@ -168,6 +169,12 @@ def recorded_name(function: Callable[..., Any]) -> str:
 
 
 def _require_context(function_name: str) -> ExecutionContext:
+    if is_collecting_garbage():
+        raise StepError(
+            f"{function_name}() was called by the garbage collector, for a generator or object that"
+            " a run has left behind, and was not executed. Close generators with"
+            " `with contextlib.closing(...)`"
+        )
     if (context := current_context.get()) is None:
         raise StepError(
             f"{function_name}() was called outside a durable function. Mark the function with"

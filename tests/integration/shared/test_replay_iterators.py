@@ -1,6 +1,9 @@
 """Test generators, iterators and retry libraries in durable functions that are replayed."""
 
+import gc
 import itertools
+import sys
+import threading
 
 import pytest
 
@@ -40,3 +43,61 @@ def test_steps_may_get_iterators_of_their_own_or_share_one_that_outlives_the_run
         return own, step(take_two, lasting), step(take_two, lasting)
 
     assert check_replay(function) == [[[1, 1], [2, 2]], [0, 1], [2, 3]]
+
+
+def test_a_generator_of_a_suspended_run_runs_no_step_in_another_run(monkeypatch):
+    monkeypatch.setattr(sys, "unraisablehook", lambda _: None)
+    first, second, kept = Driver(), Driver(), []
+    act, _ = first.steps()
+
+    def pages():
+        try:
+            yield step(act, "open")
+        finally:
+            step(act, "close")
+
+    def reader():
+        cycle = [pages()]
+        cycle.append(cycle)
+        kept.append(cycle)
+        next(cycle[0])
+        sleep(1)
+
+    def bystander():
+        kept.clear()
+        gc.collect()
+
+    first.start(reader)
+    first.attempt()
+    second.start(bystander)
+    assert second.finish().state == "done"
+    assert (first.acts, list(second.record.steps)) == (["open"], [])
+
+
+def test_a_step_runs_while_another_thread_collects_garbage():
+    collecting, done = threading.Event(), threading.Event()
+
+    class Slow:
+        def __del__(self):
+            collecting.set()
+            done.wait(30)
+
+    def collect():
+        cycle = [Slow()]
+        cycle.append(cycle)
+        del cycle
+        gc.collect()
+
+    def function():
+        return step(abs, -1)
+
+    thread = threading.Thread(target=collect)
+    gc.disable()
+    try:
+        thread.start()
+        assert collecting.wait(30)
+        assert check_replay(function) == 1
+    finally:
+        done.set()
+        thread.join()
+        gc.enable()
