@@ -101,3 +101,14 @@ def test_a_step_runs_while_another_thread_collects_garbage():
         done.set()
         thread.join()
         gc.enable()
+
+
+def test_sleep_takes_a_subclass_of_float():
+    class DoSleep(float):  # what tenacity passes to its `sleep`
+        pass
+
+    def function():
+        sleep(DoSleep(0.5))
+        return "rested"
+
+    assert check_replay(function) == "rested"
