@@ -28,6 +28,7 @@ T = TypeVar("T")
 # Cleanup code in these directories is never refused. It does things like closing tracing spans,
 # and the user cannot change it.
 _LIBRARY_PATHS = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+_LIBRARY_FOLDERS = "site-packages", "dist-packages"  # also those of the system and of the user
 _API_MODULE = "raft.shared.durable.steps"  # imports this module, so its functions are known by name
 _WAITS = "sleep", "wait_for", "receive"
 _EXIT_AFTER_ERROR = dis.opmap["WITH_EXCEPT_START"]  # calls `__exit__` with an exception
@@ -51,7 +52,8 @@ def _frames() -> Iterator[FrameType]:
 
 
 def _is_library(frame: FrameType) -> bool:
-    return frame.f_code.co_filename.startswith(_LIBRARY_PATHS)
+    path = frame.f_code.co_filename
+    return path.startswith(_LIBRARY_PATHS) or any(name in path for name in _LIBRARY_FOLDERS)
 
 
 def is_called_from(*prefixes: str) -> bool:

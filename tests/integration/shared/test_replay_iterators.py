@@ -1,6 +1,7 @@
 """Test generators, iterators and retry libraries in durable functions that are replayed."""
 
 import gc
+import importlib.util
 import itertools
 import sys
 import threading
@@ -112,3 +113,23 @@ def test_sleep_takes_a_subclass_of_float():
         return "rested"
 
     assert check_replay(function) == "rested"
+
+
+@pytest.mark.parametrize("folder", ["site-packages", "dist-packages"])
+def test_a_library_outside_the_environment_may_catch_everything_around_a_wait(tmp_path, folder):
+    path = tmp_path / folder / "retrying.py"
+    path.parent.mkdir()
+    path.write_text(
+        "def call(function, note):\n"
+        "    try:\n"
+        "        return function()\n"
+        "    except BaseException as error:\n"
+        "        note(error)\n"
+        "        raise\n"
+    )
+    spec = importlib.util.spec_from_file_location("retrying", path)
+    library = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(library)
+    driver = Driver()
+    driver.start(lambda: library.call(lambda: sleep(1), repr))
+    assert driver.finish().state == "done"
