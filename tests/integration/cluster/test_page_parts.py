@@ -165,7 +165,8 @@ def test_a_run_leads_to_its_child_and_names_the_code_that_it_waits_for(
     visitor: FlaskClient, shared: Shared
 ) -> None:
     child = shared.durable(lambda order: 1, name="child")
-    parent = shared.durable(lambda: child.using(id="a").start(17).result(), name="parent").start()
+    child.using(id="a").start(17)
+    parent = shared.durable(lambda: child.run("a").result(), name="parent").start()
     shared.durable(lambda order, cents: 2, name="child")
 
     with shared.work(1):
