@@ -65,11 +65,17 @@ def sanitize_key(key: str) -> str:
     return key
 
 
+def survives_encoding(value: object) -> bool:
+    """Return True for the common immutable values that certainly decode to themselves."""
+    return value is None or type(value) in (str, bool) or (type(value) is int and not value >> 63)
+
+
 def pack(value: Value) -> bytes:
     """Encode a value for the log. Raise `ValueError` if it could not be decoded again."""
     try:
         data = dump_value(value)
-        load_value(data)
+        if not survives_encoding(value):
+            load_value(data)
     except ValueError as error:
         if "timezone" in str(error):
             raise ValueError(

@@ -136,7 +136,10 @@ class StepArguments:
         self._snapshots: dict[int, _Snapshot] = {}  # by the id of the object
         # Objects that are not data, such as Django models, each with its path and public values.
         self._others: list[tuple[object, tuple[Any, ...], dict[str, Any]]] = []
-        forms = [self._examine_argument(value, at) for at, value in enumerate(args)]
+        if SCALAR_TYPES.issuperset(map(type, args)):
+            forms = list(args)
+        else:
+            forms = [self._examine_argument(value, at) for at, value in enumerate(args)]
         if named:
             forms.append({key: self._examine_argument(named[key], key) for key in sorted(named)})
         if type(function) in (MethodType, BuiltinMethodType):
@@ -200,6 +203,8 @@ class StepArguments:
         `caller` is the durable function. Its global and closure variables are left out: they
         outlive an execution, so a replay must not change them again.
         """
+        if not self._snapshots:
+            return None
         changed = [
             (before, after)
             for before in self._snapshots.values()

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -32,7 +31,7 @@ class ExecutionContext:
         self.is_step = is_step
         self.refusals: list[StepError] = []
         """Broken rules. One that leaves a recorded step becomes the verdict of its attempt."""
-        self._call_counts: Counter[str] = Counter()
+        self._call_counts: dict[str, int] = {}
 
     def next_step_key(self, name: str) -> str:
         """Return the idempotency key for the next call of the step `name`.
@@ -40,8 +39,8 @@ class ExecutionContext:
         Calls are counted per name, so the key stays the same if new code inserts other steps
         earlier.
         """
-        self._call_counts[name] += 1
-        return f"{self.key_prefix}-{name}-{self._call_counts[name]}"
+        count = self._call_counts[name] = self._call_counts.get(name, 0) + 1
+        return f"{self.key_prefix}-{name}-{count}"
 
     def refuse(self, error: StepError) -> StepError:
         """Note that the code has broken a rule, and return `error` for the caller to raise."""

@@ -19,11 +19,18 @@ from raft.encoding.values import dump_value
 from raft.logs import get_logger
 from raft.runtime import THREADS, reraise_if_thread_exit
 from raft.shared.client.connection import SharedConnection
+from raft.shared.client.validation import survives_encoding
 from raft.shared.durable import source
 from raft.shared.durable.answers import AnswerReads, reread_advice
 from raft.shared.durable.arguments import StepArguments
 from raft.shared.durable.claims import Claim
-from raft.shared.durable.context import ExecutionContext, check_wait_time, pack_step, use_context
+from raft.shared.durable.context import (
+    ExecutionContext,
+    check_wait_time,
+    current_context,
+    pack_step,
+    use_context,
+)
 from raft.shared.durable.findings import Finding, FindingKind, failing_step
 from raft.shared.durable.history import CHANGE_PREFIX, History, MismatchError, Record, mark_call
 from raft.shared.durable.records import (
@@ -263,9 +270,12 @@ class Attempt(ExecutionContext):
         self._check_new_step(arguments.digest)
         work, context = self._transactions.watch(name, work), ExecutionContext(key, is_step=True)
         self._has_begun_step = True
+        token = current_context.set(context)  # `use_context` is measurably slower
         try:
-            with use_context(context):
-                packed = context.pack(name, work())
+            try:
+                packed = context.pack(name, value := work())
+            finally:
+                current_context.reset(token)
             if self._verdict is not None:  # the step has used a stand-in, so its result is unsafe
                 raise self._verdict
         except Exception as error:
@@ -276,8 +286,8 @@ class Attempt(ExecutionContext):
             else:
                 self._handle_step_error(name, error, arguments, options)
             raise
-        self._record(name, add_mark(packed, self._make_mark(arguments)))
-        return self.decode(packed)
+        self._record(name, self._add_mark(packed, arguments))
+        return value if survives_encoding(value) else self.decode(packed)
 
     def decode(self, packed: bytes) -> Any:
         """Return a recorded value as the function gets it, or raise a recorded error."""
@@ -339,10 +349,10 @@ class Attempt(ExecutionContext):
     def _check_new_step(self, digest: bytes) -> None:
         self._check_run_limits()
         self._confirm_ownership()
-        has_crashed = self.lost_tries > 0
-        if self._history.is_in_reordered_loop(
-            digest, self._claim.last_try.call, has_crashed=has_crashed
-        ):
+        if self._claim.has_recorded and self._has_begun_step:
+            return  # only the first new step can continue a loop of another process
+        failed_call, has_crashed = self._claim.last_try.call, self.lost_tries > 0
+        if self._history.is_in_reordered_loop(digest, failed_call, has_crashed=has_crashed):
             raise self.refuse(
                 StepError(
                     "this loop goes through a set, which has another order in this process than in"
@@ -364,13 +374,13 @@ class Attempt(ExecutionContext):
                 )
             )
 
-    def _make_mark(self, arguments: StepArguments) -> dict[str, Any]:
+    def _add_mark(self, packed: bytes, arguments: StepArguments) -> bytes:
         mark = mark_call(arguments.digest)
         if (changes := arguments.changes(self._code)) is not None:
             mark["changes"] = changes
         if self._transactions.written:
             mark["uncommitted"] = self._transactions.written
-        return mark
+        return add_mark(packed, mark)
 
     # ---- errors of steps ----
 
@@ -378,7 +388,7 @@ class Attempt(ExecutionContext):
         self, name: str, error: Exception, arguments: StepArguments, options: StepOptions | None
     ) -> None:
         """End the attempt if `options` allow another try. Otherwise the function gets the error."""
-        packed = add_mark(pack_step_error(error), self._make_mark(arguments))
+        packed = self._add_mark(pack_step_error(error), arguments)
         call = mark_call(arguments.digest)
         self._failed_step = _FailedStep(name, error, packed, call, is_final=options is not None)
         if options is None or self._verdict is not None:

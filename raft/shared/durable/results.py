@@ -16,6 +16,7 @@ _MAX_ERROR_FIELD_BYTES = (
     2000  # size limit in bytes of each argument and attribute of a stored exception
 )
 _MAX_TRACEBACK_CHARS = 4000  # characters kept from the end of a traceback
+_RESULT_HEADER = pack_answer(None).removesuffix(pack(None))  # what precedes an encoded value
 
 
 class StepError(RaftError):
@@ -52,8 +53,7 @@ def pack_data(what: str, value: Value) -> bytes:
 
 def pack_result(what: str, value: Value) -> bytes:
     """Encode a return value for `unpack_result`. Raises `ValueError` like `pack_data`."""
-    pack_data(what, value)
-    return pack_answer(value)
+    return _RESULT_HEADER + pack_data(what, value)
 
 
 def pack_error(error: BaseException) -> bytes:

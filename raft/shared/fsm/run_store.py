@@ -63,10 +63,13 @@ class RunRecord(NamedTuple):
 
     def estimated_size(self) -> int:
         """Return the run's estimated memory use in bytes."""
-        sizes = [len(name) + len(value) for name, _, value in self.steps]
-        sizes += [len(name) + len(value) for name, value in self.answers.items()]
-        own = len(self.id) + len(self.data) + len(self.result) + len(self.error)
-        return _RUN_OVERHEAD_BYTES + own + sum(sizes) + _STEP_OVERHEAD_BYTES * len(sizes)
+        size = len(self.id) + len(self.data) + len(self.result) + len(self.error)
+        for name, _, value in self.steps:
+            size += len(name) + len(value)
+        for name, value in self.answers.items():
+            size += len(name) + len(value)
+        count = len(self.steps) + len(self.answers)
+        return _RUN_OVERHEAD_BYTES + size + _STEP_OVERHEAD_BYTES * count
 
 
 class WorkerRecord(NamedTuple):
