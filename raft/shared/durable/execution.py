@@ -436,7 +436,8 @@ class Attempt(ExecutionContext):
             return True
         if self.tries >= self.max_tries or self._is_cancellation(error):
             return True
-        if self._failed_step is not None:
+        is_recorded = any(error is each for each, _ in self._recorded_errors)
+        if self._failed_step is not None and not is_recorded:
             return self._failed_step.is_final
         return bool(self._step_that_recorded(error))  # a retry would only replay the error
 

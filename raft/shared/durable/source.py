@@ -319,6 +319,10 @@ def find_passing_error(error: BaseException) -> BaseException | None:
     in_exit, is_handled = None, False
     for frame in _frames():
         code, now = frame.f_code, frame.f_lineno
+        # An `__exit__` that can swallow the error is a handler, like `except`. Those of
+        # `contextlib` only pass on the decision of other code.
+        if code.co_name == "__exit__" and frame.f_globals.get("__name__") != "contextlib":
+            is_handled |= _returns_a_value(code)
         for exception, line in ((e, line) for e, other, line in raised_at if other is frame):
             for statement in _tries(code):
                 if _spans(_guarded(statement), line) and _spans(statement.finalbody, now):
@@ -464,7 +468,12 @@ def _manager_may_swallow(node: ast.expr, names: Mapping[str, Any]) -> bool:
     method = inspect.getattr_static(made_by, "__exit__", None) if is_class else None
     if type(method) is not FunctionType or _parse(method.__code__) is None:
         return True
-    returns = map(ast.unparse, _find(method.__code__, ast.Return))
+    return _returns_a_value(method.__code__)
+
+
+def _returns_a_value(code: CodeType) -> bool:
+    """Return True if the source of a function shows that it may return something true."""
+    returns = map(ast.unparse, _find(code, ast.Return))
     return any(each not in ("return", "return None", "return False") for each in returns)
 
 

@@ -148,6 +148,10 @@ HANDLERS = {
     "suppress": "with contextlib.suppress($caught):\n    $body",
     "with_rollback": _GENERATOR + "    except $caught:\n        step(act, $n, $x)\n        raise\n"
     "with manager$n():\n    $body",
+    "with_swallowing_class": _CLASS + "        return isinstance(error, $caught)\n"
+    "with Manager$n():\n    $body",
+    "with_swallowing_generator": _GENERATOR + "    except $caught:\n        step(act, $n, $x)\n"
+    "with manager$n():\n    $body",
     "except_all": "try:\n    $body\nexcept Exception as error:\n"
     "    out.append(isinstance(error, OSError))\n    $other",
     "rollback": "try:\n    $body\nexcept BaseException:\n    step(act, $n, $x)\n    raise",

@@ -16,6 +16,7 @@ from tests.faults.oracle.world import Effect
 
 SEEDS = range(amount(40, full=1000))
 A, B, DONE = Effect(("a",), "k1"), Effect(("b",), "k2"), ("done", 1)
+BROKEN = (Statement("broken", 2),)
 STOPPED = "stopped", "advice"
 
 pytestmark = pytest.mark.timeout(amount(120, full=900))
@@ -48,6 +49,18 @@ def test_the_oracle_finds_that_the_release_loses_a_changed_argument(with_release
     verdicts = [with_release.judge(program, mode, 0).name for mode in ("release", "replayed")]
 
     assert verdicts == ["wrong", "same"]
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [
+        Statement("with_swallowing_class", 1, blocks=(BROKEN,)),
+        Statement("except_raise", 1, blocks=(BROKEN, (Statement("modify_and_fail", 3),))),
+    ],
+    ids=["exit swallows the error", "handler catches a second error and raises the first"],
+)
+def test_a_handled_error_is_not_retried(with_release, handler):
+    assert with_release.judge((handler,), "replayed", 0) == ("same", "")
 
 
 @pytest.mark.parametrize(
