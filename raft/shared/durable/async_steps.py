@@ -1,8 +1,7 @@
-"""Runs async steps, each on a new event loop or on one that lasts as long as the process.
+"""Runs the async steps of this process on one event loop, which lasts as long as the process.
 
-A new loop on the caller's thread is the default, because a step may rely on that thread's locals
-and locks, or block its loop. But an async client keeps its connections on the loop that opened
-them, so steps that share a client ask for the lasting loop.
+An async client keeps its connections on the loop that opened them. With a new loop for each step, a
+shared client would send its request and then fail with "Event loop is closed".
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 from raft.logs import get_logger
 from raft.runtime import start_thread
 from raft.shared.client.async_bridge import in_event_loop
+from raft.shared.durable.step_threads import StepLoop, StepThread, current_step_thread
 
 _log = get_logger(__name__)
 
@@ -27,10 +27,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _START_TIMEOUT = 1.0  # seconds that a step waits for a blocked loop before it uses its own
-_SHARED_CLIENT_ADVICE = (
-    "Each async step has its own event loop. Create the client inside the step, or call all steps"
-    " that share it with step.using(shared_loop=True)."
-)
 
 ASYNC_STEP_SCOPES: list[Callable[[], AbstractAsyncContextManager[object]]] = []
 """Context managers that are entered around each async step, like middleware around a request."""
@@ -39,9 +35,7 @@ _step_executor: ContextVar[ThreadPoolExecutor] = ContextVar("raft.shared step ex
 _loops: dict[int, _SharedLoop] = {}  # by process id, because a forked child needs its own
 
 
-def run_async_step(
-    coroutine: Coroutine[Any, Any, T], timeout: float | None = None, *, shared_loop: bool = False
-) -> T:
+def run_async_step(coroutine: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
     """Run a step's coroutine with the caller's context variables, and block until it has ended.
 
     After `timeout` seconds, cancel the coroutine and raise `TimeoutError`. Like `asyncio.run`, this
@@ -50,13 +44,6 @@ def run_async_step(
     step = _run_in_scopes(coroutine, timeout)
     if _has_green_threads():
         return asyncio.run(step)
-    if not shared_loop:
-        try:
-            return _run_on_new_loop(step)
-        except RuntimeError as error:
-            if error.args == ("Event loop is closed",):
-                error.add_note(_SHARED_CLIENT_ADVICE)
-            raise
     loop = _loops.get(os.getpid()) or _loops.setdefault(os.getpid(), _SharedLoop())
     submission = _Submission(step)
     try:
@@ -64,11 +51,9 @@ def run_async_step(
             return submission.wait()
     except BaseException:
         loop.cancel(submission)  # the caller may have been interrupted, for example by Ctrl-C
+        submission.thread.release()
+        submission.thread.serve()  # the loop may already be waiting for a callback
         raise
-    return _run_on_new_loop(step)
-
-
-def _run_on_new_loop(step: Coroutine[Any, Any, T]) -> T:
     if not in_event_loop():
         return asyncio.run(step)
     with ThreadPoolExecutor(1) as thread:
@@ -104,12 +89,13 @@ class _Submission(Generic[T]):
         self.task: asyncio.Task[T] | None = None
         self.is_withdrawn = False
         self.has_started = threading.Event()
-        self.has_ended = threading.Event()
+        self.thread = StepThread()
+        self.is_from_event_loop = in_event_loop()  # such a thread cannot run another loop's tasks
         self.executor = ThreadPoolExecutor(thread_name_prefix="asyncio")
 
     def wait(self) -> T:
         """Block until the step and its threads have ended. Return its result or raise its error."""
-        self.has_ended.wait()
+        self.thread.serve()
         self.executor.shutdown()
         assert self.task is not None
         return self.task.result()
@@ -168,14 +154,15 @@ class _SharedLoop:
             if submission.is_withdrawn:
                 return
             _step_executor.set(submission.executor)
+            current_step_thread.set(None if submission.is_from_event_loop else submission.thread)
             # Not `create_task`: an eager task factory would run the step under the lock.
             submission.task = asyncio.Task(submission.coroutine)
-        submission.task.add_done_callback(lambda _: submission.has_ended.set())
+        submission.task.add_done_callback(lambda _: submission.thread.release())
         submission.has_started.set()
 
 
 def _start_loop() -> asyncio.AbstractEventLoop:
-    loop = asyncio.new_event_loop()
+    loop = StepLoop()
     loop.set_default_executor(_ExecutorPerStep(thread_name_prefix="asyncio"))
 
     def run() -> None:

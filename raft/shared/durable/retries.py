@@ -30,7 +30,6 @@ class StepOptions:
     pause: float | None
     final: FinalErrors
     timeout: float | None
-    shared_loop: bool = False
 
     def __post_init__(self) -> None:
         classes = self.final if isinstance(self.final, tuple) else (self.final,)

@@ -44,7 +44,6 @@ class Step(StepCaller, Protocol):
         pause: float | timedelta | None = None,
         final: FinalErrors = (),
         timeout: float | timedelta | None = None,
-        shared_loop: bool = False,
     ) -> StepCaller:
         """Return a `step` that is retried before the function sees its error."""
 
@@ -55,7 +54,6 @@ def _using(
     pause: float | timedelta | None = None,
     final: FinalErrors = (),
     timeout: float | timedelta | None = None,
-    shared_loop: bool = False,
 ) -> StepCaller:
     """Return a `step` that is retried before the function sees its error.
 
@@ -67,15 +65,12 @@ def _using(
         pause: seconds before the first retry; the durable function's `pause` by default.
         final: errors that are not retried: a class, a tuple of classes, or a predicate.
         timeout: seconds after which a try raises `TimeoutError`. Only for an `async def` step.
-        shared_loop: run an `async def` step on the process's lasting event loop instead of a new
-            one, so that steps can share an async client.
     """
     options = StepOptions(
         None if tries is None else check_count("tries", tries, 1),
         None if pause is None else check_delay("pause", pause),
         final,
         None if timeout is None else check_seconds("timeout", timeout),
-        shared_loop,
     )
 
     def step(function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
@@ -108,8 +103,7 @@ def _run_step(function: Any, args: Any, named: Any, options: StepOptions | None)
         if (context := current_context.get()) is not None:
             context.refuse(error)
         raise
-    shared_loop = options is not None and options.shared_loop
-    work = partial(_call, function, args, named, timeout, shared_loop)
+    work = partial(_call, function, args, named, timeout)
     context = _require_context("step")
     return context.step(name, work, args, named, function=function, options=options)
 
@@ -141,12 +135,10 @@ def _is_mock(value: object) -> bool:
     return mock is not None and issubclass(type(value), mock.NonCallableMock)
 
 
-def _call(
-    function: Callable[..., Any], args: Any, named: Any, timeout: float | None, shared_loop: bool
-) -> Any:
+def _call(function: Callable[..., Any], args: Any, named: Any, timeout: float | None) -> Any:
     result = function(*args, **named)
     if inspect.iscoroutine(result):
-        result = run_async_step(result, timeout, shared_loop=shared_loop)
+        result = run_async_step(result, timeout)
     # A mock without a `return_value` returns another mock, which could not be recorded.
     is_default = _is_mock(result) and result._mock_new_name == "()"
     return None if is_default else result
