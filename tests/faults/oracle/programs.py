@@ -159,7 +159,8 @@ HANDLERS = {
 }
 TEMPLATES = STEPS | WAITS | LOOPS | BLOCKS | HANDLERS
 
-_CATCH_ALL = {"except_all", "rollback"}
+# An `__exit__` that may return True sees every error, so its step handles every error.
+_CATCH_ALL = {"except_all", "rollback", "with_swallowing_class"}
 _RAISING = ("flaky", "broken", "using", "using_final", "using_predicate", "raise")
 NEW_KINDS = {kind for kind in TEMPLATES if kind.startswith(("using", "receive"))}
 NEW_KINDS |= {"changed", "cancel"}
