@@ -217,7 +217,7 @@ class Scenario:
         self._is_closing = True
         for client in clients:
             client.join()
-        cluster.wait_for(self._is_settled, _RECOVERY_SECONDS, "equal logs")
+        self._wait_for_lagging_servers()
         self._check_server_can_join()
         self._rotate_leadership()
         cluster.wait_for(self._is_settled, _RECOVERY_SECONDS, "equal logs")
@@ -382,6 +382,21 @@ class Scenario:
         if leader is None:
             return False
         return self._send(b"probe-%d" % round(self._scheduler.now * 1e6), leader)
+
+    def _wait_for_lagging_servers(self) -> None:
+        """Wait for equal logs, and restart the time limit once if the leader changes.
+
+        A server with an outdated configuration refuses each leader that it does not know for ten
+        heartbeat timeouts. If that leader then hands over to the voter with the highest priority,
+        the server waits a second time.
+        """
+        cluster, first = self.cluster, self.cluster.leader()
+        cluster.wait_for(
+            lambda: self._is_settled() or cluster.leader() not in (first, None),
+            _RECOVERY_SECONDS,
+            "equal logs",
+        )
+        cluster.wait_for(self._is_settled, _RECOVERY_SECONDS, "equal logs")
 
     def _is_settled(self) -> bool:
         """Return True if every member has stored and applied the leader's entire log."""
