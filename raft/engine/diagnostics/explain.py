@@ -213,7 +213,7 @@ def _servers_never_removed(core: Core) -> Iterator[str]:
     for peer in describe_peers(core) if core.seed_addresses else ():
         if peer.failures and peer.id not in core.seed_addresses:
             yield (
-                f"MEMBERS does not list {peer.id}. If that server is gone for good, run `raft"
+                f"MEMBERS does not list {peer.id}. If that server will not return, run `raft"
                 f" remove {peer.id}`."
             )
 

@@ -70,7 +70,7 @@ class LostWritesTrial:
         self._setup.wait_until(target.is_leader)
 
     def _write(self, among: Sequence[SimServer] = ()) -> None:
-        """Have a random number of commands acknowledged. Return right after the last result."""
+        """Apply a random number of commands. Return right after the last one is acknowledged."""
         goal = len(self._acknowledged) + self._scheduler.rng.choice(_WRITE_COUNTS)
 
         def is_done() -> bool:

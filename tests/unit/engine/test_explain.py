@@ -158,7 +158,7 @@ def test_a_missing_server_that_members_does_not_list_may_be_removed() -> None:
     core.seed_addresses = {"n1": "n1:1", "n2": "n2:1"}
 
     assert explain(core)[2:] == [
-        "MEMBERS does not list n3. If that server is gone for good, run `raft remove n3`."
+        "MEMBERS does not list n3. If that server will not return, run `raft remove n3`."
     ]
 
 
