@@ -14,7 +14,6 @@ import fcntl
 import os
 import sqlite3
 import time
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from raft.errors import DiskFullError, StoreError, StoreLockedError
@@ -23,7 +22,7 @@ from raft.runtime import THREADS
 from raft.util.files import open_file
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    pass
 
 
 _log = get_logger(__name__)
@@ -239,20 +238,29 @@ def is_outcome_unknown(error: BaseException) -> bool:
     return isinstance(error, MemoryError) or not isinstance(error, Exception)
 
 
-@contextmanager
-def translate_errors(error_prefix: str, path: str) -> Iterator[None]:
+class translate_errors:  # noqa: N801 - used like a function, as `contextlib.suppress` is
     """Translate `sqlite3` exceptions in the block into `StoreError` or one of its subclasses.
 
-    An integer that is too large for SQLite raises `ValueError`.
+    An integer that is too large for SQLite raises `ValueError`. This is a class because it wraps
+    every write, and `contextmanager` costs several times as much.
     """
-    try:
-        yield
-    except sqlite3.Error as exc:
-        raise _translate(exc, error_prefix, path) from exc
-    except UnicodeDecodeError as exc:  # SQLite's error message quotes bytes of the corrupt schema
-        raise StoreError(f"{error_prefix}: the schema in {path}{_CORRUPTION_ADVICE}") from exc
-    except OverflowError as exc:
-        raise ValueError(f"{error_prefix}: a number does not fit into 63 bits") from exc
+
+    def __init__(self, error_prefix: str, path: str) -> None:
+        self._prefix, self._path = error_prefix, path
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if error is None:
+            return
+        prefix, path = self._prefix, self._path
+        if isinstance(error, sqlite3.Error):
+            raise _translate(error, prefix, path) from error
+        if isinstance(error, UnicodeDecodeError):  # SQLite's message quotes the corrupt schema
+            raise StoreError(f"{prefix}: the schema in {path}{_CORRUPTION_ADVICE}") from error
+        if isinstance(error, OverflowError):
+            raise ValueError(f"{prefix}: a number does not fit into 63 bits") from error
 
 
 _CORRUPTION_ADVICE = f" is damaged or is not a database: {REBUILD_ADVICE}"

@@ -16,7 +16,13 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
-from raft.codec import MAX_TERM_RANGES, MAX_UINT64, pack_term_ranges, unpack_term_ranges
+from raft.codec import (
+    MAX_TERM_RANGES,
+    MAX_UINT64,
+    pack_term_range,
+    pack_term_ranges,
+    unpack_term_ranges,
+)
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.state import read_value
 from raft.errors import LogCorruptError, LogNotFoundError, ProtocolError
@@ -230,7 +236,7 @@ class CommitHistory:
                 self._record_cache = inherited, pack_term_ranges(ranges[:-1]), ranges[-1]
             return pack_term_ranges(ranges)
         _, earlier, (_, first, end, appended_at) = cache
-        return earlier + pack_term_ranges([TermRange(term, first, max(end, index), appended_at)])
+        return earlier + pack_term_range(term, first, max(end, index), appended_at)
 
     def store_durably(self) -> None:
         """Write and sync the record. Runs as a disk write, or on the disk thread as it exits."""
