@@ -83,7 +83,7 @@ class _FailedStep(NamedTuple):
     """A step that has just raised. Its error is recorded only if the function handles it."""
 
     name: str
-    error: Exception
+    error: BaseException
     packed: bytes  # encoded at once, because a handler may modify the error
     call: dict[str, Any]  # the mark that identifies the call
     is_final: bool  # `step.using` allows no further try
@@ -136,7 +136,7 @@ class Attempt(ExecutionContext):
         self._is_stopping = is_stopping
         self._record_lock = threading.Lock()  # `asyncio.to_thread` lets other threads call steps
         self._has_begun_step = False
-        self._real_errors: dict[int, Exception] = {}  # of the steps recorded here, by position
+        self._real_errors: dict[int, BaseException] = {}  # of steps recorded here, by position
         self._code: Callable[..., Any] | None = None  # the user's function
         self._report: ReportRun | None = None
         self._begin_replay(History(run.steps, by_digest=False))
@@ -278,7 +278,8 @@ class Attempt(ExecutionContext):
                 current_context.reset(token)
             if self._verdict is not None:  # the step has used a stand-in, so its result is unsafe
                 raise self._verdict
-        except Exception as error:
+        except BaseException as error:  # also `SystemExit`, and an async step's `CancelledError`
+            reraise_if_thread_exit(error)
             if isinstance(error, StepError) and any(error is each for each in context.refusals):
                 self.refuse(error)
             if error is self._verdict:
@@ -328,7 +329,7 @@ class Attempt(ExecutionContext):
             if record.position in self._real_errors:
                 raise self._real_errors[record.position]
             result = self.decode(record.packed)
-        except Exception as error:
+        except BaseException as error:
             self._recorded_errors.append((error, label))
             raise
         self._rewound_iterators |= arguments.iterators(self._code)
@@ -385,13 +386,16 @@ class Attempt(ExecutionContext):
     # ---- errors of steps ----
 
     def _handle_step_error(
-        self, name: str, error: Exception, arguments: StepArguments, options: StepOptions | None
+        self, name: str, error: BaseException, arguments: StepArguments, options: StepOptions | None
     ) -> None:
         """End the attempt if `options` allow another try. Otherwise the function gets the error."""
         packed = self._add_mark(pack_step_error(error), arguments)
         call = mark_call(arguments.digest)
-        self._failed_step = _FailedStep(name, error, packed, call, is_final=options is not None)
-        if options is None or self._verdict is not None:
+        if options is None or not isinstance(error, Exception):
+            self._failed_step = _FailedStep(name, error, packed, call, is_final=False)
+            return
+        self._failed_step = _FailedStep(name, error, packed, call, is_final=True)
+        if self._verdict is not None:
             return
         failures = self._claim.last_try.step_failures + 1
         if failures < (options.tries or self._function.tries) and not options.is_final(error):

@@ -58,7 +58,7 @@ def began_without_marks(steps: Iterable[Sequence[Any]]) -> bool:
     return first is not None and not read_mark(first)
 
 
-def pack_step_error(error: Exception) -> bytes:
+def pack_step_error(error: BaseException) -> bytes:
     """Encode a step's error for `unpack_record`, with all that a handler can read of it."""
     describer, packed_description = Describer(), b""
     with suppress(Exception):  # the error is too large, or its class is most unusual
@@ -84,11 +84,13 @@ def unpack_record(
     return with_sorted_sets(value, packed) if sort_sets else value
 
 
-def _rebuild_error(packed: bytes, description: bytes, on_verdict: VerdictHook | None) -> Exception:
+def _rebuild_error(
+    packed: bytes, description: bytes, on_verdict: VerdictHook | None
+) -> BaseException:
     try:
         rebuilder = Rebuilder(description, _ERROR_ADVICE)
-        error: Exception = rebuilder.rebuild(rebuilder.descriptions)
-        if issubclass(type(error), Exception):
+        error: BaseException = rebuilder.rebuild(rebuilder.descriptions)
+        if issubclass(type(error), BaseException):
             rebuilder.on_verdict = on_verdict
             return error
     except Exception as cause:  # noqa: BLE001 - new code may have changed a class in any way

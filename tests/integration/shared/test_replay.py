@@ -1,6 +1,7 @@
 """Test that a replayed function means what a single execution means, or stops with advice."""
 
 import logging
+from asyncio import CancelledError
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 
@@ -619,3 +620,36 @@ def test_a_new_run_takes_the_new_branch_also_after_the_call_is_deleted(driver, a
     driver.deploy(define(act, later))
 
     assert (driver.finish().state, driver.acts) == ("done", ["check", "charge"] * 2)
+
+
+# ---- errors of steps that do not derive from Exception ----
+
+
+@pytest.mark.parametrize("error_class", [CancelledError, SystemExit])
+def test_a_handled_base_exception_is_recorded(driver, fail, error_class):
+    def function():
+        try:
+            step(fail, "import", 9, error_class)
+        except error_class as error:
+            caught = [type(error).__name__, *error.args]
+        wait_for("go")
+        return caught
+
+    driver.execute(function)
+    driver.run.answer("go")
+
+    assert driver.finish().result == [error_class.__name__, "import"]
+    assert driver.acts == ["import"]
+
+
+@pytest.mark.parametrize("error_class", [CancelledError, SystemExit])
+@pytest.mark.parametrize("call", [step, step.using(tries=3)])
+def test_a_base_exception_is_retried_before_the_cleanup(driver, act, fail, call, error_class):
+    def function():
+        try:
+            call(fail, "fetch", 1, error_class)
+        finally:
+            step(act, "close")
+
+    assert driver.execute(function).state == "done"
+    assert driver.acts == ["fetch", "fetch", "close"]
