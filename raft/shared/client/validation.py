@@ -86,7 +86,7 @@ def pack(value: Value) -> bytes:
     except RaftError as error:
         raise ValueError(
             f"cannot store this {type(value).__name__}, because it could not be read back:"
-            f" {error}. Dict keys must be strings, bytes or numbers"
+            f" {error}. Dict keys and set members must be strings, bytes, floats or 64-bit integers"
         ) from None
     return data
 

@@ -177,7 +177,10 @@ def _require_context(function_name: str) -> ExecutionContext:
 
 
 def step_key() -> str:
-    """Return the current step's idempotency key, which is unique and the same for each try."""
+    """Return the current step's idempotency key, which is the same for each try.
+
+    The key is built from the run, the step's name and the number of earlier calls with that name.
+    """
     context = current_context.get()
     if context is None or not context.is_step:
         raise StepError(

@@ -1,17 +1,20 @@
 """Test the promises of docs/functions.md, and that each "never" and "once" there has a test."""
 
+import asyncio
 import enum
 import re
 from collections import Counter
 from contextlib import suppress
 from datetime import datetime, timedelta
+from decimal import Decimal
 from pathlib import Path
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
 import requests
 
-from raft.shared import RunFailedError, receive, sleep, step, wait_for
+from raft.shared import RunFailedError, changed, receive, sleep, step, step_key, wait_for
 from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from tests.integration.shared.replay_driver import Driver
 
@@ -207,3 +210,62 @@ def test_a_parent_that_repeats_its_child_stops_instead_of_getting_the_old_failur
     info = driver.execute(parent)
     assert info.state == "failed"
     assert "Start a new run" in info.why
+
+
+def test_a_frozenset_becomes_a_set_and_an_infinite_decimal_a_float(driver):
+    def function(*values):
+        return [type(each).__name__ for each in values]
+
+    values = frozenset({1}), Decimal("Infinity"), Decimal("NaN")
+    assert driver.execute(function, *values).result == ["set", "float", "float"]
+
+
+@pytest.mark.parametrize("member", [(1, 2), UUID(int=1), Decimal(1), 2**70])
+def test_a_set_that_cannot_be_recorded_says_which_members_are_allowed(driver, member):
+    info = driver.execute(lambda: step(set, [member]))
+
+    assert info.state == "failed"
+    assert "set members must be strings, bytes, floats or 64-bit integers" in info.why
+
+
+def test_a_retry_keeps_its_key_if_a_new_branch_calls_a_step_of_another_name(driver):
+    act, fail = driver.steps()
+
+    def new():
+        if changed("fee"):
+            step(act, "fee")
+        step(fail, "order", 1)
+
+    driver.start(lambda: step(fail, "order", 1))
+    driver.attempt()
+    driver.deploy(new)
+
+    assert (driver.finish().state, driver.acts) == ("done", ["order", "fee", "order"])
+    assert driver.keys[0] == driver.keys[2] != driver.keys[1]
+
+
+def test_concurrent_tasks_of_a_step_see_the_same_key_at_each_try(driver):
+    keys = []
+
+    async def charge(item):
+        await asyncio.sleep(0)
+        keys.append(f"{step_key()}-{item}")
+
+    async def charge_all():
+        await asyncio.gather(*map(charge, "ba" if keys else "ab"))
+        if len(keys) == 2:
+            raise ConnectionError
+
+    assert driver.execute(lambda: step(charge_all)).state == "done"
+    assert keys[:2] == keys[:1:-1]
+
+
+def test_changed_in_a_handler_counts_as_handling_the_error(driver):
+    def function():
+        try:
+            step(driver.steps()[1], "a", 1)
+        except ConnectionError:
+            changed("alert")
+            raise
+
+    assert (driver.execute(function).state, driver.acts) == ("failed", ["a"])
