@@ -29,6 +29,7 @@ ADAPTERS = (
 )
 CALLED_BY_OTHERS = {
     "readall": "io.RawIOBase calls it",
+    "_check_thread": "asyncio's event loop calls it",
     "Command": "Django finds it in `management.commands.raft`",
     "RaftConfig": "Django finds it in `apps`",
     "run_from_argv": "Django calls it",
