@@ -32,6 +32,7 @@ from raft.shared.durable.data_objects import (
     write_attributes,
 )
 from raft.shared.durable.describing import Describer, is_unrecorded
+from raft.shared.durable.identity import describe_step
 from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
 
 _MAX_OBJECTS = 20_000  # containers and objects that are examined in the arguments of one step
@@ -126,9 +127,11 @@ class StepArguments:
     """The arguments of one call of a step. Create it before the step runs or is replayed."""
 
     digest: bytes
-    """Eight bytes that identify the plain data in the arguments, in every process."""
+    """Eight bytes that identify the function and its plain arguments, in every process."""
 
-    def __init__(self, function: object, args: Sequence[Any], named: Mapping[str, Any]) -> None:
+    def __init__(
+        self, function: object, args: Sequence[Any], named: Mapping[str, Any], caller: object = None
+    ) -> None:
         while isinstance(function, partial):
             args, named = (*function.args, *args), {**function.keywords, **named}
             function = function.func
@@ -148,6 +151,8 @@ class StepArguments:
             # The state of a mutable owner, such as a client's counters, does not identify the call.
             if form is not None and type(owner).__hash__ is not None:
                 forms.append(form)
+        if function is not None:
+            forms.append(describe_step(function, caller))
         self.digest = _digest(forms)
 
     def _examine_argument(self, value: Any, key: int | str) -> Any:

@@ -262,7 +262,7 @@ class Attempt(ExecutionContext):
         self._proceed()
         key = self.next_step_key(name)
         self._raise_if_cancelled()
-        arguments = StepArguments(function, args, named or {})
+        arguments = StepArguments(function, args, named or {}, self._code)
         if (record := self._take_record(name, arguments.digest)) is not None:
             return self._replay(name, record, arguments)
         if self._rewound_iterators:
@@ -314,8 +314,8 @@ class Attempt(ExecutionContext):
             self._has_borrowed = True
             self._warn(
                 "arguments",
-                f"step '{label}' was recorded with other arguments. Get changing values, such as"
-                " the time or the rows of a query, in a step",
+                f"step '{label}' was recorded with other arguments, or for another function of that"
+                " name. Get changing values, such as the time or the rows of a query, in a step",
             )
         if "changes" in mark and not arguments.reapply(mark["changes"], self.refuse):
             self._warn(

@@ -16,7 +16,7 @@ class Finding(NamedTuple):
     With a `mismatch`, the run waits for other code, and with a `verdict` it fails. The other kinds
     are warnings:
 
-    - `arguments`: a replayed call has other arguments than its record.
+    - `arguments`: a replayed call has another function or other arguments than its record.
     - `answer`: a loop reads the same answer again.
     - `record`: a step's change of an argument cannot be replayed.
     - `lock`: a wait releases a lock.

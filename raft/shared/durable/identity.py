@@ -2,6 +2,7 @@
 
 A module that is imported twice defines its functions twice, which is harmless. But two closures of
 one factory, the methods of two objects, or two wrappers of one decorator also share their name.
+Steps can share a name in the same ways, so `describe_step` tells them apart for a replay.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any
 from uuid import UUID
 
 _MAX_DEPTH = 6  # of nested wrappers; also ends the comparison of recursive closures
+_MAX_STEP_DEPTH = 3  # of a step's nested wrappers, which are examined at each call
 _MAX_VALUE_DEPTH = 3  # of containers and attributes
 _VALUE_TYPES = str, bytes, Number, set, frozenset, date, timedelta, Enum, PurePath, UUID, ModuleType
 
@@ -29,6 +31,29 @@ def origin_of(function: Callable[..., Any]) -> str:
     if (code := getattr(inner, "__code__", None)) is None:
         return repr(inner)
     return f"{code.co_qualname} in {code.co_filename}"
+
+
+def describe_step(function: object, caller: object, depth: int = _MAX_STEP_DEPTH) -> list[Any]:
+    """Return names that tell apart steps of the same name, such as `mail.send` and `sms.send`.
+
+    The module of the durable function `caller` is left out, because one process may run it as
+    `__main__` while another imports it.
+    """
+    definition: Any = function
+    if type(function) is MethodType:
+        owner = function.__self__
+        definition = owner if issubclass(type(owner), type) else type(owner)
+    elif type(function) is not FunctionType:
+        return []
+    module = getattr(definition, "__module__", None)
+    is_local = module == getattr(caller, "__module__", None)
+    names: list[Any] = ["" if is_local else str(module), definition.__name__]
+    is_closure = type(function) is FunctionType and function.__closure__
+    if is_closure and depth and not hasattr(function, "__wrapped__"):
+        # Without `functools.wraps`, all functions of one decorator have the name of its wrapper.
+        inner = [each for each in _captured(definition) if type(each) is FunctionType]
+        names += [describe_step(each, caller, depth - 1) for each in inner]
+    return names
 
 
 def is_same_definition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:

@@ -386,7 +386,8 @@ def test_the_digest_depends_on_plain_data_only():
     different = [1, 1.0, "1", b"1", [1], {"a": 1}, {"a"}, Item("a"), Item("b"), "\udc80", 10**5000]
     assert len({digest(each) for each in different}) == len(different)
     assert digest(object(), {"a": 1, "b": 2}) == digest(requests.Session(), {"b": 2, "a": 1})
-    assert StepArguments(partial(print, 1, b=2), [3], {}).digest == digest(1, 3, b=2)
+    bound = StepArguments(partial(print, 1, b=2), [3], {})
+    assert bound.digest == StepArguments(print, [1, 3], {"b": 2}).digest
 
 
 def replay_changes(make, change):

@@ -70,6 +70,62 @@ def test_an_inserted_call_of_the_same_step_makes_the_run_wait_for_other_code(dri
     assert driver.acts == ["charge"]
 
 
+def senders_of_two_modules(act):
+    source = "def send(): return act(__name__)"
+    modules = [{"__name__": name, "act": act} for name in ("mail", "sms")]
+    for module in modules:
+        exec(source, module)
+    return [module["send"] for module in modules]
+
+
+def senders_of_two_classes(act):
+    class Channel:
+        def send(self):
+            return act(type(self).__name__.lower())
+
+    class Mail(Channel):
+        pass
+
+    class Sms(Channel):
+        pass
+
+    return Mail().send, Sms().send
+
+
+def senders_of_one_decorator(act):
+    def without_wraps(function):
+        def wrapper():
+            return function()
+
+        return wrapper
+
+    return [without_wraps(without_wraps(each)) for each in senders_of_two_modules(act)]
+
+
+@pytest.mark.parametrize(
+    "senders", [senders_of_two_modules, senders_of_two_classes, senders_of_one_decorator]
+)
+def test_an_inserted_function_of_the_same_name_makes_the_run_wait(driver, act, senders):
+    mail, sms = senders(act)
+    driver.execute(lambda: [step(mail), wait_for("go")])
+    driver.deploy(lambda: [step(sms), step(mail), wait_for("go")])
+    driver.run.answer("go")
+
+    outcome = driver.finish()
+    assert driver.acts == ["mail"]
+    assert "come in another order" in outcome.why
+
+
+def test_a_step_that_has_moved_to_another_module_keeps_its_record_with_a_warning(driver, act):
+    before, after = senders_of_two_modules(act)
+    driver.execute(lambda: [step(before), wait_for("go")])
+    driver.deploy(lambda: [step(after), wait_for("go")])
+    driver.run.answer("go", True)
+
+    assert driver.finish().result == ["mail", True]
+    assert [finding.kind for finding in driver.findings] == ["arguments"]
+
+
 def test_finished_calls_in_another_order_get_their_own_records(driver, act):
     orders = iter(["abc", "cab", "cab"])
 
