@@ -19,6 +19,7 @@ import pytest
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("RAFT_TEST_SCALE", "3")
 
+from examples.kv.tour import free_address
 from raft import Raft, logs
 from raft.futures import STANDALONE, Future
 from raft.runtime import THREADS
@@ -41,6 +42,7 @@ def pytest_configure() -> None:
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.default_int_handler)
+    free_address()  # claims ports now, so that no test takes the claim for a leaked descriptor
 
 
 @pytest.hookimpl(wrapper=True)

@@ -19,9 +19,9 @@ import urllib.error
 import urllib.request
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -38,17 +38,32 @@ def say(text: str) -> None:
     print(text, flush=True)
 
 
+_PORTS = range(20_000, 32_000)
 _recent_ports: deque[int] = deque(maxlen=100)  # the most recently allocated ports
+
+
+@cache
+def _own_ports() -> range:
+    """Claim a range of ports that other processes avoid.
+
+    The claim is a UDP socket on the range's first port, which stays open until the process ends.
+    """
+    ranges = [range(first, first + 500) for first in _PORTS[::500]]
+    for ports in random.SystemRandom().sample(ranges, len(ranges)):
+        with socket.socket(type=socket.SOCK_DGRAM) as claim, suppress(OSError):
+            claim.bind(("127.0.0.1", ports.start))
+            claim.detach()
+            return ports
+    return _PORTS  # so many processes must share the ports
 
 
 def free_address() -> str:
     """Return an unused loopback address.
 
     The port is below the ephemeral range, so an outgoing connection cannot take it before the
-    caller binds it. Recently returned ports are skipped, and the candidates depend on the process
-    id, so that concurrent callers are unlikely to get the same port.
+    caller binds it. Recently returned ports are skipped, and each process prefers its own range.
     """
-    for port in random.sample(range(20_000 + os.getpid() % 8, 32_000, 8), 200):
+    for port in random.sample(_own_ports(), 200) + random.sample(_PORTS, 200):
         if port in _recent_ports:
             continue
         with socket.socket() as probe:
