@@ -16,6 +16,7 @@ import os
 import statistics
 import subprocess
 import sys
+import tarfile
 import tempfile
 import time
 from contextlib import ExitStack
@@ -84,12 +85,12 @@ def _measure(process: subprocess.Popen[str], case: str) -> float:
 
 def compare(rounds: int) -> dict[str, float]:
     """Print and return the ratio of this checkout's CPU time to the release's, for each case."""
-    from tests.released.nodes import unpack  # not needed in the measured processes
-
     ratios = {}
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raft-bench-")))
-        release = unpack(ROOT / "tests" / "released" / "0.1.0" / "sources.tar.xz", folder)
+        with tarfile.open(ROOT / "tests" / "released" / "0.1.0" / "sources.tar.xz") as archive:
+            archive.extractall(folder, filter="data")
+            release = folder / archive.getnames()[0]
         old, new = _start(stack, release, folder / "old"), _start(stack, ROOT, folder / "new")
         for case, title in CASES.items():
             times: dict[object, list[float]] = {old: [], new: []}
