@@ -5,11 +5,12 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from math import inf
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from raft.encoding.results import Raised, decode_result
-from raft.encoding.values import dump_value, load_value
+from raft.encoding.values import digest_value, dump_value, load_value
 from raft.errors import InvalidConfigError, RaftError, ResultTimeoutError
 from raft.runtime import THREADS
 from raft.shared.client import async_bridge
@@ -27,6 +28,7 @@ from raft.shared.durable.results import (
     pack_result,
 )
 from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX, step_key
+from raft.shared.durable.task_starts import task_starts
 from raft.shared.fsm.commands import (
     CancelRun,
     DeleteKeys,
@@ -244,9 +246,10 @@ class Run(Generic[T]):
                         " wait for the run, so it needs no thread pool"
                     )
                 )
-            packed = attempt.wait(
-                f"result {self.number}", timeout, f"{RESULT_SIGNAL_PREFIX}{self.number}"
-            )
+            signal = f"{RESULT_SIGNAL_PREFIX}{self.number}"
+            if (starts := task_starts.get()) is not None and signal not in attempt.run.answers:
+                starts.note_result_wait()
+            packed = attempt.wait(f"result {self.number}", timeout, signal)
         else:
             seconds = inf if timeout is None else check_delay("timeout", timeout)
             packed = self._poll_result(THREADS.elapsed() + seconds)
@@ -335,6 +338,9 @@ class Run(Generic[T]):
             check_name("the id of a message", key)
         packed = pack_result("the message", value)
         if isinstance(attempt := current_context.get(), Attempt):
+            if (starts := task_starts.get()) is not None and starts.is_active:
+                digest, work = digest_value([self.number, value]), partial(self._send, name, packed)
+                return bool(starts.start(f"send {name}", digest, str(key), work))
 
             def send() -> bool:
                 return self._send(name, packed, key or step_key())

@@ -2,7 +2,8 @@
 
 Such a task is ordinary code. A retry may query other rows and enqueue other work, so its starts
 cannot be matched with records by position. Instead, each child gets an id that depends on its
-arguments. The starts are recorded only if the task turns out to have steps or waits.
+arguments. The starts are recorded only if the task turns out to have steps or waits. The
+messages of `Run.send` are treated like starts.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from contextvars import ContextVar
 from functools import partial
 from typing import NamedTuple
 
+from raft.logs import get_logger
 from raft.shared.durable.execution import Attempt
+
+_log = get_logger(__name__)
 
 
 class _Start(NamedTuple):
@@ -40,7 +44,8 @@ class TaskStarts:
     def start(self, name: str, digest: bytes, id: str, send: Callable[[str], int]) -> int:
         """Start a child by calling `send` with its id, and return its number.
 
-        `name` is the name of the step, and `digest` identifies the child's arguments.
+        `name` is the name of the step, and `digest` identifies the child's arguments. For a
+        message, `send` stores the message and returns whether it has done so.
         """
         with self._lock:
             self._counts[name, digest] += 1
@@ -55,6 +60,15 @@ class TaskStarts:
             raise
         self._unrecorded.append(_Start(name, digest, id, number))
         return number
+
+    def note_result_wait(self) -> None:
+        """Warn if `Run.result` is the task's first wait, because it looks like a blocking call."""
+        if self.is_active:
+            _log.warning(
+                "result() is a wait, after which the task executes again from its first line. Put"
+                " the task's queries and side effects into steps function=%s run=%d",
+                *(self._attempt.run.function, self._attempt.run.number),
+            )
 
     def _replay(self, name: str, digest: bytes, id: str, work: Callable[[], int]) -> int:
         """Replay a start. If it was sent but not recorded, its id finds the child."""

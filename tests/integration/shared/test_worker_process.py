@@ -13,7 +13,7 @@ from functools import wraps
 import pytest
 
 from raft.errors import InvalidConfigError, OperationIDError
-from raft.shared import RunFailedError, Shared, SharedMachine, StepError, sleep, step
+from raft.shared import RunFailedError, Shared, SharedMachine, StepError, receive, sleep, step
 from raft.shared.durable import blocking, suspects, workers
 from raft.shared.durable.context import current_context
 from raft.shared.durable.task_starts import TaskStarts, task_starts
@@ -372,6 +372,73 @@ def test_start_accepts_a_function_that_was_defined_twice(shared, define):
 
 def begin_task():
     task_starts.set(TaskStarts(current_context.get()))
+
+
+def collect():
+    return list(iter(lambda: receive("row"), "end"))
+
+
+def messages_of(shared, receiver):
+    receiver.send("row", "end")
+    with shared.work(1):
+        return receiver.result(TIMEOUT)
+
+
+def test_a_retry_of_a_plain_task_sends_new_messages_and_starts_new_children(shared):
+    batches = [["a", "b"], ["b", "c"]]
+
+    @shared.durable
+    def child(name):
+        pass
+
+    receiver = shared.durable(collect).start()
+
+    @shared.durable(pause=0)
+    def task():
+        begin_task()
+        for name in batches.pop(0):
+            receiver.send("row", name)
+            child.start(name)
+        if batches:
+            raise ConnectionError
+
+    finish(shared, task)
+
+    assert messages_of(shared, receiver) == ["a", "b", "c"]
+    assert sorted(run.look().args[0] for run in shared.runs("child")) == ["a", "b", "c"]
+
+
+def test_a_replay_of_a_task_does_not_send_its_messages_again(shared):
+    receiver, executions = shared.durable(collect).start(), []
+
+    @shared.durable
+    def task():
+        begin_task()
+        executions.append(receiver.send("row", len(executions)))
+        sleep(0.01)
+
+    finish(shared, task)
+
+    assert executions == [True, True]
+    assert messages_of(shared, receiver) == [0]
+
+
+@pytest.mark.parametrize("has_step", [False, True])
+def test_only_a_plain_task_warns_that_result_replays_it(shared, caplog, has_step):
+    @shared.durable
+    def child():
+        pass
+
+    @shared.durable
+    def task():
+        begin_task()
+        if has_step:
+            step(int)
+        child.start().result()
+
+    finish(shared, task)
+
+    assert caplog.text.count("result() is a wait") == (not has_step)
 
 
 def test_a_retry_of_a_plain_task_starts_only_new_children(shared):
