@@ -326,7 +326,9 @@ def find_passing_error(error: BaseException) -> BaseException | None:
         for exception, line in ((e, line) for e, other, line in raised_at if other is frame):
             for statement in _tries(code):
                 if _spans(_guarded(statement), line) and _spans(statement.finalbody, now):
-                    return exception
+                    jumps = ast.Return, ast.Break, ast.Continue  # these discard the error
+                    if not any(isinstance(each, jumps) for each in statement.finalbody):
+                        return exception
             if code.co_flags & inspect.CO_GENERATOR:
                 # `contextmanager` has thrown the error into it, so this is `except` in disguise.
                 handlers = (each.handlers for each in _tries(code) if _spans(each.body, line))

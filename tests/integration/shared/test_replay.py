@@ -440,6 +440,24 @@ def test_a_caught_verdict_fails_the_run_before_any_cleanup(driver, act, call, ad
     assert driver.finish().result == "fixed"
 
 
+def test_a_finally_block_that_returns_handles_the_error(driver):
+    calls = []
+
+    def charge():
+        calls.append("charge")
+        raise ValueError("declined")
+
+    def function():
+        try:
+            step(charge)
+        finally:
+            step(calls.append, "release")
+            return "ended"  # noqa: B012
+
+    assert driver.execute(function).result == "ended"
+    assert calls == ["charge", "release"]
+
+
 def test_the_limit_of_steps_cannot_be_swallowed(driver, monkeypatch):
     monkeypatch.setattr("raft.shared.durable.execution.MAX_STEPS", 3)
 
