@@ -11,7 +11,7 @@ import operator
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import date, time, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
@@ -23,6 +23,7 @@ from uuid import UUID
 
 from raft.encoding.values import dump_value
 from raft.shared.durable.data_objects import (
+    BUILT_IN_BASES,
     SCALAR_TYPES,
     built_in_base,
     delete_attribute,
@@ -40,6 +41,8 @@ _MAX_CHANGE_BYTES = 128 * 1024  # size limit of the changes that one step makes
 _MAX_DEPTH = 50  # levels of nesting that are examined
 _ONLY_STR = frozenset({str})
 _TEXT_TYPES = date, time, timedelta, Decimal, UUID, PurePath  # identified by their `str`
+_DATA_TYPES = (Enum, *_TEXT_TYPES, *BUILT_IN_BASES.values())
+_COMPARABLE_TYPES = SCALAR_TYPES | {date, datetime, time, timedelta, Decimal, UUID}
 # Files and cursors are iterators too, but steps share them for other reasons than to read on.
 _ITERATOR_TYPES = frozenset(
     {GeneratorType, map, filter, zip, enumerate, chain, islice}
@@ -103,12 +106,30 @@ def _form_of_leaf(value: Any) -> Any:
     return base.__getnewargs__(value)[0] if base in (str, bytes, int, float) else None
 
 
-def _public_scalars(value: object) -> dict[str, Any]:
-    """Return the public attributes of an object that are None, numbers or strings."""
-    if issubclass(type(value), type | ModuleType) or not type(value).__dictoffset__:
+def _public_data(value: object) -> dict[str, Any]:
+    """Return the public attributes of an object that hold data, as opposed to clients and such."""
+    cls = type(value)
+    if hasattr(cls, "__slots__"):
+        attributes = list(read_attributes(value).items())
+    elif cls.__dictoffset__ and not issubclass(cls, type | ModuleType):
+        attributes = list(object.__getattribute__(value, "__dict__").items())
+    else:  # steps may share an object that is written in C, such as a cursor
         return {}
-    attributes = list(object.__getattribute__(value, "__dict__").items())
-    return {k: v for k, v in attributes if type(v) in SCALAR_TYPES and not k.startswith("_")}
+    return {k: v for k, v in attributes if _is_data(type(v)) and not k.startswith("_")}
+
+
+def _is_data(cls: type) -> bool:
+    return cls in SCALAR_TYPES or issubclass(cls, _DATA_TYPES) or is_data_class(cls)
+
+
+def _was_assigned_to(value: object, before: dict[str, Any]) -> bool:
+    """Return True if a public attribute has got another value since `_public_data` was called."""
+    after = _public_data(value)
+    return before.keys() != after.keys() or any(
+        old is not (new := after[name])
+        and not (type(old) is type(new) and type(old) in _COMPARABLE_TYPES and old == new)
+        for name, old in before.items()
+    )
 
 
 def _form_of_flat_content(content: Any) -> Any:
@@ -174,7 +195,7 @@ class StepArguments:
         content = _read_content(value)
         if content is None:
             if (form := _form_of_leaf(value)) is None:
-                self._others.append((value, path, _public_scalars(value)))
+                self._others.append((value, path, _public_data(value)))
         elif (form := _form_of_flat_content(content)) is None:
             self._snapshots[id(value)] = _Snapshot(value, path, content, None)  # breaks cycles
             form = self._examine_content(content, path)
@@ -217,7 +238,7 @@ class StepArguments:
             and not _is_unchanged(before.content, after := _read_content(before.value))
         ]
         # Repeating a change to another object could break it, as with a client that has connected.
-        lost = [path for value, path, before in self._others if _public_scalars(value) != before]
+        lost = [path for value, path, before in self._others if _was_assigned_to(value, before)]
         if changed or lost:
             lasting = set(map(id, _lasting_objects(caller, self._function)))
             roots = [each.path for each in self._snapshots.values() if id(each.value) in lasting]

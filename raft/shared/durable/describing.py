@@ -7,6 +7,7 @@ meaning of a tag must never change.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -134,7 +135,7 @@ class Describer:
 
     def _describe_by_class(self, value: Any) -> Any:
         cls = type(value)
-        if issubclass(cls, StandIn):
+        if issubclass(cls, StandIn) or _has_unrecorded_state(value):
             return self._describe_unrecorded(value)
         if issubclass(cls, BaseException):
             return self._describe_error(value)
@@ -261,6 +262,13 @@ class Describer:
                 self._class_numbers[base] = len(self._class_table)
                 self._class_table.append([*_path_of(base), base.__name__, *class_members(base)])
         return [self._class_numbers[base] for base in cls.__mro__[:-1]]
+
+
+def _has_unrecorded_state(value: Any) -> bool:
+    """Return True if the usual description would omit a deque's limit or a time's zone."""
+    if issubclass(type(value), deque):
+        return value.maxlen is not None
+    return issubclass(type(value), time) and value.tzinfo is not None and value.utcoffset() is None
 
 
 def _is_number(value: Any) -> bool:

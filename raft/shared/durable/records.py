@@ -6,6 +6,7 @@ of an encoded error. Workers of 0.1.0 ignore it in both places.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -13,7 +14,7 @@ from typing import Any
 from raft.encoding.results import MARK_ATTRIBUTE, decode_result
 from raft.encoding.values import dump_value, load_value
 from raft.logs import get_logger
-from raft.shared.durable.describing import Describer, is_unrecorded
+from raft.shared.durable.describing import MAX_MESSAGE_CHARS, Describer, is_unrecorded, safe_text
 from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
 from raft.shared.durable.results import pack_error, unpack_result
 from raft.shared.durable.sorted_sets import with_sorted_sets
@@ -64,9 +65,14 @@ def pack_step_error(error: BaseException) -> bytes:
     with suppress(Exception):  # the error is too large, or its class is most unusual
         if not is_unrecorded(description := describer.describe(error)):
             packed_description = describer.pack(description)
-    if not packed_description:
+    packed = add_mark(pack_error(error), {"error": packed_description})
+    text = safe_text(str, error, sys.maxsize)
+    if not packed_description or (
+        len(text) > MAX_MESSAGE_CHARS
+        and text != safe_text(str, _rebuild_error(packed, packed_description, None), sys.maxsize)
+    ):
         _log.warning("error is too large to record exactly class=%s", type(error).__qualname__)
-    return add_mark(pack_error(error), {"error": packed_description})
+    return packed
 
 
 def unpack_record(

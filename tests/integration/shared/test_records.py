@@ -357,6 +357,26 @@ def test_credentials_in_objects_stay_out_of_the_record():
         assert b"hunter2" not in pack_step_error(error)
 
 
+@pytest.mark.parametrize(("size", "is_cut"), [(20_000, False), (70_000, True)])
+def test_an_error_whose_text_is_cut_logs_a_warning(caplog, size, is_cut):
+    assert (len(str(replayed(ValueError("x" * size)))) < size) == is_cut
+    assert ("too large to record exactly" in caplog.text) == is_cut
+
+
+def test_a_bounded_deque_does_not_come_back_unbounded():
+    error = replayed(DeclinedError(reason=deque([1, 2], maxlen=2)))
+
+    with pytest.raises(StepError, match=r"deque\.append"):
+        error.reason.append(3)
+
+
+def test_a_time_does_not_come_back_without_its_zone():
+    error = replayed(DeclinedError(reason=time(3, tzinfo=ZoneInfo("Europe/Berlin"))))
+
+    with pytest.raises(StepError, match=r"time\.tzinfo"):
+        _ = error.reason.tzinfo
+
+
 def test_an_error_that_is_too_large_keeps_its_class(caplog):
     real = KeyError(*["x" * 1000] * 1000)
     real.response = http_error().response
@@ -495,6 +515,27 @@ def test_a_change_to_an_object_that_is_not_data_is_reported_as_lost():
     _, (session, counts), is_complete = replay_changes(lambda: [requests.Session(), {}], log_in)
 
     assert (session.auth, counts, is_complete) == (None, {"logins": 1}, False)
+
+
+class Invoice:
+    def __init__(self):
+        self.total = Decimal(0)
+
+
+class SlottedInvoice:
+    __slots__ = ("total",)
+
+
+@pytest.mark.parametrize("cls", [Invoice, SlottedInvoice])
+@pytest.mark.parametrize("value", [5, Decimal(5), date(2026, 1, 1), [5], Reason.FRAUD, Order(5)])
+def test_data_that_is_assigned_to_another_object_is_reported_as_lost(cls, value):
+    invoice = cls()
+    arguments = StepArguments(None, [invoice], {})
+    assert arguments.changes() is None
+
+    invoice.total = value
+
+    assert not StepArguments(None, [cls()], {}).reapply(arguments.changes())
 
 
 def test_a_change_that_is_too_large_is_reported_as_lost():
