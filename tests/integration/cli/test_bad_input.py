@@ -94,7 +94,7 @@ def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 def run(address, capfd, monkeypatch):
     """Return a function that runs a command, which neither waits nor changes this process."""
 
-    def stop(*_):
+    def stop(*_, **__):
         raise KeyboardInterrupt
 
     for name, replacement in {
