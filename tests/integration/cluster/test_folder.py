@@ -46,13 +46,15 @@ def members() -> dict[str, str]:
 def start(tmp_path: Path, members: dict[str, str]) -> Iterator[Start]:
     with ExitStack() as stack:
 
-        def start(name: str, remove_dead_after: float | None = None) -> Raft:
+        def start(
+            name: str, remove_dead_after: float | None = None, config: Config = QUICK
+        ) -> Raft:
             node = open_node(
                 tmp_path / name,
                 RecordingFSM(),
                 name,
                 members,
-                config=QUICK,
+                config=config,
                 wait=5,
                 remove_dead_after=remove_dead_after,
             )
@@ -205,7 +207,12 @@ def test_the_leader_removes_a_dead_server_if_it_may(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft.service.dead_servers.MIN_VOTERS", 2)
-    nodes = {name: start(name, 1.0 * SCALE) for name in ("n1", "n2", "n3")}
+    # A stall of a fifth of the lease restarts the count, and with QUICK that is only 20 ms.
+    timeout = 0.3 * SCALE
+    config = Config(
+        "any", heartbeat_timeout=timeout, election_timeout=timeout, leader_lease_timeout=timeout
+    )
+    nodes = {name: start(name, 5 * timeout, config) for name in ("n1", "n2", "n3")}
     nodes["n1"].call(b"x", ANSWER)
 
     nodes["n3"].shutdown().result(ANSWER)
