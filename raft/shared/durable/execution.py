@@ -59,6 +59,10 @@ _log = get_logger(__name__)
 # Seconds for which a worker can rely on owning a run after sending an accepted command. The margin
 # allows clock rates to differ by 2%.
 _SAFE_OWNERSHIP_SECONDS = 0.98 * MIN_OWNERSHIP_NS / 1e9
+_SET_LOOP_ADVICE = (
+    "this loop goes through a set, which has another order in this process than in the one that"
+    " began the loop. Loop over sorted(...) instead"
+)
 
 
 class ExecutableFunction(Protocol):
@@ -194,6 +198,7 @@ class Attempt(ExecutionContext):
                 value = source.call_user_code(self._prepare())
             self._settle()
             self._take_record("the end of the function")
+            self._check_finished_set_loops()
             self._end(self._claim.done(pack_step(self.run.function, value), self._function.keep))
         except BaseException as error:  # noqa: BLE001 - user code, which may call sys.exit
             reraise_if_thread_exit(error)
@@ -201,6 +206,8 @@ class Attempt(ExecutionContext):
                 return
             # The error may come from a result that belongs to another call.
             if not (self._history.is_replaying and self._plan_replay_by_digest()):
+                if location := self._history.wrong_items_at:
+                    self.refuse(StepError(_SET_LOOP_ADVICE), location)
                 self._fail(error)
 
     def _prepare(self) -> Callable[[], Any]:
@@ -354,13 +361,12 @@ class Attempt(ExecutionContext):
             return  # only the first new step can continue a loop of another process
         failed_call, has_crashed = self._claim.last_try.call, self.lost_tries > 0
         if self._history.is_in_reordered_loop(digest, failed_call, has_crashed=has_crashed):
-            raise self.refuse(
-                StepError(
-                    "this loop goes through a set, which has another order in this process than in"
-                    " the one that began the loop. Loop over sorted(...) instead"
-                ),
-                source.set_loop_location() or "",
-            )
+            raise self.refuse(StepError(_SET_LOOP_ADVICE), source.set_loop_location() or "")
+        self._check_finished_set_loops()
+
+    def _check_finished_set_loops(self) -> None:
+        if location := self._history.wrong_items_at:
+            raise self.refuse(StepError(_SET_LOOP_ADVICE), location)
 
     def _check_run_limits(self) -> None:
         # Marks have an allowance of their own, so that they do not take room from the results.

@@ -57,6 +57,9 @@ class History:
         self._lent: set[tuple[str, bytes]] = set()  # records that went to another call
         self._unmatched: set[tuple[str, bytes]] = set()  # calls without a record of their own
         self._reordered_loops: set[source.SetLoop] = set()
+        self.wrong_items_at = ""
+        """The `file:line` of a loop over a set that may have ended early, after other items than
+        those that were recorded."""
         self.extend(steps)
 
     def extend(self, steps: Sequence[tuple[str, int, bytes]]) -> None:
@@ -109,7 +112,9 @@ class History:
         mark, is_borrowed = self._mark(position), False
         if digest is not None and (recorded := mark.get("call", digest)) != digest:
             is_borrowed = True
-            self._note_set_loops(mark)
+            loops = self._note_set_loops(mark)
+            if loops and ("error" in mark or any(each.may_end_early for each in loops)):
+                self.wrong_items_at = source.set_loop_location() or ""
             self._lent.add((name, recorded))
             self._unmatched.add((name, digest))
             if (name, digest) in self._lent or (name, recorded) in self._unmatched:
@@ -134,9 +139,11 @@ class History:
 
     # ---- loops over sets ----
 
-    def _note_set_loops(self, mark: Mapping[str, Any]) -> None:
-        if mark.get("seed", _HASH_SEED) != _HASH_SEED:
-            self._reordered_loops.update(source.find_set_loops())
+    def _note_set_loops(self, mark: Mapping[str, Any]) -> list[source.SetLoop]:
+        """Remember and return the enclosing loops that had another order when `mark` was made."""
+        loops = [] if mark.get("seed", _HASH_SEED) == _HASH_SEED else source.find_set_loops()
+        self._reordered_loops.update(loops)
+        return loops
 
     def is_in_reordered_loop(
         self, digest: bytes, failed_call: Mapping[str, Any] | None, *, has_crashed: bool

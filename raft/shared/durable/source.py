@@ -350,6 +350,7 @@ class SetLoop(NamedTuple):
 
     frame: FrameType
     line: int
+    may_end_early: bool  # it contains `break` or `return`
 
 
 def find_set_loops() -> list[SetLoop]:
@@ -371,7 +372,8 @@ def find_set_loops() -> list[SetLoop]:
                     not issubclass(type(each), int | float | None) for each in items
                 )
                 if has_seeded_item and _has_set_order(loop.iter, code, names):
-                    found.append(SetLoop(frame, node.lineno))
+                    has_exit = any(isinstance(n, ast.Break | ast.Return) for n in ast.walk(node))
+                    found.append(SetLoop(frame, node.lineno, has_exit))
         inner = {} if code.co_name.isidentifier() else {**frame.f_locals, **inner}
     return found
 

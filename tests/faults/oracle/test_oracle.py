@@ -36,6 +36,13 @@ def test_random_programs_do_what_plain_python_does():
     assert counts["stopped"] <= 0.2 * len(SEEDS)
 
 
+def test_a_reordered_loop_never_gets_the_error_of_another_item():
+    with open_oracle() as oracle:
+        counts, reports = check(oracle, [747, 466913711], max_reports=1)
+
+    assert not counts["wrong"], reports[0]
+
+
 def test_programs_that_the_release_gets_right_stay_right_and_survive_an_upgrade(with_release):
     counts, reports = check(with_release, SEEDS[::2], max_reports=1)
 

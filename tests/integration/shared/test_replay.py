@@ -178,6 +178,34 @@ def test_a_half_finished_loop_over_a_set_stops_in_another_process(driver, act, l
     assert driver.acts == ["a"]
 
 
+@pytest.mark.parametrize("goes_on", [False, True], ids=["returns", "calls a step"])
+@pytest.mark.parametrize("ending", ["break", "error"])
+def test_a_loop_over_a_set_that_ended_early_does_not_end_at_another_item(
+    driver, act, fail, ending, goes_on, monkeypatch
+):
+    def function():
+        if ending == "break":
+            for name in set(map(Name, "abcd")):
+                step(act, name)
+                break
+        else:
+            try:
+                for name in set(map(Name, "abcd")):
+                    step(fail, name, 1)
+            except Exception:  # noqa: BLE001 - the step's error ends the loop
+                step(int)
+        sleep(1)
+        return step(act, name) if goes_on else str(name)
+
+    driver.start(function)
+    driver.attempt()
+    monkeypatch.setattr(Name, "order", "dcba")
+    monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+
+    assert "Loop over sorted(...)" in driver.finish().why
+    assert driver.acts == ["a"]
+
+
 def test_a_failed_try_does_not_pass_its_key_to_another_item_of_a_set(driver, fail, monkeypatch):
     def function():
         for name in set(map(Name, "abcd")):
