@@ -28,7 +28,7 @@ LOCK ?=
 # IMAGES=n is how many different states of the disk `make crash-images` tries.
 IMAGES ?= 20000
 
-# Most of their tests wait: `make --jobs=4 suites` runs them side by side, in a minute.
+# Most of their tests wait: `make --jobs=4 suites` runs them side by side, in two minutes.
 SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
@@ -87,7 +87,9 @@ wan: $(VENV)/.installed-dev  ## slow and long networks, made up on this machine 
 released: $(VENV)/.installed-dev  ## hold data, programs and API to what earlier commits promised
 	$(RUN) -m tests.released.check $(ARGS)
 
-suites: $(SUITES) suite-of-django-6  ## run the tests that Django and others have for every cache
+# The tests of `limits` need five commands within 0.2 s of real time, so they run last and alone.
+suites: $(filter-out suite-of-limits,$(SUITES)) suite-of-django-6  ## run the tests that Django and others have for every cache
+	$(RUN) -m tests.integration.contrib.suites limits
 
 $(SUITES): suite-of-%: $(VENV)/.installed-dev
 	$(RUN) -m tests.integration.contrib.suites $*

@@ -10,6 +10,7 @@ Exit status: 1 if a test failed.
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -192,6 +193,7 @@ def run(name: str) -> int:
             sources = _sources(name, sources)
             install = [sys.executable, "-m", "pip", "install", "--quiet", "--target"]
             subprocess.run([*install, str(folder / "more"), *NEEDED[name]], check=True)
+            os.sync()  # otherwise the node's first syncs would wait for the installed files
         with (
             open_node(folder / "data", SharedMachine(), "n1", members) as node,
             Endpoint(node, address),
