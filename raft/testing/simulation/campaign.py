@@ -47,6 +47,8 @@ _MIN_SEEDS_FOR_COVERAGE = (
 )
 # Minimum averages per seed that --strict requires.
 _MIN_AVERAGES = {"faults": 10.0, "leader_changes": 2.0, "acknowledged": 200.0}
+# Each fault of --elections lasts for whole elections, so a run has fewer faults and more leaders.
+_MIN_AVERAGES_OF_ELECTIONS = _MIN_AVERAGES | {"faults": 5.0, "leader_changes": 8.0}
 
 
 class Run(NamedTuple):
@@ -89,7 +91,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             results.append(outcome.result)
             print(outcome.result.line(), flush=True)
     print(summary(results, failed, THREADS.monotonic() - began), flush=True)
-    gaps = find_coverage_gaps(results) if options.strict else []
+    gaps = find_coverage_gaps(results, options.about) if options.strict else []
     for text in gaps:
         print(f"FAILED: too little activity: {text}")
     return 1 if failed or gaps else 0
@@ -181,18 +183,17 @@ def summary(results: Sequence[Result], failed: int, seconds: float) -> str:
     )
 
 
-def find_coverage_gaps(results: Iterable[Result]) -> list[str]:
+def find_coverage_gaps(results: Iterable[Result], about: Topic = "") -> list[str]:
     """Return a message for each sign that the runs exercised the cluster too little.
 
     Reports averages below their minimum and, in a large campaign, faults that never occurred.
     """
     runs = list(results)
-    means = {
-        name: sum(getattr(r, name) for r in runs) / max(len(runs), 1) for name in _MIN_AVERAGES
-    }
+    minimums = _MIN_AVERAGES_OF_ELECTIONS if about == "elections" else _MIN_AVERAGES
+    means = {name: sum(getattr(r, name) for r in runs) / max(len(runs), 1) for name in minimums}
     gaps = [
         f"{name} is {means[name]:.1f} on average, expected at least {minimum:g}"
-        for name, minimum in _MIN_AVERAGES.items()
+        for name, minimum in minimums.items()
         if means[name] < minimum
     ]
     if len(runs) >= _MIN_SEEDS_FOR_COVERAGE:
