@@ -167,7 +167,7 @@ class StepArguments:
         if named:
             forms.append({key: self._examine_argument(named[key], key) for key in sorted(named)})
         if type(function) in (MethodType, BuiltinMethodType):
-            owner = function.__self__  # type: ignore[attr-defined]
+            owner = function.__self__  # type: ignore[attr-defined]  # both types have it
             form = self._examine_argument(owner, -1)
             # The state of a mutable owner, such as a client's counters, does not identify the call.
             if form is not None and type(owner).__hash__ is not None:
@@ -263,7 +263,7 @@ class StepArguments:
     def iterators(self, caller: object) -> dict[int, object]:
         """Return the arguments that are iterators made by the durable function `caller`, by id.
 
-        A replay makes them anew, and cannot advance them as the step did.
+        A replay creates new iterators, and cannot advance them as the step did.
         """
         found = {
             id(value): value

@@ -168,7 +168,7 @@ def _start_loop() -> asyncio.AbstractEventLoop:
     def run() -> None:
         asyncio.set_event_loop(loop)
         while True:
-            # A task that raises one of these also stops the loop. Whoever awaits the task gets it.
+            # A task that raises one of these also stops the loop. The task keeps the error.
             with suppress(SystemExit, KeyboardInterrupt):
                 loop.run_forever()
 

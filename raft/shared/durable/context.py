@@ -80,6 +80,7 @@ class ExecutionContext:
                 if options.is_final(error):
                     raise
             if self.is_step and not self.key_prefix.startswith("local-"):
+                # An inner step cannot suspend its run, so its backoff has to block the thread.
                 time.sleep(retry_delay(1.0 if options.pause is None else options.pause, failures))
         return self._call_step(key, work)
 

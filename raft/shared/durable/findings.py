@@ -1,4 +1,4 @@
-"""What an attempt reports about the function's code: warnings, and the step at which it failed."""
+"""Warnings and errors about a durable function's code, and the step at which a run failed."""
 
 from __future__ import annotations
 

@@ -62,8 +62,8 @@ def is_same_definition(old: Callable[..., Any], new: Callable[..., Any]) -> bool
     functions = [(a, b) for a, b in pairs if type(a) is type(b) is FunctionType]
     if any(_written_at(a) != _written_at(b) for a, b in functions):
         return False
-    # Only a second import compiles the same source again. It also creates all objects anew, so
-    # comparing them would say nothing.
+    # Only a second import compiles the same source again. It also creates new objects, so
+    # comparing them would be meaningless.
     if any(a.__code__ is not b.__code__ for a, b in functions):
         return True
     if type(old) is type(new) is MethodType and not _are_alike(old.__self__, new.__self__):

@@ -54,7 +54,7 @@ def _is_exception_class(value: object) -> bool:
 
 
 class FailedTry(NamedTuple):
-    """What a failed try tells the next one. It is stored as the mark of the run's last error."""
+    """The state that a retry needs of the failed try, stored in the mark of the run's error."""
 
     position: int = -1  # the number of records that the run had
     number: int = 0  # which try it was

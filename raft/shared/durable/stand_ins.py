@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, NoReturn
 
 
 class KnownFacts(NamedTuple):
-    """What the record says about an object that could not be recorded."""
+    """The text and attributes that were kept of an object that could not be recorded."""
 
     text: str
     """The result of `str`, possibly truncated."""

@@ -21,7 +21,7 @@ class Turn(NamedTuple):
 
 
 class TurnResult(NamedTuple):
-    """What a turn has added."""
+    """The results of one turn of a host process."""
 
     entries: list[Any]
     effects: list[Effect]

@@ -54,6 +54,7 @@ class Shop:
         os.write(self._notes, line.encode() + b"\n")
 
     def _pause(self, longest: float) -> None:
+        """Simulate work of a random duration, during which a fault can strike."""
         time.sleep(longest * self._chance.random())
 
     # ---- steps and durable functions ----

@@ -1,4 +1,4 @@
-"""What a replay gets from a step's record: its error, its changed arguments, and ordered sets."""
+"""Test that a replay restores a step's error and changed arguments, and orders sets."""
 
 import copy
 import dataclasses
@@ -270,7 +270,7 @@ def test_a_class_that_was_made_at_run_time_is_found_by_its_name():
     packed = pack_step_error(missing())
     assert type(raised_by(unpack_record, packed)) is missing
 
-    again = make(404)  # as when each execution of the function defines the class anew
+    again = make(404)  # as when each execution of the function defines a new class
     error = raised_by(unpack_record, packed)
     assert (isinstance(error, again), isinstance(error, denied)) == (True, False)
 
