@@ -40,6 +40,7 @@ from raft.bootstrap import (
 )
 from raft.codec import decode_configuration, encode_configuration
 from raft.config import Config, ReloadableConfig, default_config, validate_config
+from raft.encoding.results import Raised
 from raft.errors import (
     AbortedByRestoreError,
     AnswerLostError,
@@ -97,6 +98,7 @@ from raft.errors import (
     SnapshotCorruptError,
     SnapshotError,
     SnapshotVersionError,
+    StateMismatchError,
     StorageFailedError,
     StoreClosedError,
     StoreError,
@@ -134,6 +136,7 @@ from raft.interfaces import (
     StableStore,
     Transport,
     VersionedFSM,
+    WithPartialReads,
 )
 from raft.messages import SnapshotReader
 from raft.metrics import InmemSink, MetricsSink
@@ -150,6 +153,7 @@ from raft.observer import (
     ResumedHeartbeatObservation,
     VoterReplacedObservation,
 )
+from raft.persistent import PersistentFSM
 from raft.types import (
     ChangeKind,
     Configuration,
@@ -241,6 +245,7 @@ __all__ = [
     "Peer",
     "PeerObservation",
     "PeerUnreachableError",
+    "PersistentFSM",
     "PipelineNotSupportedError",
     "PipelineShutdownError",
     "ProtocolError",
@@ -251,6 +256,7 @@ __all__ = [
     "RaftInternalError",
     "RaftShutdownError",
     "RaftState",
+    "Raised",
     "ReloadableConfig",
     "RemoteError",
     "ReplicaComparison",
@@ -275,6 +281,7 @@ __all__ = [
     "SnapshotStore",
     "SnapshotVersionError",
     "StableStore",
+    "StateMismatchError",
     "StorageFailedError",
     "StoreClosedError",
     "StoreError",
@@ -289,6 +296,7 @@ __all__ = [
     "UnsupportedProtocolError",
     "VersionedFSM",
     "VoterReplacedObservation",
+    "WithPartialReads",
     "WriteTimes",
     "WrongServerError",
     "__version__",

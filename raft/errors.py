@@ -258,6 +258,10 @@ class FSMHaltError(Exception):
     """
 
 
+class StateMismatchError(RaftError):
+    """The state of a `PersistentFSM` was not built from this node's log. Nothing was changed."""
+
+
 class NothingNewToSnapshotError(RaftError):
     """No snapshot was taken, because nothing has been applied since the last one."""
 

@@ -94,7 +94,8 @@ class BatchingFSM(Protocol):
 
         The batch can include configuration entries, so check `log.type`. The node halts if this
         method raises or returns the wrong number of results. If a command fails, catch the
-        exception and return it as that command's result.
+        exception and return `Raised(error)` as its result. The caller's future then raises it. An
+        exception without that wrapper reaches the caller as a value.
         """
 
 
@@ -582,6 +583,17 @@ class WithRoom(Protocol):
 
         The node calls this with the announced size before it accepts a snapshot from a peer or from
         `Raft.restore`.
+        """
+
+
+@runtime_checkable
+class WithPartialReads(Protocol):
+    """A snapshot store that can verify the start of a snapshot without reading all of it."""
+
+    def open_partially(self, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
+        """Like `open`, but verify the content only as far as it is read.
+
+        The reader raises `SnapshotCorruptError` before it returns a damaged byte.
         """
 
 

@@ -23,7 +23,10 @@ MARK_ATTRIBUTE = "__raft__"
 
 @dataclass(frozen=True, slots=True)
 class Raised:
-    """Wraps an exception that a command raised, to distinguish it from one that was returned."""
+    """The result of a command that raised `error`, as opposed to one that returned it.
+
+    Return it from `apply_batch` to make that one command raise in its caller.
+    """
 
     error: BaseException
 

@@ -1,0 +1,185 @@
+"""The contract for a state machine that keeps its state on disk (thesis 5.2).
+
+Such a machine stores a *position* with its state. At startup the node reads the position, and
+either continues from there, restores a snapshot, or refuses a state that belongs to another log.
+The node's side is in `raft/engine/fsm/resuming.py`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from raft.encoding.results import Raised
+from raft.errors import FSMHaltError, StateMismatchError
+from raft.types import NO_INDEX, NO_TERM, Configuration, Log
+
+OPERATION_PREFIX = b"once/"
+"""The prefix of `Log.extensions` in entries that open a session or belong to one."""
+
+_POSITION_FORMAT = "1"
+# Stands for a result that a machine has not stored. It is not plain data, so `ExactlyOnce` does not
+# cache it, and tells a caller who retries that the command was applied but its result is lost.
+_LOST_RESULT = object()
+
+
+class Position(NamedTuple):
+    """The last log entry that a state includes. Machines store it as text, and never parse it."""
+
+    index: int = NO_INDEX  # type: ignore[assignment]  # shadows `tuple.index`
+    term: int = NO_TERM
+    checksum: int = 0  # 0 if unknown, as after a restore
+    cluster_id: str = ""  # empty if the cluster has no id
+
+    def encode(self) -> str:
+        """Return the text that a machine stores."""
+        return f"{_POSITION_FORMAT} {self.index} {self.term} {self.checksum} {self.cluster_id}"
+
+    @classmethod
+    def decode(cls, text: object) -> Position:
+        """Parse the result of `load_position`. Raise `StateMismatchError` if it is not valid."""
+        if text is None or text == "":
+            return cls()
+        fields = text.split(" ", 4) if isinstance(text, str) else []
+        if len(fields) == 5 and fields[0] == _POSITION_FORMAT:
+            if all(field.isdecimal() for field in fields[1:4]):
+                return cls(int(fields[1]), int(fields[2]), int(fields[3]), fields[4])
+        raise StateMismatchError(
+            f"load_position() returned {text!r:.100}, which is not a position. It must return the"
+            " text of position_after() or store_position() unchanged, or None for an empty state"
+        )
+
+
+@dataclass(slots=True)
+class NodeLink:
+    """What a `PersistentFSM` and its wrappers need to know about the node that runs them."""
+
+    cluster_id: Callable[[], str | None]
+    is_machine_fault: Callable[[BaseException], bool]
+    # The machine had applied the entries up to this index before the node started.
+    skip_upto: int = NO_INDEX
+
+
+class PersistentFSM(ABC):
+    """Base class for a state machine that keeps its state on disk (not in hashicorp/raft).
+
+    `apply` must store `self.position_after(log)` in the same transaction as the command's changes.
+    That transaction need not be synced, because the log still has the command. The node then
+    delivers each entry once, even across restarts. See docs/state-machines.md for a guide, and
+    `raftsqlite.SQLiteFSM` for a ready-made implementation.
+    """
+
+    _node_link: NodeLink | None = None
+
+    @abstractmethod
+    def load_position(self) -> str | None:
+        """Return the stored position, or None if the state is empty.
+
+        The node calls this at startup, before any method that reads or changes the state.
+        """
+
+    @abstractmethod
+    def store_position(self, position: str) -> None:
+        """Replace the stored position, and make it and all earlier changes durable.
+
+        The node calls this before `snapshot` and after `restore`.
+        """
+
+    def position_after(self, log: Log) -> str:
+        """Return the position to store with the changes of `log`, or of a batch that it ends."""
+        link = self._node_link
+        if link is None and log.index <= Position.decode(self.load_position()).index:
+            raise FSMHaltError(
+                f"entry {log.index} was delivered twice, because the node cannot see that"
+                f" {type(self).__name__} is a PersistentFSM. Pass it to the node directly, or"
+                " wrapped only in ExactlyOnce or SharedMachine"
+            )
+        cluster_id = link and link.cluster_id()
+        return Position(log.index, log.term, log.checksum, cluster_id or "").encode()
+
+    def is_machine_fault(self, error: BaseException) -> bool:
+        """Return True if the node halts when a command raises `error` (see `FSM.apply`).
+
+        Such a command is delivered again after a restart, so do not store its position.
+        """
+        link = self._node_link
+        return not isinstance(error, Exception) if link is None else link.is_machine_fault(error)
+
+    def needs_result(self, log: Log) -> bool:
+        """Return True if the node may call `load_result` for this command after a restart."""
+        return log.extensions.startswith(OPERATION_PREFIX)
+
+    def load_result(self, log: Log) -> Any:
+        """Return the result of a command that was applied before the restart, or its `Raised`.
+
+        `ExactlyOnce` needs it to answer a retry. Raise `KeyError` if the result was not stored: the
+        retry then fails with an error which says that the command was applied.
+        """
+        raise KeyError(log.index)
+
+    def discard_results(self, index: int) -> None:  # noqa: B027 - optional
+        """Delete the stored results of the commands up to `index`. Called before `snapshot`."""
+
+    def migrate(self, log: Log, version: int) -> None:  # noqa: B027 - optional
+        """Convert the state to a new `VersionedFSM.version`, at the entry that activates it.
+
+        Unlike `use_version`, this is called once for a state. Store `position_after(log)` with the
+        changes. If this method raises, the node halts, and calls it again after a restart.
+        """
+
+    def close(self) -> None:  # noqa: B027 - optional
+        """Release the machine's files. The node calls this when it has stopped using them."""
+
+
+def without_replays(fsm: Any) -> Any:
+    """Return the object to which the entries for `fsm` must be passed."""
+    return _ReplayFilter(fsm) if isinstance(fsm, PersistentFSM) else fsm
+
+
+class _ReplayFilter:
+    """Keeps the entries that a `PersistentFSM` has already applied away from it.
+
+    The wrappers around the machine keep their state in memory, so they need every entry after the
+    snapshot. Call an optional method only if the machine implements it.
+    """
+
+    def __init__(self, fsm: Any) -> None:
+        self._fsm = fsm
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._fsm, name)
+
+    def apply(self, log: Log) -> Any:
+        if log.index > self._skip_upto():
+            return self._fsm.apply(log)
+        result = self._earlier_result(log)
+        if isinstance(result, Raised):
+            raise result.error
+        return result
+
+    def apply_batch(self, logs: Sequence[Log]) -> Sequence[Any]:
+        upto = self._skip_upto()
+        results = [self._earlier_result(log) for log in logs if log.index <= upto]
+        new = logs[len(results) :]
+        return [*results, *self._fsm.apply_batch(new)] if new else results
+
+    def store_configuration(self, index: int, configuration: Configuration) -> None:
+        if not NO_INDEX < index <= self._skip_upto():
+            self._fsm.store_configuration(index, configuration)
+
+    def _skip_upto(self) -> int:
+        link: NodeLink | None = self._fsm._node_link
+        return NO_INDEX if link is None else link.skip_upto
+
+    def _earlier_result(self, log: Log) -> Any:
+        if not self._fsm.needs_result(log):
+            return None
+        try:
+            return self._fsm.load_result(log)
+        except KeyError:
+            return _LOST_RESULT
+        except Exception as error:
+            # This error must not become the command's result, which other servers have too.
+            raise FSMHaltError(f"load_result() raised {error!r} for entry {log.index}") from error
