@@ -2,6 +2,8 @@
 
     <base>/snapshots/<term>-<index>-<milliseconds>/meta.json, state.bin
 
+A large snapshot also has the file `checkpoints.bin` (see `checkpoints.py`).
+
 A snapshot is written to a directory whose name ends in `.tmp`, synced, and then renamed, so it
 appears atomically. Only one node may use the `snapshots` directory.
 """
@@ -15,7 +17,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
@@ -25,6 +27,14 @@ from raft.interfaces import SnapshotSink
 from raft.logs import get_logger
 from raft.messages import SnapshotReader
 from raft.runtime import THREADS, Runtime
+from raft.snapshots.checkpoints import (
+    MAX_FILE_BYTES,
+    MIN_SNAPSHOT_BYTES,
+    Checkpoint,
+    PrefixCheckedReader,
+    decode_checkpoints,
+    encode_checkpoints,
+)
 from raft.snapshots.crc64 import crc64
 from raft.snapshots.lost_entries import LostEntryFiles
 from raft.snapshots.metadata import (
@@ -49,6 +59,7 @@ from raft.util.files import (
 _log = get_logger(__name__)
 
 _META_FILE, _STATE_FILE, _TEMP_SUFFIX = "meta.json", "state.bin", ".tmp"
+_CHECKPOINT_FILE = "checkpoints.bin"
 _PERMISSION_TEST_FILE = "permTest"
 _SNAPSHOT_ID_PATTERN = re.compile(r"\d+-\d+-\d+", re.ASCII)
 
@@ -230,6 +241,25 @@ class FileSnapshotStore(LostEntryFiles):
                 raise
         return meta if crc is None else with_checksum(meta, crc), state
 
+    def open_partially(self, snapshot_id: str) -> tuple[SnapshotMeta, SnapshotReader]:
+        """Like `open`, but verify the content only about as far as it is read.
+
+        The reader raises `SnapshotCorruptError` before it returns a damaged byte. A snapshot
+        without checkpoints is verified in full, as by `open`.
+        """
+        path = self._directory / snapshot_id
+        if _SNAPSHOT_ID_PATTERN.fullmatch(snapshot_id):
+            with suppress(OSError):  # `open` reports the error, unless only checkpoints are missing
+                meta, crc = _read_metadata(path)
+                if crc is not None and self._is_readable(meta):
+                    data = read_file(path / _CHECKPOINT_FILE, MAX_FILE_BYTES)
+                    if checkpoints := decode_checkpoints(data, Checkpoint(meta.size, crc)):
+                        state = os.fdopen(open_file(path / _STATE_FILE), "rb")
+                        return with_checksum(meta, crc), PrefixCheckedReader(
+                            state, meta, checkpoints, lambda: self._unreadable.add(meta.id)
+                        )
+        return self.open(snapshot_id)
+
     def publish(self, meta: SnapshotMeta, unfinished: Path) -> None:
         """Durably rename a completed snapshot into place. Called by `FileSnapshotSink`."""
         with self._lock:
@@ -381,6 +411,7 @@ class FileSnapshotSink:
         self._size = 0  # bytes written to the file and included in the checksum
         self._synced_bytes = 0
         self._crc = 0
+        self._checkpoints: list[Checkpoint] = []
         self._is_closed = False
         self._error: BaseException | None = None
         _write_durably(path / _META_FILE, _encode_with_checksum(meta, None))
@@ -435,6 +466,9 @@ class FileSnapshotSink:
     def _finish(self) -> None:
         self._flush()
         sync(self._state_file.fileno())
+        if self._size >= MIN_SNAPSHOT_BYTES:
+            checkpoints = [*self._checkpoints, Checkpoint(self._size, self._crc)]
+            _write_durably(self._path / _CHECKPOINT_FILE, encode_checkpoints(checkpoints))
         meta = replace(self._meta, size=self._size)
         _write_durably(self._path / _META_FILE, _encode_with_checksum(meta, self._crc))
         sync_directory(self._path)
@@ -450,6 +484,8 @@ class FileSnapshotSink:
         rest = memoryview(self._buffer)
         self._crc = crc64(rest, self._crc)
         self._size += len(rest)
+        if not self._checkpoints or self._size >= 2 * self._checkpoints[-1].size:
+            self._checkpoints.append(Checkpoint(self._size, self._crc))
         while rest:
             rest = rest[self._state_file.write(rest) :]
         rest.release()
