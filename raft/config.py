@@ -66,11 +66,14 @@ class Config:
             that is more. Default 120.0.
         snapshot_threshold: How many new entries make the node take a snapshot at its next check. It
             also takes one if the new entries total at least 64 MiB and are larger than the latest
+            snapshot. For a `PersistentFSM`, the entries must also total a tenth of the latest
             snapshot. Default 8192.
         leader_lease_timeout: How long a leader can be without contact with a quorum before it steps
             down. Must be at most `heartbeat_timeout`. Default 0.5.
-        no_snapshot_restore_on_start: Whether to skip restoring the latest snapshot at startup. Set
-            this if the state machine persists its own state. Default False.
+        no_snapshot_restore_on_start: Whether to skip restoring the latest snapshot at startup.
+            The node then applies all entries after that snapshot again, so a state machine that
+            persists its own state must skip those that it has, or it applies them twice. Prefer
+            `raft.PersistentFSM`, for which this setting has no effect. Default False.
         restore_committed_logs: Whether the node applies the committed entries in its log before it
             starts. Requires a log store that tracks the commit index, such as `SQLiteStore`.
             Default False.

@@ -30,6 +30,9 @@ from raft.util.lockfree import ChainWaiter, WakeChain
 
 T = TypeVar("T")
 
+AnyFuture = concurrent.futures.Future
+"""The base class of this library's futures and of those of the standard library's executors."""
+
 _log = get_logger(__name__)
 
 # The values of `_state` that `concurrent.futures.Future` uses before and after

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, NamedTuple, Protocol, runtime_checkable
 
 from raft.errors import LogNotFoundError
+from raft.futures import AnyFuture
 from raft.messages import (
     RPC,
     AppendEntriesRequest,
@@ -268,12 +269,15 @@ def fsm_layers(fsm: FSM) -> Iterator[FSM]:
 class ComparableFSM(Protocol):
     """A state machine that supports `Raft.compare_replicas` (not in hashicorp/raft)."""
 
-    def digest(self) -> bytes:
+    def digest(self) -> bytes | AnyFuture[bytes]:
         """Return bytes that are equal on all servers that have applied the same commands.
 
         The bytes can be a hash of the state or the entire state. If `snapshot` already returns such
         bytes, `digest = snapshot` is enough. No command is applied until this method returns. If it
         raises, the exception is logged and this server is left out of the comparison.
+
+        For a large state, open a point-in-time view, and return a `concurrent.futures.Future` that
+        another thread completes with the hash of that view.
         """
 
 

@@ -7,6 +7,7 @@ The node's side is in `raft/engine/fsm/resuming.py`.
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -19,7 +20,8 @@ from raft.types import NO_INDEX, NO_TERM, Configuration, Log
 OPERATION_PREFIX = b"once/"
 """The prefix of `Log.extensions` in entries that open a session or belong to one."""
 
-_POSITION_FORMAT = "1"
+# The version of the format, and the fields of `Position`.
+_POSITION_PATTERN = re.compile(r"1 (\d{1,20}) (\d{1,20}) (\d{1,20}) (.*)", re.DOTALL)
 # Stands for a result that a machine has not stored. It is not plain data, so `ExactlyOnce` does not
 # cache it, and tells a caller who retries that the command was applied but its result is lost.
 _LOST_RESULT = object()
@@ -35,17 +37,15 @@ class Position(NamedTuple):
 
     def encode(self) -> str:
         """Return the text that a machine stores."""
-        return f"{_POSITION_FORMAT} {self.index} {self.term} {self.checksum} {self.cluster_id}"
+        return f"1 {self.index} {self.term} {self.checksum} {self.cluster_id}"
 
     @classmethod
     def decode(cls, text: object) -> Position:
         """Parse the result of `load_position`. Raise `StateMismatchError` if it is not valid."""
         if text is None or text == "":
             return cls()
-        fields = text.split(" ", 4) if isinstance(text, str) else []
-        if len(fields) == 5 and fields[0] == _POSITION_FORMAT:
-            if all(field.isdecimal() for field in fields[1:4]):
-                return cls(int(fields[1]), int(fields[2]), int(fields[3]), fields[4])
+        if match := _POSITION_PATTERN.fullmatch(text) if isinstance(text, str) else None:
+            return cls(int(match[1]), int(match[2]), int(match[3]), match[4])
         raise StateMismatchError(
             f"load_position() returned {text!r:.100}, which is not a position. It must return the"
             " text of position_after() or store_position() unchanged, or None for an empty state"
@@ -133,9 +133,9 @@ class PersistentFSM(ABC):
         """Release the machine's files. The node calls this when it has stopped using them."""
 
 
-def without_replays(fsm: Any) -> Any:
-    """Return the object to which the entries for `fsm` must be passed."""
-    return _ReplayFilter(fsm) if isinstance(fsm, PersistentFSM) else fsm
+def replay_filter(fsm: object) -> Any:
+    """Return the object that must get the entries in place of a `PersistentFSM`, or else None."""
+    return _ReplayFilter(fsm) if isinstance(fsm, PersistentFSM) else None
 
 
 class _ReplayFilter:

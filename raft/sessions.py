@@ -51,10 +51,9 @@ from raft.interfaces import (
     fsm_layers,
     take_fsm_snapshot,
 )
+from raft.persistent import OPERATION_PREFIX as OPERATION_PREFIX
+from raft.persistent import replay_filter
 from raft.types import NO_INDEX, Log, ServerID
-
-OPERATION_PREFIX = b"once/"
-"""The prefix of `Log.extensions` in entries that open a session or belong to one."""
 
 # Every server rejects session entries that do not match these patterns. The length limits ensure
 # that the fields also fit in a snapshot.
@@ -221,6 +220,7 @@ class ExactlyOnce(WrappingFSM):
         if not lifetime > 0:
             raise InvalidConfigError(f"lifetime must be above 0 seconds, not {lifetime!r}")
         self.fsm = fsm
+        self._filter = replay_filter(fsm)
         self.lifetime = lifetime
         self._now = 0  # the session clock, in nanoseconds; it never goes backward
         self._last_timestamp = 0  # the leader's timestamp in the last session entry
@@ -234,10 +234,10 @@ class ExactlyOnce(WrappingFSM):
         # The node detects optional interfaces by their methods, so expose only those that the
         # wrapped state machine has.
         if isinstance(fsm, BatchingFSM):
-            self._batching_fsm = fsm
+            self._batching_fsm: BatchingFSM = self._filter or fsm
             self.apply_batch = self._apply_batch
         if isinstance(fsm, ConfigurationStore):
-            self.store_configuration = fsm.store_configuration
+            self.store_configuration = (self._filter or fsm).store_configuration
         if isinstance(fsm, QueryableFSM):
             self.query = fsm.query
         if isinstance(fsm, ComparableFSM):
@@ -266,7 +266,7 @@ class ExactlyOnce(WrappingFSM):
     def apply(self, log: Log) -> Any:
         """Apply a new command, or return the cached result of a duplicate."""
         if not log.extensions.startswith(OPERATION_PREFIX):
-            return self.fsm.apply(log)
+            return (self._filter or self.fsm).apply(log)
         found = self._track_operation(log)
         if isinstance(found, _CachedResult):
             if found.index == log.index:
@@ -278,7 +278,7 @@ class ExactlyOnce(WrappingFSM):
 
     def _apply_and_cache(self, log: Log, cached: _CachedResult) -> Any:
         try:
-            result = self.fsm.apply(log)
+            result = (self._filter or self.fsm).apply(log)
         except BaseException as error:
             cached.store(Raised(error))
             raise
@@ -415,13 +415,7 @@ class ExactlyOnce(WrappingFSM):
         prefix = reader.read(len(SESSION_TABLE_MAGIC))
         if prefix == SESSION_TABLE_MAGIC:
             rows = _read_table(reader)
-            rest = (
-                reader.peek(len(SHARED_STATE_MAGIC))
-                if isinstance(reader, io.BufferedReader)
-                else b""
-            )
-            if rest.startswith(SHARED_STATE_MAGIC) and not self._shared_machines():
-                raise too_old_error("the snapshot", "raft.shared")
+            self._check_shared_state(reader)
             self.fsm.restore(reader)
         else:
             rows = []
@@ -432,6 +426,15 @@ class ExactlyOnce(WrappingFSM):
         """Restore only the sessions, for a state machine that persists its own state."""
         has_table = reader.read(len(SESSION_TABLE_MAGIC)) == SESSION_TABLE_MAGIC
         self._load_rows(_read_table(reader) if has_table else [])
+        if has_table and self._filter is not None:
+            self._check_shared_state(reader)
+
+    def _check_shared_state(self, reader: BinaryIO) -> None:
+        """Raise `TooOldError` if the snapshot continues with shared state that nothing reads."""
+        if not isinstance(reader, io.BufferedReader) or self._shared_machines():
+            return
+        if reader.peek(len(SHARED_STATE_MAGIC)).startswith(SHARED_STATE_MAGIC):
+            raise too_old_error("the snapshot", "raft.shared")
 
     def _load_rows(self, rows: list[Any]) -> None:
         self._now, self._last_timestamp, self._sessions, self._operation_ids = 0, 0, {}, {}

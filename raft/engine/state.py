@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
-from raft.codec import decode_hard_state, encode_hard_state
+from raft.codec import decode_hard_state, encode_hard_state, loads
 from raft.errors import KeyNotFoundError, ProtocolError, RaftInternalError, StoreError
 from raft.interfaces import StableStore
 from raft.messages import RequestVoteRequest
@@ -27,6 +27,7 @@ from raft.types import (
 from raft.util.lockfree import Waiters
 
 HARD_STATE_KEY = b"HardState"
+RECOVERY_KEY = b"Recovery"
 CLUSTER_ID_KEY = b"ClusterID"
 RESTORE_KEY = b"RestoreBegun"
 COMMITTED_CONFIGURATION_KEY = b"CommittedConfiguration"
@@ -170,6 +171,12 @@ def mark_restore_finished(stable: StableStore, snapshot: EntryID) -> None:
 def load_unfinished_restore(stable: StableStore) -> EntryID:
     """Return the last entry of the snapshot whose restore has not finished, or `NO_ENTRY`."""
     return read_value(stable, RESTORE_KEY, decode_entry_id, NO_ENTRY)
+
+
+def load_own_cluster_ids(stable: StableStore) -> set[str]:
+    """Return the cluster's id, and the one that it had before its latest recovery."""
+    former = read_value(stable, RECOVERY_KEY, lambda data: str(loads(data)[0]), "")
+    return {each for each in (load_cluster_id(stable), former) if each}
 
 
 def load_committed_configuration(stable: StableStore) -> int:

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from raft.engine.fsm.validation import is_comparable
+from raft.futures import AnyFuture
 from raft.interfaces import FSM
 from raft.logs import Logger
 from raft.runtime import reraise_if_thread_exit
@@ -60,8 +62,15 @@ class DigestReporter:
         """Compute and report the digest if `log`, the entry just applied, requests one."""
         if self._fsm is None or not self._requests_digest(log):
             return
+        self._report(log.index, self._fsm.digest)
+
+    def _report(self, index: int, compute: Callable[[], object]) -> None:
+        """Report the digest that `compute` returns. A future's result is reported on its thread."""
         try:
-            found: object = self._fsm.digest()
+            found = compute()
+            if isinstance(found, AnyFuture):
+                found.add_done_callback(lambda done: self._report(index, partial(done.result, 0)))
+                return
             if not isinstance(found, bytes | bytearray | memoryview):
                 self._logger.warning(
                     "replica comparison is disabled on this server: the state machine's"
@@ -73,9 +82,9 @@ class DigestReporter:
             digest = hashlib.blake2b(found, digest_size=_DIGEST_BYTES).digest()
         except BaseException as error:
             reraise_if_thread_exit(error)
-            self._logger.exception("failed to compute state machine digest index=%d", log.index)
+            self._logger.exception("failed to compute state machine digest index=%d", index)
         else:
-            self.on_digest(log.index, digest)
+            self.on_digest(index, digest)
 
 
 class RejectionReport(NamedTuple):

@@ -8,9 +8,20 @@ those methods only if their signatures match the interface.
 from __future__ import annotations
 
 import inspect
-from typing import Any, TypeGuard
+from itertools import pairwise
+from typing import Any, TypeGuard, cast
 
-from raft.interfaces import BatchingFSM, ComparableFSM, ConfigurationStore, QueryableFSM
+from raft.interfaces import (
+    FSM,
+    BatchingFSM,
+    ComparableFSM,
+    ConfigurationStore,
+    PartsFSM,
+    QueryableFSM,
+    fsm_layers,
+)
+from raft.persistent import PersistentFSM
+from raft.sessions import ExactlyOnce
 
 # The arguments that each method is called with.
 _REQUIRED_METHODS: dict[str, tuple[str, ...]] = {
@@ -32,6 +43,19 @@ def check_fsm(fsm: object) -> None:
             wanted[name] = arguments
     for name, arguments in wanted.items():
         _check_method(fsm, name, arguments)
+    _check_wrappers(cast(FSM, fsm))
+
+
+def _check_wrappers(fsm: FSM) -> None:
+    """Raise `TypeError` if a `PersistentFSM` could get entries that it has already applied."""
+    for outer, inner in pairwise(fsm_layers(fsm)):
+        if isinstance(outer, PersistentFSM):
+            raise TypeError(f"{type(outer).__name__} is a PersistentFSM, so it cannot wrap another")
+        if isinstance(inner, PersistentFSM) and not isinstance(outer, ExactlyOnce | PartsFSM):
+            raise TypeError(
+                f"{type(outer).__name__} wraps the PersistentFSM {type(inner).__name__}, which only"
+                " ExactlyOnce and SharedMachine can do. Use a subclass of it instead of a wrapper"
+            )
 
 
 def is_queryable(fsm: object) -> TypeGuard[QueryableFSM]:

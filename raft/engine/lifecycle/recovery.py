@@ -8,7 +8,8 @@ After a crash at any point, the server can still be started, or recovered again.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext
 
 from raft.codec import dumps, encode_configuration, loads
 from raft.config import Config
@@ -18,6 +19,7 @@ from raft.engine.disk_loss.incarnations import (
     clear_rollback_flag,
     forget_incarnations,
 )
+from raft.engine.fsm.resuming import PersistentState
 from raft.engine.fsm.state_machine import StateMachine, release_view
 from raft.engine.fsm.versions import VersionTracker
 from raft.engine.lifecycle.startup import newest_snapshot_end, restore_newest, usable_snapshots
@@ -29,7 +31,16 @@ from raft.engine.log.corruption import (
 )
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.snapshotting.writer import persist, write_snapshot
-from raft.engine.state import CLUSTER_ID_KEY, load_cluster_id, save_committed_configuration
+from raft.engine.state import (
+    CLUSTER_ID_KEY,
+    RECOVERY_KEY,
+    load_cluster_id,
+    load_own_cluster_ids,
+    load_unfinished_restore,
+    mark_restore_finished,
+    mark_restore_started,
+    save_committed_configuration,
+)
 from raft.errors import CantRecoverError, KeyNotFoundError, RaftError, SnapshotError, error_location
 from raft.interfaces import (
     FSM,
@@ -41,10 +52,9 @@ from raft.interfaces import (
     take_fsm_snapshot,
 )
 from raft.logs import get_logger
+from raft.persistent import replay_filter
 from raft.runtime import THREADS
 from raft.types import NO_ENTRY, NO_INDEX, Configuration, EntryID, SnapshotMeta
-
-RECOVERY_KEY = b"Recovery"
 
 _REPLAY_BATCH_ENTRIES = 1024  # maximum entries read per batch during replay
 _REPLAY_BATCH_BYTES = 4 * 1024 * 1024
@@ -65,11 +75,50 @@ def recover(
 
     See `raft.recover_cluster` for the errors that this raises.
     """
-    log = RaftLog(THREADS, logs, memory_bytes=0)
+    persistent = PersistentState.find(fsm, config.fsm_halt_on)
     machine = StateMachine(
-        _CommandOnlyFSM(fsm), snapshots, config.fsm_halt_on, program=VersionTracker(fsm)
+        _CommandOnlyFSM(fsm),
+        snapshots,
+        config.fsm_halt_on,
+        program=VersionTracker(fsm),
+        persistent=persistent,
     )
     usable = usable_snapshots(snapshots.list(), logs, read_replacing_snapshot(stable))
+    with nullcontext() if persistent is None else _rebuilding(persistent, stable, usable):
+        _rewrite_stores(fsm, machine, logs, stable, snapshots, usable, configuration, cluster_id)
+
+
+@contextmanager
+def _rebuilding(
+    persistent: PersistentState, stable: StableStore, usable: Sequence[SnapshotMeta]
+) -> Iterator[None]:
+    """Prepare a state on disk for the recovery in the block, and store its new position afterwards.
+
+    The recovery applies uncommitted entries. So it counts as an unfinished restore until it ends,
+    and a node that starts after an interruption goes back to its snapshot.
+    """
+    with closing(persistent):
+        is_valid = not usable or load_unfinished_restore(stable) == NO_ENTRY
+        own_ids = load_own_cluster_ids(stable)
+        persistent.load(lambda: load_cluster_id(stable), own_ids, is_valid=is_valid)
+        if usable:
+            mark_restore_started(stable, usable[0].last)
+        yield
+        persistent.store_position()
+        mark_restore_finished(stable, load_unfinished_restore(stable))
+
+
+def _rewrite_stores(
+    fsm: FSM,
+    machine: StateMachine,
+    logs: LogStore,
+    stable: StableStore,
+    snapshots: SnapshotStore,
+    usable: Sequence[SnapshotMeta],
+    configuration: Configuration,
+    cluster_id: str | None,
+) -> None:
+    log = RaftLog(THREADS, logs, memory_bytes=0)
     last, failures = _replay(log, logs, machine, usable, newest_snapshot_end(usable, snapshots))
     failures.report()
     replaced = read_replacing_snapshot(stable)
@@ -152,7 +201,7 @@ class _CommandOnlyFSM:
     """
 
     def __init__(self, fsm: FSM) -> None:
-        self.apply = fsm.apply
+        self.apply = (replay_filter(fsm) or fsm).apply
         self.snapshot = fsm.snapshot
         self.restore = fsm.restore
 
@@ -171,6 +220,8 @@ def _replay(
     if restore_newest(usable, machine.restore, logs) is not None:
         log.set_snapshot_boundary(machine.position)
     log.reload()
+    if machine.persistent is not None:
+        machine.persistent.check_log(log, NO_ENTRY)
     end = machine.position.index if log.is_superseded_by_snapshot() else log.durable_index()
     failures = _Failures()
     while machine.position.index < end:

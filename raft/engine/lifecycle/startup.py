@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import save_incarnation
 from raft.engine.fsm.faults import halted_at, record_halt, safe_repr
-from raft.engine.log.corruption import read_replacing_snapshot
+from raft.engine.fsm.resuming import PersistentState
+from raft.engine.log.corruption import read_former_log_end, read_replacing_snapshot
 from raft.engine.state import (
     HardState,
     load_cluster_id,
     load_committed_configuration,
+    load_own_cluster_ids,
     load_unfinished_restore,
     mark_restore_finished,
+    mark_restore_started,
 )
 from raft.engine.store_recovery import (
     has_other_voters,
@@ -54,6 +58,7 @@ def load_state(core: Core) -> None:
         LogCorruptError: an entry does not match its checksum, and there is no other voter.
         TooOldError: the stored state needs a newer application, and there is no other voter.
         FSMFailedError: the FSM halted at an entry that is known to be committed.
+        StateMismatchError: the state of a `PersistentFSM` was not built from this log.
     """
     if core.config.restore_committed_logs:
         core.raft_log.track_commits()
@@ -89,21 +94,33 @@ def load_state(core: Core) -> None:
                 raise _explain_gap(error, lost) from error
     if lost is not None and core.raft_log.durable_index() == NO_INDEX:
         _handle_lost_snapshot(core, lost)
+    _check_state_on_disk(core)
     core.corruption.clear_if_repaired()
     save_incarnation(core.stable, core.header.incarnation)
     settled = NO_ENTRY if meta is None or meta.unsettled else meta.last
     core.commit_history.load(core.header.incarnation, settled, core.raft_log)
     core.halted_index = halted_at(core.stable)
     _apply_committed(core)
-    is_alone = not core.membership.latest.has_other_voter(core.local_id)
-    if isinstance(fsm_error := core.fsm.restores.failure, TooOldError) and is_alone:
-        raise TooOldError(f"{fsm_error}. Run the application version that wrote this data")
+    _check_sole_voter_version(core)
     core.publish_log()
     core.logger.info(
         "initial configuration index=%d servers=%s",
         core.membership.latest_index,
         core.membership.latest,
     )
+
+
+def _check_state_on_disk(core: Core) -> None:
+    """Raise `StateMismatchError` if the state of a `PersistentFSM` was not built from the log."""
+    if core.fsm.persistent is not None and core.fsm.restores.failure is None:
+        core.fsm.persistent.check_log(core.raft_log, read_former_log_end(core.stable))
+
+
+def _check_sole_voter_version(core: Core) -> None:
+    """Raise `TooOldError` if the only voter cannot apply its own log."""
+    is_alone = not core.membership.latest.has_other_voter(core.local_id)
+    if isinstance(fsm_error := core.fsm.restores.failure, TooOldError) and is_alone:
+        raise TooOldError(f"{fsm_error}. Run the application version that wrote this data")
 
 
 def _discard_superseded_restores(core: Core, meta: SnapshotMeta) -> None:
@@ -218,13 +235,17 @@ def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
     # deletion.
     listed = core.snapshots.list()
     usable = usable_snapshots(listed, core.log_store, read_replacing_snapshot(core.stable))
+    start: Callable[[SnapshotMeta], None] = partial(core.fsm.start_from, read=read)
+    if (persistent := core.fsm.persistent) is not None:
+        is_valid = unfinished == NO_ENTRY or not usable
+        own_ids = load_own_cluster_ids(core.stable)
+        persistent.load(lambda: core.cluster_id, own_ids, is_valid=is_valid)
+        start = partial(_start_persistent_machine, core, persistent)
     for meta in listed:
         if meta not in usable:
             core.logger.warning("ignoring uncommitted user restore id=%s", meta.id)
             core.pending_restore.discard(meta)
-    restored = restore_newest(
-        usable, lambda meta: core.fsm.start_from(meta, read=read), core.log_store
-    )
+    restored = restore_newest(usable, start, core.log_store)
     # If the application is too old for the snapshot, the restore stays marked as unfinished, so
     # that a newer application repeats it.
     if core.fsm.restores.failure is None:
@@ -232,6 +253,18 @@ def _restore_newest(core: Core) -> tuple[SnapshotMeta | None, EntryID | None]:
     newest = max(newest_snapshot_end(usable, core.snapshots), read_replacing_snapshot(core.stable))
     is_newest = restored is not None and restored.last >= newest
     return restored, None if is_newest or newest == NO_ENTRY else newest
+
+
+def _start_persistent_machine(core: Core, persistent: PersistentState, meta: SnapshotMeta) -> None:
+    """Start from a snapshot, and restore it only if the machine's own state is behind it."""
+    if persistent.covers(meta.last):
+        core.fsm.start_from(meta, read=False)
+        return
+    mark_restore_started(core.stable, meta.last)
+    persistent.before_restore()  # if this restore fails, an older snapshot must be restored too
+    core.fsm.start_from(meta, read=True)
+    if core.fsm.restores.failure is None:
+        mark_restore_finished(core.stable, meta.last)
 
 
 def usable_snapshots(

@@ -18,6 +18,7 @@ from raft.encoding.results import Raised
 from raft.encoding.values import dump_value, load_value
 from raft.engine.fsm.validation import is_comparable, is_queryable
 from raft.errors import FSMError, NotAppliedError, RaftError, SnapshotError
+from raft.futures import AnyFuture
 from raft.interfaces import (
     FSM,
     BatchingFSM,
@@ -30,6 +31,7 @@ from raft.interfaces import (
     WrappingFSM,
     take_fsm_snapshot,
 )
+from raft.persistent import replay_filter
 from raft.runtime import THREADS
 from raft.sessions import PrefixedStream, SnapshotWithRows, parse_session_name, read_rows
 from raft.shared.fsm.commands import (
@@ -76,13 +78,14 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def __init__(self, fsm: FSM | None = None) -> None:
         self.fsm = _NullFSM() if fsm is None else fsm
+        self._filter = replay_filter(fsm)
         # The node detects optional features by their methods, so expose only the optional methods
         # that the wrapped FSM supports.
         if isinstance(self.fsm, BatchingFSM):
-            self._batching_fsm = self.fsm
+            self._batching_fsm: BatchingFSM = self._filter or self.fsm
             self.apply_batch = self._apply_batch
         if isinstance(self.fsm, ConfigurationStore):
-            self.store_configuration = self.fsm.store_configuration
+            self.store_configuration = (self._filter or self.fsm).store_configuration
         if is_comparable(self.fsm):
             self._comparable_fsm = self.fsm
             self.digest = self._digest
@@ -104,7 +107,7 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         if not log.data.startswith(self._enabled_prefixes):
             # Commands of a version that is not enabled yet also take this path, as they do on older
             # servers.
-            return self.fsm.apply(log)
+            return (self._filter or self.fsm).apply(log)
         keyspace = self.keyspace
         keyspace.clock = keyspace.clock.after(log)
         self._key_queries.applied_at = THREADS.elapsed()
@@ -169,20 +172,21 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
     def _apply_single(self, log: Log) -> Any:
         if log.type is LogType.CONFIGURATION:
             if isinstance(self.fsm, ConfigurationStore):
-                self.fsm.store_configuration(log.index, decode_configuration(log.data))
+                self.store_configuration(log.index, decode_configuration(log.data))
             return None
         try:
             return self.apply(log)
         except Exception as error:  # noqa: BLE001 - becomes the result, as without batching
             return Raised(error)
 
-    def _digest(self) -> bytes:
+    def _digest(self) -> bytes | AnyFuture[bytes]:
         """Return a value for detecting divergence between servers.
 
         It consists of the wrapped FSM's digest, and the version and size of the shared state.
         """
         parts = b"%d %d" % (self.keyspace.version, self._total_bytes()) if self.is_used() else b""
-        return b"".join((self._comparable_fsm.digest(), parts))
+        own = self._comparable_fsm.digest()
+        return _append_later(own, parts) if isinstance(own, AnyFuture) else b"".join((own, parts))
 
     def use(self, version: int) -> None:
         self._enabled_prefixes = tuple(COMMANDS)[:version]
@@ -326,6 +330,20 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             else:
                 self.runs.store.restore_row(part, key)
         return reader
+
+
+def _append_later(digest: AnyFuture[bytes], suffix: bytes) -> AnyFuture[bytes]:
+    """Return a future for the result of `digest` with `suffix` appended."""
+    joined: AnyFuture[bytes] = AnyFuture()
+
+    def complete(done: AnyFuture[bytes]) -> None:
+        try:
+            joined.set_result(b"".join((done.result(0), suffix)))
+        except Exception as error:  # noqa: BLE001 - the node logs it
+            joined.set_exception(error)
+
+    digest.add_done_callback(complete)
+    return joined
 
 
 def _count_hits(command: bytes) -> int:
