@@ -34,6 +34,8 @@ _RESTORE_COMMIT_TIMEOUT = 10.0  # seconds that a snapshot waits for a user resto
 _POLL_INTERVAL = 0.02  # seconds between checks whether the restore has committed
 # Minimum log growth, in bytes, that triggers a snapshot before the interval has elapsed.
 _MIN_GROWTH_BYTES = 64 * 1024 * 1024
+# A `PersistentFSM` is rewritten only once the log has grown by this fraction of the last snapshot.
+_STATE_BYTES_PER_LOG_BYTE = 10
 
 
 class Snapshotter:
@@ -161,12 +163,20 @@ class Snapshotter:
 
     def _should_snapshot(self) -> bool:
         grown = self._log.durable_index() - self._log.snapshot_boundary().index
-        if grown >= self._world.config.snapshot_threshold or self._is_snapshot_missing():
+        is_due = grown >= self._world.config.snapshot_threshold and self._is_worth_rewriting()
+        return is_due or self._is_snapshot_missing() or self._has_grown(self._growth_threshold())
+
+    def _is_worth_rewriting(self) -> bool:
+        """Return False if a state on disk is still too large for the entries since its snapshot."""
+        if self._fsm.persistent is None:
             return True
-        return (
-            self._fsm.size_index.index_before_last_mib(self._growth_threshold() // MIB)
-            > self._log.snapshot_boundary().index
-        )
+        size = self._newest_size() // _STATE_BYTES_PER_LOG_BYTE
+        return size < MIB or self._has_grown(size)
+
+    def _has_grown(self, size: int) -> bool:
+        """Return True if the entries since the snapshot take `size` bytes (at least 1 MiB)."""
+        index = self._fsm.size_index.index_before_last_mib(size // MIB)
+        return index > self._log.snapshot_boundary().index
 
     def _exceeds_growth_threshold(self, applied: int) -> bool:
         """Return True if the log has grown enough to take a snapshot before the next interval.
@@ -184,7 +194,11 @@ class Snapshotter:
 
     def _growth_threshold(self) -> int:
         """Return the log growth, in bytes, that triggers a snapshot regardless of entry count."""
-        return max([_MIN_GROWTH_BYTES, *(meta.size for meta in (self._list_snapshots() or ())[:1])])
+        return max(_MIN_GROWTH_BYTES, self._newest_size())
+
+    def _newest_size(self) -> int:
+        listed = self._list_snapshots()
+        return listed[0].size if listed else 0
 
     def _is_snapshot_missing(self) -> bool:
         """Return True if the store has lost the snapshot that covers the compacted entries."""

@@ -14,6 +14,7 @@ from raft.errors import (
 )
 from raft.futures import SnapshotFuture
 from raft.metrics import InmemSink
+from raft.persistent import PersistentFSM
 from raft.testing.fsm import RecordingFSM
 from raft.testing.script import ScriptedNode, configuration_entry, entries, servers
 
@@ -357,3 +358,35 @@ def test_user_code_cannot_end_the_thread_nor_the_caller(where):
     assert isinstance(future.error(0), SnapshotError)
     assert isinstance(future.error(0).__cause__, SystemExit)
     assert bench.node.crashes == []
+
+
+class LargeFSM(RecordingFSM):
+    def snapshot(self):
+        return bytes(30 * MIB)
+
+
+class LargeFSMOnDisk(LargeFSM, PersistentFSM):
+    def load_position(self):
+        return None
+
+    def store_position(self, position):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("fsm", "size", "is_due"),
+    [(LargeFSM, 100, True), (LargeFSMOnDisk, 100, False), (LargeFSMOnDisk, MIB // 2, True)],
+)
+def test_a_state_on_disk_is_rewritten_only_after_a_tenth_of_its_size_in_entries(fsm, size, is_due):
+    log = [
+        each._replace(data=bytes(size), checksum=0).sealed() for each in entries(2, terms=(1,) * 12)
+    ]
+    bench = Bench(fsm=fsm(), log=log, applies=False, snapshot_threshold=5, max_append_entries=1)
+    bench.node.core.apply_committed(3)
+    bench.node.runtime.run()
+    bench.request()
+
+    bench.node.core.apply_committed(13)
+    bench.node.runtime.advance(2 * INTERVAL)
+
+    assert bench.indexes() == ([3, 13] if is_due else [3])
