@@ -60,8 +60,7 @@ BUGS = (
         "snapshot is due by entries alone",
         "a few large entries filled the disk, and then no snapshot fitted",
         "Snapshotter._should_snapshot",
-        "self._fsm.size_index.index_before_last_mib(self._growth_threshold() // MIB) >"
-        " self._log.snapshot_boundary().index",
+        "self._has_grown(self._growth_threshold())",
         "False",
     ),
     Bug(

@@ -85,8 +85,8 @@ BUGS = (
             ),
             Change(
                 "Snapshotter._should_snapshot",
-                " or self._is_snapshot_missing():\n",
-                ":\n",
+                " or self._is_snapshot_missing()",
+                "",
             ),
         ),
     ),
