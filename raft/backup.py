@@ -12,7 +12,7 @@ import io
 import os
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -50,6 +50,31 @@ _MAX_ZIP_DIRECTORY_BYTES = 64 * 1024
 PathOrFile = str | os.PathLike[str] | BinaryIO
 """The location of a backup: a path, or an open binary file, which is left open."""
 
+Progress = Callable[[int, int], None]
+"""A callback that receives the number of bytes processed so far, and the total."""
+
+
+class ProgressReader:
+    """Wraps a snapshot reader, and reports to `progress` after each read."""
+
+    def __init__(self, reader: SnapshotReader, total: int, progress: Progress | None) -> None:
+        self._reader = reader
+        self._total = total
+        self._progress = progress
+        self._count = 0
+
+    def read(self, size: int = -1, /) -> bytes:
+        """Read from the wrapped reader."""
+        data = self._reader.read(size)
+        self._count += len(data)
+        if self._progress is not None:
+            self._progress(self._count, self._total)
+        return data
+
+    def close(self) -> None:
+        """Close the wrapped reader."""
+        self._reader.close()
+
 
 def save_backup(node: Raft, path: PathOrFile) -> SnapshotMeta:
     """Take a snapshot on `node`, write it to a backup file, and return its metadata.
@@ -70,8 +95,12 @@ def save_backup(node: Raft, path: PathOrFile) -> SnapshotMeta:
 def take_and_open_snapshot(node: Raft) -> tuple[SnapshotMeta, SnapshotReader]:
     """Take a snapshot on `node`, and return its metadata and a reader.
 
+    If the newest snapshot is intact and covers the whole log, it is used instead of a new one.
     Raises the same errors as `save_backup`.
     """
+    with suppress(SnapshotError):
+        if current := node._open_current_snapshot():
+            return replace(current[0], cluster_id=node.cluster_id() or ""), current[1]
     future = node.snapshot()
     try:
         future.result()
@@ -118,10 +147,14 @@ def write_backup(meta: SnapshotMeta, reader: SnapshotReader, path: PathOrFile) -
 
 
 @contextmanager
-def open_backup(path: PathOrFile) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
+def open_backup(
+    path: PathOrFile, *, verify: bool = True, progress: Progress | None = None
+) -> Iterator[tuple[SnapshotMeta, SnapshotReader]]:
     """Open and verify a backup, as a context manager that yields its metadata and a reader.
 
     The content is read once to verify it and again by the caller, so an open file must be seekable.
+    `progress` follows the first pass. `verify=False` skips that pass, for a file that was just
+    verified. `Raft.restore` checks the content again in any case.
 
     Raises:
         SnapshotCorruptError: the content does not match its size or checksum.
@@ -142,27 +175,34 @@ def open_backup(path: PathOrFile) -> Iterator[tuple[SnapshotMeta, SnapshotReader
                 raise SnapshotError("cannot read a backup from a pipe: copy it to a file first")
             archive = stack.enter_context(zipfile.ZipFile(file))
             file.directory_loaded = True
-            if (
-                archive.getinfo(_STATE_FILE).compress_type != zipfile.ZIP_STORED
-                or archive.getinfo(_META_FILE).compress_type not in _SAFE_COMPRESSION_TYPES
-            ):
-                raise SnapshotCorruptError(  # a few compressed bytes could expand to terabytes
-                    f"{name} is compressed, but a backup must be uncompressed: unpack it, and"
-                    " repack it with `zip -0`"
-                )
-            with archive.open(
-                _META_FILE
-            ) as packed:  # limit the read: compressed metadata could be huge
-                meta, crc = decode_metadata(packed.read(MAX_METADATA_BYTES))
-            if crc is None:
-                raise SnapshotCorruptError(f"{name} is not complete: its metadata has no checksum")
-            meta = with_checksum(meta, crc)
-            with archive.open(_STATE_FILE) as content:
-                checked = CheckedReader(content, meta)
-                while checked.read(_BLOCK_BYTES):
-                    pass
+            meta = _read_metadata(archive, name)
+            if verify:
+                with archive.open(_STATE_FILE) as content:
+                    checked = ProgressReader(CheckedReader(content, meta), meta.size, progress)
+                    while checked.read(_BLOCK_BYTES):
+                        pass
             content = stack.enter_context(archive.open(_STATE_FILE))
-        yield meta, content
+        try:
+            yield meta, content
+        except zipfile.BadZipFile as error:  # the caller's read found damage
+            raise SnapshotCorruptError(f"{name} is damaged: {error}") from error
+
+
+def _read_metadata(archive: zipfile.ZipFile, name: str) -> SnapshotMeta:
+    """Return the metadata of the backup `name`, with its checksum."""
+    if (
+        archive.getinfo(_STATE_FILE).compress_type != zipfile.ZIP_STORED
+        or archive.getinfo(_META_FILE).compress_type not in _SAFE_COMPRESSION_TYPES
+    ):
+        raise SnapshotCorruptError(  # a few compressed bytes could expand to terabytes
+            f"{name} is compressed, but a backup must be uncompressed: unpack it, and"
+            " repack it with `zip -0`"
+        )
+    with archive.open(_META_FILE) as packed:  # limit the read: compressed metadata could be huge
+        meta, crc = decode_metadata(packed.read(MAX_METADATA_BYTES))
+    if crc is None:
+        raise SnapshotCorruptError(f"{name} is not complete: its metadata has no checksum")
+    return with_checksum(meta, crc)
 
 
 def restore_backup(node: Raft, path: PathOrFile, timeout: float | None = None) -> SnapshotMeta:
@@ -248,14 +288,15 @@ def _sync_backup_directory(folder: Path) -> None:
 
 def _write_archive(meta: SnapshotMeta, reader: SnapshotReader, file: IO[bytes]) -> SnapshotMeta:
     source = CheckedReader(reader, meta) if meta.checksum else reader
-    crc = size = 0
+    crc, size = int(meta.checksum or "0", 16), 0  # `CheckedReader` confirms a known checksum
     with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
         with archive.open(_STATE_FILE, "w", force_zip64=True) as content:
             # `_remove_abandoned_files` recognizes an abandoned file by this zip header.
             file.flush()
             while block := source.read(_BLOCK_BYTES):
                 content.write(block)
-                crc = crc64(block, crc)
+                if not meta.checksum:
+                    crc = crc64(block, crc)
                 size += len(block)
         written = with_checksum(meta, crc, size)
         # Write the metadata last, so that a truncated archive is never a valid backup.

@@ -38,6 +38,7 @@ CALLED_BY_OTHERS = {
     "wait_for_commands": "raft.testing.Cluster offers it",
     "open_calls": "raft.testing.script offers it",
     "take_ready": "raft.testing.script offers it",
+    "scratch": "raft.snapshots.FileSnapshotStore offers it",
     "overlay": "raft.ReloadableConfig offers it",
     "WithStrangers": "raft.interfaces offers it",
 }

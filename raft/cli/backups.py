@@ -8,9 +8,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from raft.backup import open_backup
+from raft.backup import Progress, open_backup
 from raft.cli import pipes
 from raft.cli.admin import EXIT_NO_LEADER, EXIT_OK, CommandResult, UsageError
+from raft.cli.progress import show_progress
 from raft.client import RaftClient
 from raft.errors import RaftError, SnapshotError
 from raft.service.operations import format_local_time
@@ -24,8 +25,9 @@ def backup(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     is_output = pipes.is_stdout(options.file)
     if is_output and options.json:
         raise UsageError("--json cannot be used when the backup is written to standard output")
-    with pipes.open_destination(options.file) as destination:
-        index = client.save_backup(destination)
+    with pipes.open_destination(options.file) as destination, show_progress(options) as line:
+        progress = line.track("taking a snapshot", "saving the backup", "syncing the backup")
+        index = client.save_backup(destination, progress=progress)
     status = EXIT_OK if client.leader_with_id()[1] else EXIT_NO_LEADER
     if is_output:
         if status != EXIT_OK:
@@ -42,10 +44,11 @@ def backup(client: RaftClient, options: argparse.Namespace) -> CommandResult:
 
 def restore(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Restore a backup, replacing the state on all servers."""
-    with pipes.open_source(options.file) as source:
+    with pipes.open_source(options.file) as source, show_progress(options) as line:
         is_named = isinstance(source, str)
         name = options.file if is_named else "the backup"
-        with open_backup(source) as (new, _):
+        progress = line.track("opening the backup", "checking the backup", "taking a snapshot")
+        with open_backup(source, progress=progress) as (new, _):
             pass  # opening the backup verifies its integrity
         old = client.describe_state()
         text = f"{name} has {describe_state(new)}"
@@ -58,9 +61,14 @@ def restore(client: RaftClient, options: argparse.Namespace) -> CommandResult:
                 )
             folder = Path(options.file).parent if is_named else Path.cwd()
             path = str(folder / f"before-{old.id}.raft")
-            kept, message = _back_up_current_state(client, path, required=not options.yes)
+            saving = "saving the current state"
+            progress = line.track(saving, saving, saving)
+            kept, message = _back_up_current_state(
+                client, old, path, progress, required=not options.yes
+            )
             text += f"\n{message}"
-        client.restore_backup(source)
+        progress = line.track("sending the backup", "sending the backup", "loading the backup")
+        client.restore_backup(source, verify=False, progress=progress)
     data = {"backup": _meta_to_dict(new), "replaced": old and _meta_to_dict(old), "kept": kept}
     text = f"all servers have the state of {name}\n{text}"
     return CommandResult(text, data, has_warning=old is not None and kept is None)
@@ -77,7 +85,7 @@ def _meta_to_dict(meta: SnapshotMeta) -> dict[str, Any]:
 
 
 def _back_up_current_state(
-    client: RaftClient, path: str, *, required: bool
+    client: RaftClient, state: SnapshotMeta, path: str, progress: Progress, *, required: bool
 ) -> tuple[str | None, str]:
     """Back up the current state to `path` before a restore overwrites it.
 
@@ -85,7 +93,7 @@ def _back_up_current_state(
     `required` is set, and otherwise return None as the path.
     """
     try:
-        client.save_backup(path)
+        client.save_backup(path, described=state, progress=progress)
     except SnapshotError as error:
         if required:
             raise RaftError(

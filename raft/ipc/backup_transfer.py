@@ -10,17 +10,26 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from io import BytesIO
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, cast
 
-from raft.backup import PathOrFile, open_backup, take_and_open_snapshot, write_backup
+from raft.backup import (
+    PathOrFile,
+    Progress,
+    ProgressReader,
+    open_backup,
+    take_and_open_snapshot,
+    write_backup,
+)
+from raft.compat.texts import is_unknown_method
 from raft.errors import LogNotFoundError, NotAppliedError, RaftError, SnapshotError
-from raft.ipc.node_internals import internals_of
+from raft.interfaces import WithRoom
+from raft.ipc.node_internals import internals_of, restore_after_backup
+from raft.ipc.restore_upload import RestoreUpload
 from raft.messages import SnapshotReader
 from raft.node import Raft
 from raft.runtime import THREADS
-from raft.snapshots import FileSnapshotStore
 from raft.snapshots.metadata import decode_metadata, encode_metadata, with_checksum
 from raft.types import LogType, RaftState, SnapshotMeta
 
@@ -33,6 +42,8 @@ _MAX_READ_BYTES = 1 << 20  # bytes returned by one `read_state` request
 # Seconds after which an idle transfer is dropped. A transfer normally ends with its client's
 # connection, but the leader is not notified if the node that forwards for the client crashes.
 _IDLE_TIMEOUT = 600.0
+# Seconds after a backup for which a restore relies on the backup's snapshot to roll back to.
+_ROLLBACK_SNAPSHOT_MAX_AGE = 60.0
 _UNKNOWN_TRANSFER_MESSAGE = (
     "the node no longer has this backup or restore in progress: start it again"
 )
@@ -55,7 +66,7 @@ def _unpack_metadata(data: bytes) -> SnapshotMeta:
 @dataclass(slots=True)
 class _Transfer:
     meta: SnapshotMeta
-    content: Any  # the snapshot reader for a backup, or the temporary file for a restore
+    content: Any  # the snapshot reader for a backup, or the `RestoreUpload` for a restore
     used_at: float
 
 
@@ -69,11 +80,14 @@ class BackupTransfers:
         self._node = node
         self._transfers: dict[bytes, _Transfer] = {}
         self._slots = threading.Semaphore(_MAX_TRANSFERS)  # only acquired without blocking
+        self._is_closed = False
+        self._last_backup = ("", 0.0)  # its snapshot's id, and the time of its last read
 
     def methods(self) -> dict[str, Callable[..., Any]]:
         """Return the handlers for backup and restore requests, by request name."""
         return {
             "open_state": self.open_state,
+            "open_described_state": self.open_described_state,
             "describe_state": self.describe_state,
             "read_state": self.read_state,
             "begin_restore": self.begin_restore,
@@ -84,6 +98,7 @@ class BackupTransfers:
 
     def close(self) -> None:
         """Abort all transfers and close their files."""
+        self._is_closed = True
         for number in list(self._transfers):
             self._drop(number)
 
@@ -117,7 +132,7 @@ class BackupTransfers:
 
     def _release(self, copy: _Transfer) -> None:
         self._slots.release()
-        with suppress(OSError):  # flushing can fail on a full disk, but the data is not needed
+        with suppress(OSError):  # the data is no longer needed
             copy.content.close()
 
     def _find(self, number: bytes) -> _Transfer:
@@ -130,6 +145,20 @@ class BackupTransfers:
     def open_state(self) -> list[bytes]:
         """Take a snapshot for a backup, and return the transfer id and the encoded metadata."""
         number, meta = self._add(lambda: take_and_open_snapshot(self._node))
+        return [number, _pack_metadata(meta)]
+
+    def open_described_state(self, snapshot_id: str) -> list[bytes]:
+        """Like `open_state`, but use the snapshot that `describe_state` took, if it is intact."""
+
+        def begin() -> tuple[SnapshotMeta, SnapshotReader]:
+            with suppress(SnapshotError):
+                meta, reader = internals_of(self._node).snapshots.open(snapshot_id)
+                if not meta.unsettled:
+                    return replace(meta, cluster_id=self._node.cluster_id() or ""), reader
+                reader.close()
+            return take_and_open_snapshot(self._node)
+
+        number, meta = self._add(begin)
         return [number, _pack_metadata(meta)]
 
     def describe_state(self) -> bytes:
@@ -157,34 +186,38 @@ class BackupTransfers:
         A `size` of 0 closes the transfer early.
         """
         size = size if 0 <= size <= _MAX_READ_BYTES else _MAX_READ_BYTES
-        data = cast(bytes, self._find(number).content.read(size)) if size else b""
+        data = b""
+        if size:
+            copy = self._find(number)
+            data = cast(bytes, copy.content.read(size))
+            self._last_backup = (copy.meta.id, THREADS.monotonic())
         if not data:
             self._drop(number)
         return data
 
     def begin_restore(self, packed: bytes) -> bytes:
-        """Allocate temporary storage for an uploaded backup, and return the transfer id."""
+        """Check that there is room for an uploaded backup, and return the transfer id."""
         self._require_leader()
         meta, store = _unpack_metadata(packed), internals_of(self._node).snapshots
-        if isinstance(store, FileSnapshotStore):
-            return self._add(lambda: (meta, store.scratch(meta.size)))[0]
-        return self._add(lambda: (meta, BytesIO()))[0]
+        if isinstance(store, WithRoom):
+            store.check_room(meta.size)
+        upload = RestoreUpload(meta.size, partial(self._run_restore, meta))
+        return self._add(lambda: (meta, upload))[0]
+
+    def _run_restore(self, meta: SnapshotMeta, reader: SnapshotReader) -> None:
+        snapshot_id, read_at = self._last_backup
+        is_recent = THREADS.monotonic() - read_at < _ROLLBACK_SNAPSHOT_MAX_AGE
+        newest = internals_of(self._node).snapshots.list()[:1]
+        if is_recent and [each.id for each in newest] == [snapshot_id]:
+            restore_after_backup(self._node, meta, reader)
+        else:
+            self._node.restore(meta, reader)
 
     def write_restore(self, number: bytes, offset: int, data: bytes) -> None:
         """Write one chunk of an uploaded backup at `offset`. Repeating a write is harmless."""
         if number not in self._transfers:
             self._require_leader()
-        copy = self._find(number)
-        file, size = copy.content, copy.meta.size
-        received = file.seek(0, os.SEEK_END)
-        if not 0 <= offset <= min(received, size - len(data)):
-            raise SnapshotError(
-                f"cannot write {len(data):,} bytes at offset {offset:,}: the backup has {size:,}"
-                f" bytes, and {received:,} were received. Retry with a file that is not being"
-                " modified"
-            )
-        file.seek(offset)
-        file.write(data)
+        self._find(number).content.write(offset, data)
 
     def restore(self, number: bytes) -> int:
         """Restore the cluster from a fully uploaded backup, and return the backup's last index."""
@@ -195,15 +228,14 @@ class BackupTransfers:
         if copy is None:
             raise SnapshotError(_UNKNOWN_TRANSFER_MESSAGE)
         try:
-            copy.content.seek(0)
-            self._node.restore(copy.meta, copy.content)
+            copy.content.finish()
         finally:
             self._release(copy)
         return copy.meta.index
 
     def drop_copy(self, number: bytes) -> None:
         """Abort a transfer. On a follower, an unknown id raises `NotLeaderError`."""
-        if number not in self._transfers:
+        if number not in self._transfers and not self._is_closed:
             self._require_leader()
         self._drop(number)
 
@@ -225,7 +257,7 @@ class ConnectionTransfers:
         if method in ("restore", "drop_copy"):
             self.transfer_ids.discard(arguments[0])  # first, so a disconnect cannot abort a restore
         answer = self._run(method, arguments)
-        if method == "open_state":
+        if method in ("open_state", "open_described_state"):
             self.transfer_ids.add(answer[0])
         elif method == "begin_restore":
             self.transfer_ids.add(answer)
@@ -263,19 +295,39 @@ class _RemoteSnapshotReader:
             self._send_request("read_state", self._transfer_id, 0)
 
 
-def download_backup(ask: SendRequest, path: PathOrFile) -> int:
+def download_backup(
+    ask: SendRequest,
+    path: PathOrFile,
+    *,
+    described: SnapshotMeta | None = None,
+    progress: Progress | None = None,
+) -> int:
     """Write the state of a node to a backup file; return the index of its last entry."""
-    number, packed = ask("open_state")
-    reader: SnapshotReader = _RemoteSnapshotReader(ask, number)
+    number, packed = _open_state(ask, described)
+    meta = _unpack_metadata(packed)
+    reader = ProgressReader(_RemoteSnapshotReader(ask, number), meta.size, progress)
     try:
-        return write_backup(_unpack_metadata(packed), reader, path).index
+        return write_backup(meta, reader, path).index
     finally:
         reader.close()
 
 
-def upload_backup(ask: SendRequest, path: PathOrFile) -> int:
+def _open_state(ask: SendRequest, described: SnapshotMeta | None) -> list[bytes]:
+    if described is not None:
+        try:
+            return cast(list[bytes], ask("open_described_state", described.id))
+        except NotAppliedError as error:
+            if not is_unknown_method(error):  # releases up to 0.1.0 lack this request
+                raise
+    return cast(list[bytes], ask("open_state"))
+
+
+def upload_backup(
+    ask: SendRequest, path: PathOrFile, *, verify: bool = True, progress: Progress | None = None
+) -> int:
     """Replace the state of all servers by a backup file; return the index of its last entry."""
-    with open_backup(path) as (meta, reader):
+    with open_backup(path, verify=verify) as (meta, content):
+        reader = ProgressReader(content, meta.size, progress)
         number, offset = ask("begin_restore", _pack_metadata(meta)), 0
         try:
             while data := reader.read(_CHUNK_BYTES):

@@ -17,9 +17,9 @@ from raft.engine.fsm.runner import FsmRunner
 from raft.engine.membership.feature_records import FeatureRecords
 from raft.errors import NotLeaderError
 from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
-from raft.messages import RPC, RPCHeader
+from raft.messages import RPC, RPCHeader, SnapshotReader
 from raft.node import Raft
-from raft.types import ServerID
+from raft.types import ServerID, SnapshotMeta
 
 
 class NodeInternals(Protocol):
@@ -46,6 +46,14 @@ class NodeInternals(Protocol):
 def internals_of(node: Raft) -> NodeInternals:
     """Return the node's internal components, limited to those that the endpoint may use."""
     return node._core
+
+
+def restore_after_backup(node: Raft, meta: SnapshotMeta, reader: SnapshotReader) -> None:
+    """Run `Raft.restore` without taking a snapshot first, because a backup has just taken one.
+
+    If the restore fails, the node loads that snapshot and replays the entries after it.
+    """
+    node._restore(meta, reader, None, can_roll_back=True)
 
 
 def supported_shared_versions(node: Raft) -> dict[ServerID, int | None]:
