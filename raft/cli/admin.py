@@ -291,11 +291,17 @@ def transfer(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     )
 
 
-def compare(client: RaftClient, _: argparse.Namespace) -> CommandResult:
+def compare(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     """Check that the state machines of all servers are consistent (detect divergence)."""
-    comparison = client.compare_replicas()
+    comparison = client.compare_replicas(options.timeout)
     lines = [f"{i} has diverged from the other servers" for i in comparison.different]
     lines += [f"{i} has not answered" for i in comparison.silent]
+    if comparison.silent:
+        longer = max(300, 3 * options.timeout)
+        lines.append(
+            f"The comparison is incomplete after {options.timeout:g} s. A running server may still"
+            f" be computing its digest: try `raft compare --timeout {longer:.0f}`"
+        )
     if not lines:
         lines = [f"all servers have the same state after entry {comparison.index}"]
     status = EXIT_UNHEALTHY if comparison.different else EXIT_OK

@@ -340,7 +340,10 @@ def _add_state_commands(add: _AddCommand) -> None:
         metavar="NAME=VALUE",
         help="setting to change",
     )
-    add("compare", admin.compare)
+    text = "seconds to wait for the digests; a large state needs more (default: %(default)s)"
+    add("compare", admin.compare).add_argument(
+        "--timeout", type=types.seconds, default=10.0, help=text
+    )
     add("snapshot", admin.snapshot)
     add("backup", backup).add_argument(
         "file", type=types.file, help="backup file to write, or - for standard output"

@@ -20,14 +20,25 @@ from raft.types import LogType, RaftState, ReplicaComparison, ServerID
 
 _POLL_INTERVAL = 0.05  # seconds between checks for the peers' digests
 _COMPARE_TIMEOUT = 30.0  # timeout of a periodic comparison, in seconds
+# A large state takes longer to digest. A periodic comparison therefore waits up to this many
+# seconds for the leader's own digest, and allows the other servers a multiple of the time it took.
+_SLOW_DIGEST_TIMEOUT = 600.0
+_SLOW_PEER_FACTOR = 3
 
 Submit = Callable[[LogType, bytes, bytes, float | None], ApplyFuture]
 
 
-def find_diverged(core: Core, index: int) -> tuple[list[ServerID], list[ServerID]]:
-    """Return the servers whose digest at `index` differs, and those that have not reported one."""
+def find_diverged(
+    core: Core, index: int, digests: dict[ServerID, bytes] | None = None
+) -> tuple[list[ServerID], list[ServerID]]:
+    """Return the servers whose digest at `index` differs, and those that have not reported one.
+
+    `digests` holds the digests that earlier calls for this index found, and is updated. A server
+    reports only its latest digest, which may be replaced while a slower server is still working.
+    """
     reports = {core.local_id: core.header.digest} | {p.id: p.digest for p in core.peers()}
-    digests = {
+    digests = {} if digests is None else digests
+    digests |= {
         i: digest for i, (at, digest) in reports.items() if at == index and is_digest(digest)
     }
     counts = Counter(digests.values())
@@ -56,15 +67,15 @@ class ReplicaComparer:
         while not core.main_exited.wait(core.config.compare_interval):
             if core.state.role is RaftState.LEADER:
                 try:
-                    self.compare(_COMPARE_TIMEOUT)
+                    self.compare(_COMPARE_TIMEOUT, extend=True)
                 except (RaftError, TimeoutError) as error:
                     core.logger.info("failed to compare replicas error=%s", error)
 
-    def compare(self, timeout: float | None) -> ReplicaComparison:
+    def compare(self, timeout: float | None, *, extend: bool = False) -> ReplicaComparison:
         """Request a digest from every server at the same index, and return which ones differ.
 
-        Blocks until all servers have reported or `timeout` expires. Raises `FSMError` if the state
-        machine has no `digest` method.
+        Blocks until all servers have reported or `timeout` expires. With `extend`, waits longer if
+        the leader's own digest is slow. Raises `FSMError` if the state machine has no `digest`.
         """
         core, deadline = self._core, Deadline(self._core.runtime, timeout)
         if not self._has_digest:
@@ -75,9 +86,23 @@ class ReplicaComparer:
         barrier = self._submit(LogType.BARRIER, b"", DIGEST_REQUEST, deadline.remaining())
         barrier.result(deadline.remaining())
         index = barrier.index()
-        diverged, silent = find_diverged(core, index)
-        while silent and not deadline.is_over() and not core.main_exited.wait(_POLL_INTERVAL):
-            diverged, silent = find_diverged(core, index)
+        digests: dict[ServerID, bytes] = {}
+        started_at, own_seconds = core.runtime.monotonic(), 0.0
+        diverged, silent = find_diverged(core, index, digests)
+        while silent:
+            elapsed = core.runtime.monotonic() - started_at
+            if core.local_id in silent:
+                own_seconds = elapsed
+            limit = (
+                _SLOW_DIGEST_TIMEOUT if core.local_id in silent else _SLOW_PEER_FACTOR * own_seconds
+            )
+            is_extended = extend and elapsed < limit and core.state.role is RaftState.LEADER
+            if (deadline.is_over() and not is_extended) or core.main_exited.wait(_POLL_INTERVAL):
+                core.logger.info(
+                    "replica comparison is incomplete index=%d silent=%s", index, ",".join(silent)
+                )
+                break
+            diverged, silent = find_diverged(core, index, digests)
         for server_id in diverged:
             self._report(server_id, index, is_alone=len(diverged) == 1)
         return ReplicaComparison(index, tuple(diverged), tuple(silent))

@@ -137,7 +137,10 @@ def test_a_comparison_that_left_a_server_out_is_not_quiet(
     monkeypatch.setattr(RaftClient, "compare_replicas", Mock(side_effect=found))
 
     assert operator.run("compare", "-q") == ""
-    assert operator.run("compare", "-q") == "n3 has not answered\n"
+    first, advice = operator.run("compare", "-q", "--timeout", "200").splitlines()
+    assert first == "n3 has not answered"
+    assert "incomplete after 200 s" in advice
+    assert "--timeout 600" in advice
 
 
 def test_a_health_check_learns_from_the_exit_status_that_there_is_no_leader(
