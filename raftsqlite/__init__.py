@@ -1,4 +1,4 @@
-"""A durable log store and stable store in SQLite, used by one node in one process at a time."""
+"""SQLite for a node: a durable log store and stable store, and a ready-made state machine."""
 
 import sys
 from importlib import import_module
@@ -17,12 +17,22 @@ from raftsqlite.store import SQLiteStore
 
 if TYPE_CHECKING:
     from raftsqlite.browse import tables
+    from raftsqlite.fsm.database import Database
+    from raftsqlite.fsm.machine import SQLiteFSM
+    from raftsqlite.fsm.readers import reading
 
-__all__ = ["SQLiteStore", "tables"]
+__all__ = ["Database", "SQLiteFSM", "SQLiteStore", "reading", "tables"]
+
+_LAZY_MODULES = {
+    "Database": "raftsqlite.fsm.database",
+    "SQLiteFSM": "raftsqlite.fsm.machine",
+    "reading": "raftsqlite.fsm.readers",
+    "tables": "raftsqlite.browse",
+}
 
 
 def __getattr__(name: str) -> Any:
-    """Import `tables` lazily, because importing sqlite-utils is slow."""
-    if name == "tables":
-        return import_module("raftsqlite.browse").tables
+    """Import the names that need sqlite-utils lazily, because importing it is slow."""
+    if name in _LAZY_MODULES:
+        return getattr(import_module(_LAZY_MODULES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

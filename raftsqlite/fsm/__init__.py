@@ -1,0 +1,9 @@
+"""A state machine whose state is a SQLite database. `machine.py` is the entry point.
+
+| job | modules |
+|---|---|
+| the files | `folder`, `handles`, `schema`, `wal` |
+| applying commands | `batches`, `writer`, `results`, `checks` |
+| what a command can use | `database`, `connection`, `authorizer`, `functions` |
+| reading the state | `readers`, `snapshots`, `digest` |
+"""

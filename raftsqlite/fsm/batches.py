@@ -1,0 +1,121 @@
+"""Applies a batch of entries so that no outcome depends on where the batch begins or ends.
+
+A batch is normally one transaction. It is committed early, with the position so far, after a
+command that changed the connection, or whose foreign keys SQLite checks only at a commit. If a
+command rolls the whole transaction back, the commands before it run again.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from raft.encoding.results import Raised
+from raft.persistent import PersistentFSM
+from raft.types import Log, LogType
+from raftsqlite.fsm import schema
+from raftsqlite.fsm.connection import Trace
+from raftsqlite.fsm.database import Database
+from raftsqlite.fsm.results import pack_failure, pack_value
+from raftsqlite.fsm.writer import Writer
+
+# With these settings, SQLite writes to no file before the commit.
+_IN_MEMORY = ("cache_spill=OFF", "temp_store=MEMORY")
+
+
+class _RetryError(Exception):
+    """Abandons a transaction, which must be repeated up to the entry at `index`."""
+
+    def __init__(self, index: int) -> None:
+        self.index = index
+
+
+class Batch:
+    """The work of one call of `apply_batch`."""
+
+    def __init__(
+        self, fsm: PersistentFSM, writer: Writer, apply: Callable[[Database, bytes], Any]
+    ) -> None:
+        self._fsm, self._writer, self._apply = fsm, writer, apply
+        self._failed: dict[int, BaseException] = {}  # commands that must not run again, by index
+        self._settings: tuple[str, ...] = ()
+
+    def apply(self, logs: Sequence[Log]) -> list[Any]:
+        """Return one result for each entry. Raise if this server is at fault."""
+        results: list[Any] = []
+        while len(results) < len(logs):
+            part, self._settings = logs[len(results) :], ()
+            while True:
+                try:
+                    results += self._commit_some(part)
+                    break
+                except _RetryError as retry:
+                    part = [log for log in part if log.index <= retry.index]
+        return results
+
+    def _commit_some(self, logs: Sequence[Log]) -> list[Any]:
+        """Apply at least the first of `logs` in one transaction, and return the results."""
+        writer, fsm = self._writer, self._fsm
+        results: list[Any] = []
+        stored: dict[int, bytes] = {}
+        is_committing = False
+        try:
+            with writer.transaction(*self._settings) as cursor:
+                for log in logs:
+                    if log.type is not LogType.COMMAND:
+                        results.append(None)
+                        continue
+                    result, packed = self._run(log)
+                    results.append(result)
+                    if fsm.needs_result(log):
+                        stored[log.index] = packed
+                    if writer.facts.may_defer or writer.connection.trace.changed_connection:
+                        break
+                writer.results.store(cursor, stored)
+                schema.write_value(cursor, schema.POSITION, fsm.position_after(log))
+                is_committing = True
+        except sqlite3.IntegrityError as error:
+            if not is_committing or log.index in self._failed or fsm.is_machine_fault(error):
+                raise
+            self._failed[log.index] = error  # the last command violated a deferred foreign key
+            raise _RetryError(log.index) from None
+        return results
+
+    def _run(self, log: Log) -> tuple[Any, bytes]:
+        if log.index in self._failed:
+            return pack_failure(self._failed[log.index])
+        outcome: tuple[Any, bytes]
+        outcome, error, trace = self._writer.run(log, self._call)
+        if error is None:
+            return outcome
+        if trace.fault is not None:
+            error = self._blame_command(log, trace, trace.fault)
+        elif self._fsm.is_machine_fault(error):
+            raise error
+        elif trace.rollback is None:
+            return pack_failure(error)
+        self._failed[log.index] = error
+        raise _RetryError(log.index)
+
+    def _call(self, db: Database) -> tuple[Any, bytes]:
+        result = self._apply(db, db.log.data)
+        if isinstance(result, Raised):
+            raise result.error
+        return result, pack_value(result)
+
+    def _blame_command(self, log: Log, trace: Trace, fault: BaseException) -> BaseException:
+        """Return the command's error if `fault` occurs on all servers. Otherwise raise.
+
+        SQLite reports an exhausted AUTOINCREMENT key as a full disk. To tell them apart, the
+        command runs again without writing to the disk.
+        """
+        is_full = getattr(fault, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL
+        if not is_full or not (self._writer.facts.has_autoincrement or trace.changed_schema):
+            raise fault
+        if not self._settings:
+            self._settings = _IN_MEMORY
+            raise _RetryError(log.index)
+        return sqlite3.DataError(
+            "an AUTOINCREMENT key has reached its limit, so no row can be added"
+        )

@@ -1,0 +1,102 @@
+"""Checks of the state at the end of a command, for what the authorizer cannot see."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from itertools import accumulate
+from typing import NamedTuple
+
+from raftsqlite.fsm.connection import MAX_ROWID
+from raftsqlite.fsm.functions import DATE_FUNCTIONS
+from raftsqlite.fsm.schema import OWN_TABLES, TAG, quote
+
+_STRINGS_AND_COMMENTS = re.compile(r"""("[^"]*")|'[^']*'|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+_DATE_CALL = re.compile(rf"\b({'|'.join(DATE_FUNCTIONS)})[\"`\]]?\s*\(")
+_GENERATED_COLUMN = re.compile(r"\bas\s*(?=\()")
+
+
+class SchemaFacts(NamedTuple):
+    """The properties of the schema that affect how commands are applied."""
+
+    may_defer: bool  # True if a foreign key may be DEFERRABLE INITIALLY DEFERRED
+    has_autoincrement: bool
+    stored_functions: frozenset[str]  # the date functions in indexes and generated columns
+    plain_tables: tuple[str, ...]  # the tables without AUTOINCREMENT
+
+    @classmethod
+    def read(cls, cursor: sqlite3.Cursor) -> SchemaFacts:
+        """Derive the facts from the present schema."""
+        rows = cursor.execute(
+            "SELECT type = 'table', name, sql FROM sqlite_master"
+            f" WHERE type IN ('table', 'index') AND rootpage > 0 AND sql IS NOT NULL -- {TAG}"
+        ).fetchall()
+        tables, stored = {}, []
+        for is_table, name, text in rows:
+            sql = _STRINGS_AND_COMMENTS.sub(r" \1", text).lower()
+            if is_table:
+                tables[name] = sql
+                stored += [_first_group(sql[at.end() :]) for at in _GENERATED_COLUMN.finditer(sql)]
+            else:
+                stored.append(sql.partition("(")[2])
+        return cls(
+            any("deferred" in text.lower() for _, _, text in rows),
+            "sqlite_sequence" in tables,
+            frozenset(_DATE_CALL.findall(" ".join(stored))),
+            tuple(n for n in tables if "autoincrement" not in tables[n] and n not in OWN_TABLES),
+        )
+
+
+def _first_group(sql: str) -> str:
+    """Return the start of `sql`, up to the parenthesis that closes the one it begins with."""
+    depths = accumulate((each == "(") - (each == ")") for each in sql)
+    return sql[: next((place for place, depth in enumerate(depths) if not depth), len(sql))]
+
+
+def find_stored_now(facts: SchemaFacts, asked_for_now: frozenset[str]) -> sqlite3.Error | None:
+    """Return an error if the current time may have entered an index, which would corrupt it."""
+    for name in sorted(asked_for_now & facts.stored_functions):
+        return sqlite3.NotSupportedError(
+            f"{name}() cannot be called with 'now', because an index or a generated column uses"
+            " that function. Pass CURRENT_TIMESTAMP or db.now instead"
+        )
+    return None
+
+
+def find_max_rowid(cursor: sqlite3.Cursor, facts: SchemaFacts) -> sqlite3.Error | None:
+    """Return an error if a table has the highest rowid, after which SQLite picks them at random."""
+    for name in facts.plain_tables:
+        query = f"SELECT 1 FROM {quote(name)} WHERE _rowid_ = {MAX_ROWID} -- {TAG}"
+        if has_rowid(cursor, name) and cursor.execute(query).fetchall():
+            return sqlite3.IntegrityError(
+                f"the table {name} cannot have the rowid {MAX_ROWID}, because each server would"
+                " then choose later rowids at random. Use a lower id"
+            )
+    return None
+
+
+def has_rowid(cursor: sqlite3.Cursor, table: str) -> bool:
+    """Return False for a table that was created WITHOUT ROWID."""
+    try:
+        cursor.execute(f"SELECT _rowid_ FROM {quote(table)} LIMIT 0 -- {TAG}")
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+            raise
+        return False
+    return True
+
+
+def find_broken_foreign_key(cursor: sqlite3.Cursor) -> sqlite3.Error | None:
+    """Return an error if any row violates a foreign key. Reads all tables that have one."""
+    query = f'SELECT "table", parent FROM pragma_foreign_key_check LIMIT 1 -- {TAG}'
+    try:
+        rows = cursor.execute(query).fetchall()
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+            raise
+        return error  # "foreign key mismatch": the parent has no such key
+    for table, parent in rows:
+        return sqlite3.IntegrityError(
+            f"FOREIGN KEY constraint failed: a row of {table} refers to a missing row of {parent}"
+        )
+    return None

@@ -1,0 +1,268 @@
+"""The connection and the cursors that commands use.
+
+They record what a command did, including the errors that it caught, so that the writer can decide
+on its outcome and remove its traces before the next command.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn, Self
+from weakref import WeakSet
+
+from raftsqlite.fsm import authorizer
+from raftsqlite.fsm.schema import OWN_TABLES
+
+MAX_ROWID = 2**63 - 1
+
+# The result codes that depend on this server. BUSY and LOCKED are missing, because the writer holds
+# the write lock: only the command's own open cursors can cause them.
+_FAULT_CODES = {
+    sqlite3.SQLITE_CANTOPEN,
+    sqlite3.SQLITE_CORRUPT,
+    sqlite3.SQLITE_FULL,
+    sqlite3.SQLITE_INTERRUPT,
+    sqlite3.SQLITE_IOERR,
+    sqlite3.SQLITE_NOLFS,
+    sqlite3.SQLITE_NOMEM,
+    sqlite3.SQLITE_NOTADB,
+    sqlite3.SQLITE_PROTOCOL,
+}
+_execute = sqlite3.Cursor.execute
+
+
+class Trace:
+    """What one command has done on the connection. The class attributes are the initial values."""
+
+    is_running = True
+    refusal: str | None = None  # why the running statement was refused
+    fault: BaseException | None = None  # the first error that this server may have caused
+    rollback: BaseException | None = None  # the error that rolled the whole transaction back
+    changed_schema = False
+    changed_connection = False
+    deferred_foreign_keys = False
+    may_have_max_rowid = False
+    asked_for_now: frozenset[str] = frozenset()  # the SQL functions that were called with 'now'
+
+
+class Cursor(sqlite3.Cursor):
+    """A cursor that works only during the command that created it."""
+
+    __slots__ = ("_trace",)
+    connection: Connection
+    _trace: Trace
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        connection, trace = self.connection, self._trace
+        if not (trace.is_running and connection.in_transaction):
+            self._refuse()
+        try:
+            _execute(self, sql, parameters)
+        except (sqlite3.Error, MemoryError) as error:
+            self._fail(error)
+        if self.description is not None:
+            connection.open_cursors.add(self)
+        values = parameters.values() if isinstance(parameters, dict) else parameters
+        if self.lastrowid == MAX_ROWID or MAX_ROWID in values:
+            trace.may_have_max_rowid = True
+        return self
+
+    def executemany(self, sql: str, parameters: Any, /) -> Self:
+        if not (self._trace.is_running and self.connection.in_transaction):
+            self._refuse()
+        self._trace.may_have_max_rowid = True
+        self._call(super().executemany, sql, parameters)
+        return self
+
+    def executescript(self, script: str, /) -> Self:
+        """Run the statements one by one, because the standard method commits first."""
+        for statement in _split_script(script):
+            for _ in self.execute(statement):
+                pass
+        return self
+
+    def fetchone(self) -> Any:
+        return self._call(super().fetchone)
+
+    def fetchmany(self, size: int | None = None) -> Any:
+        return self._call(super().fetchmany, self.arraysize if size is None else size)
+
+    def fetchall(self) -> Any:
+        return self._call(super().fetchall)
+
+    def __next__(self) -> Any:
+        return self._call(super().__next__)
+
+    def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        try:
+            return method(*arguments)
+        except (sqlite3.Error, MemoryError) as error:
+            self._fail(error)
+
+    def _refuse(self) -> NoReturn:
+        if self._trace.is_running:
+            # Without a transaction, the statement would commit by itself.
+            raise self._trace.rollback or sqlite3.ProgrammingError("the command was rolled back")
+        raise sqlite3.ProgrammingError(
+            "db and its cursors work only during the command that received them. Elsewhere, use"
+            " raftsqlite.reading()"
+        )
+
+    def _fail(self, error: BaseException) -> NoReturn:
+        """Record an error of SQLite, and raise it, or the reason for which SQL was refused."""
+        trace = self._trace
+        if _is_fault(error):
+            trace.fault = trace.fault or error
+        elif trace.refusal is not None:
+            error, trace.refusal = sqlite3.NotSupportedError(trace.refusal), None
+        else:
+            # `is_machine_fault` goes by this code, and would blame the server for some of them.
+            code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+            is_kept = isinstance(error, sqlite3.IntegrityError | sqlite3.DataError)
+            vars(error)["sqlite_errorcode"] = code if is_kept else sqlite3.SQLITE_ERROR
+        if trace.is_running and not self.connection.in_transaction:
+            trace.rollback = trace.rollback or error
+        raise error from None
+
+
+def _is_fault(error: BaseException) -> bool:
+    code = getattr(error, "sqlite_errorcode", 0)
+    # FTS reports CORRUPT_VTAB if commands let an index differ from its external content.
+    is_local = code & 0xFF in _FAULT_CODES and code != sqlite3.SQLITE_CORRUPT_VTAB
+    return is_local or isinstance(error, MemoryError)
+
+
+def _split_script(script: str) -> Iterator[str]:
+    start = end = 0
+    while end := script.find(";", end) + 1:
+        if sqlite3.complete_statement(script[start:end]):
+            yield script[start:end]
+            start = end
+    yield script[start:]
+
+
+def _refused(name: str) -> Callable[..., NoReturn]:
+    def refuse(*_arguments: Any, **_options: Any) -> NoReturn:
+        raise sqlite3.NotSupportedError(
+            f"a command cannot use db.conn.{name}, because the servers' states could then differ"
+        )
+
+    return refuse
+
+
+def _until_command_ends(name: str) -> Callable[..., Any]:
+    def call(self: Connection, *arguments: Any, **options: Any) -> Any:
+        self.trace.changed_connection = True
+        # SQLite accepts a deterministic function in an index, which would outlive the function.
+        options.pop("deterministic", None)
+        return getattr(sqlite3.Connection, name)(self, *arguments, **options)
+
+    return call
+
+
+class Connection(sqlite3.Connection):
+    """`db.conn` of a command. The writer replaces a connection whose settings a command changed."""
+
+    trace: Trace
+    open_cursors: WeakSet[Cursor]
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        vars(self).update(trace=Trace(), open_cursors=WeakSet())
+        self.trace.is_running = False
+        super().set_authorizer(self._authorize)
+
+    def start_command(self) -> Trace:
+        """Guard the connection until `end_command`, and return the record of what happens."""
+        trace = self.__dict__["trace"] = Trace()
+        return trace
+
+    def end_command(self) -> None:
+        """Close the cursors that the command left open, which would keep their tables locked."""
+        self.trace.is_running = False
+        if self.open_cursors:
+            for cursor in list(self.open_cursors):
+                cursor.close()
+            self.open_cursors.clear()
+
+    def _authorize(
+        self, action: int, first: str | None, second: str | None, schema: str | None, _: object
+    ) -> int:
+        trace, first = self.trace, first or ""
+        if not trace.is_running:
+            return sqlite3.SQLITE_OK
+        if action == sqlite3.SQLITE_ANALYZE and first in OWN_TABLES:
+            return sqlite3.SQLITE_IGNORE  # their statistics differ between servers
+        if refusal := authorizer.find_refusal(action, first, second, schema):
+            trace.refusal = refusal
+            return sqlite3.SQLITE_DENY
+        if authorizer.changes_schema(action, first):
+            trace.changed_schema = True
+        if authorizer.changes_connection(action, first, second):
+            trace.changed_connection = True
+            trace.deferred_foreign_keys |= first.lower() == "defer_foreign_keys"
+        return sqlite3.SQLITE_OK
+
+    def cursor(self) -> Cursor:  # type: ignore[override]  # another factory would be unguarded
+        cursor = Cursor(self)
+        cursor._trace, cursor.row_factory = self.trace, self.row_factory
+        return cursor
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Cursor:
+        return self.cursor().execute(sql, parameters)
+
+    def executemany(self, sql: str, parameters: Any, /) -> Cursor:
+        return self.cursor().executemany(sql, parameters)
+
+    def executescript(self, script: str, /) -> Cursor:
+        return self.cursor().executescript(script)
+
+    def commit(self) -> NoReturn:
+        raise sqlite3.NotSupportedError(authorizer.NO_TRANSACTIONS)
+
+    rollback = commit
+
+    def __enter__(self) -> Self:
+        """Open a savepoint, where the standard method would end the transaction on exit."""
+        self.execute("SAVEPOINT raft_block")
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:  # type: ignore[override]  # not False
+        if self.in_transaction:
+            if kind is not None:
+                self.execute("ROLLBACK TO raft_block")
+            self.execute("RELEASE raft_block")
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in ("autocommit", "isolation_level"):
+            self.commit()
+        self.trace.changed_connection = True
+        super().__setattr__(name, value)
+
+    total_changes = property(_refused("total_changes"))
+
+
+for _name in [
+    "backup",
+    "blobopen",
+    "close",
+    "create_collation",
+    "deserialize",
+    "enable_load_extension",
+    "interrupt",
+    "load_extension",
+    "serialize",
+    "set_authorizer",
+    "set_progress_handler",
+    "setconfig",
+    "setlimit",
+]:
+    setattr(Connection, _name, _refused(_name))
+for _name in [
+    "create_aggregate",
+    "create_function",
+    "create_window_function",
+    "set_trace_callback",
+]:
+    setattr(Connection, _name, _until_command_ends(_name))

@@ -1,0 +1,83 @@
+"""The `sqlite_utils.Database` objects that commands and readers receive."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from random import Random
+from typing import Self
+
+import sqlite_utils
+
+from raft.types import Log
+from raftsqlite.fsm.schema import OWN_TABLES
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class StateDatabase(sqlite_utils.Database):
+    """A view of the state that does not list the library's own tables."""
+
+    version: int
+    """The number of migrations that have been applied."""
+
+    def table_names(self, fts4: bool = False, fts5: bool = False) -> list[str]:
+        return [name for name in super().table_names(fts4, fts5) if name not in OWN_TABLES]
+
+    @property
+    def schema(self) -> str:
+        rows = self.execute("SELECT name, sql FROM sqlite_master WHERE sql IS NOT NULL").fetchall()
+        return "\n".join(f"{sql};" for name, sql in rows if name not in OWN_TABLES)
+
+
+class Database(StateDatabase):
+    """The `db` of a command or a migration. Its time and random numbers are equal on all servers.
+
+    Attributes that a command sets on it are gone in the next command.
+    """
+
+    log: Log
+    """The log entry that is being applied."""
+
+    # sqlite-utils would find these out by writing to the database, or with refused SQL.
+    supports_strict = sqlite3.sqlite_version_info >= (3, 37)
+    supports_on_conflict = True
+
+    def __init__(self) -> None:
+        with closing(sqlite3.connect(":memory:")) as placeholder:
+            super().__init__(placeholder, recursive_triggers=False, execute_plugins=False)
+        self._initial = dict(vars(self))
+
+    def _start_command(self, connection: sqlite3.Connection, log: Log, version: int) -> None:
+        self.__dict__ = {
+            **self._initial,
+            "_initial": self._initial,
+            "_registered_functions": set(),
+            "conn": connection,
+            "log": log,
+            "version": version,
+        }
+
+    @property
+    def now(self) -> datetime:
+        """The leader's time when it accepted the command, in UTC."""
+        return _EPOCH + timedelta(microseconds=self.log.appended_at // 1000)
+
+    @cached_property
+    def random(self) -> Random:
+        """A generator seeded by the log entry. It is predictable, so do not use it for secrets."""
+        return Random(f"{self.log.index} {self.log.appended_at} {self.version}")
+
+    @property
+    def sqlite_version(self) -> tuple[int, ...]:
+        return sqlite3.sqlite_version_info
+
+    @contextmanager
+    def atomic(self) -> Iterator[Self]:
+        """Undo the block's changes if it raises."""
+        # The inherited method names each savepoint differently, which defeats the statement cache.
+        with self.conn:
+            yield self

@@ -1,0 +1,92 @@
+"""Replaces SQLite's clock and random numbers with those of the log entry.
+
+The replacements also apply in column defaults, triggers and views.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from functools import partial
+from typing import Any
+
+from raftsqlite.fsm.connection import Connection
+from raftsqlite.fsm.database import Database
+
+# For each date function: the positions of its time values, and the SQLite version that added it.
+DATE_FUNCTIONS = {
+    "date": ((0,), (3,)),
+    "datetime": ((0,), (3,)),
+    "julianday": ((0,), (3,)),
+    "strftime": ((1,), (3,)),
+    "time": ((0,), (3,)),
+    "timediff": ((0, 1), (3, 43)),
+    "unixepoch": ((0,), (3, 38)),
+}
+_KEYWORDS = {"current_date": "%Y-%m-%d", "current_time": "%H:%M:%S"}
+_KEYWORDS["current_timestamp"] = " ".join(_KEYWORDS.values())
+_HAS_SUBSEC = sqlite3.sqlite_version_info >= (3, 42)
+_MAX_BLOB_BYTES = 10**9  # SQLite's default limit
+_RANDOM_CHUNK_BYTES = 1 << 20  # generating one chunk holds the GIL
+
+
+class EntryFunctions:
+    """The SQL functions of one connection. They take the current entry from `db`."""
+
+    def __init__(self, connection: Connection, db: Database) -> None:
+        self._connection, self._db = connection, db
+        # Evaluates the built-in functions, which the replacements hide on `connection`.
+        self._builtins = sqlite3.connect(":memory:", check_same_thread=False)
+        define = partial(sqlite3.Connection.create_function, connection)
+        define("random", 0, self._random)
+        define("randomblob", 1, self._random_blob)
+        for name, pattern in _KEYWORDS.items():
+            define(name, 0, partial(self._format_now, pattern))
+        for name, (_, since) in DATE_FUNCTIONS.items():
+            if sqlite3.sqlite_version_info >= since:
+                define(name, -1, partial(self._call_date_function, name), deterministic=True)
+
+    def close(self) -> None:
+        """Release the helper connection."""
+        self._builtins.close()
+
+    def _random(self) -> int:
+        # Like SQLite, omit the lowest integer, for which `abs()` fails.
+        return self._db.random.randrange(1 - 2**63, 2**63)
+
+    def _random_blob(self, size: Any) -> bytes:
+        if not isinstance(size, int):
+            size = self._builtins.execute("SELECT CAST(? AS INTEGER)", (size,)).fetchone()[0] or 0
+        if size > _MAX_BLOB_BYTES:
+            raise OverflowError  # which the statement reports as "string or blob too big"
+        generate = self._db.random.randbytes
+        remaining = range(max(size, 1), 0, -_RANDOM_CHUNK_BYTES)
+        return b"".join([generate(min(rest, _RANDOM_CHUNK_BYTES)) for rest in remaining])
+
+    def _format_now(self, pattern: str) -> str:
+        return self._db.now.strftime(pattern)
+
+    def _call_date_function(self, name: str, *given: Any) -> Any:
+        places, trace = DATE_FUNCTIONS[name][0], self._connection.trace
+        arguments = [*given, "now"] if len(given) == places[0] else list(given)
+        for place in range(places[0], len(arguments)):
+            word = _as_keyword(arguments[place])
+            if place not in places:
+                if word in ("localtime", "utc"):
+                    trace.refusal = (
+                        f"a command cannot use the modifier '{word}', because it depends on the"
+                        " server's time zone. Store times in UTC, and convert them when you read"
+                    )
+                    raise ValueError(word)
+            elif word == "now" or (_HAS_SUBSEC and word in ("subsec", "subsecond")):
+                trace.asked_for_now |= {name}
+                arguments[place] = self._format_now("%Y-%m-%d %H:%M:%S.%f")[:-3]
+                if word != "now" and len(places) == 1:
+                    arguments.append("subsec")
+        marks = ", ".join("?" * len(arguments))
+        return self._builtins.execute(f"SELECT {name}({marks})", arguments).fetchone()[0]
+
+
+def _as_keyword(value: object) -> str:
+    """Return `value` as SQLite compares it to keywords: up to the first NUL, in lower case."""
+    text = value.decode("latin-1") if isinstance(value, bytes) else str(value)
+    return text.partition("\0")[0].lower()

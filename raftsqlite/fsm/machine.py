@@ -1,0 +1,252 @@
+"""`SQLiteFSM`, which connects the other modules of this package to the node."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, closing
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from raft.encoding.results import Raised
+from raft.errors import FSMHaltError, InvalidConfigError, StateMismatchError, StoreError
+from raft.interfaces import FSMSnapshot, VersionedFSM
+from raft.persistent import PersistentFSM
+from raft.types import Log
+from raft.util.files import check_file
+from raftsqlite.fsm import schema
+from raftsqlite.fsm.batches import Batch
+from raftsqlite.fsm.checks import find_broken_foreign_key
+from raftsqlite.fsm.database import Database, StateDatabase
+from raftsqlite.fsm.digest import DigestJob
+from raftsqlite.fsm.folder import MOVE_ADVICE, StateFolder
+from raftsqlite.fsm.handles import open_view
+from raftsqlite.fsm.readers import reading
+from raftsqlite.fsm.snapshots import StateSnapshot, receive_snapshot
+from raftsqlite.fsm.wal import checkpoint
+from raftsqlite.fsm.writer import Writer
+
+Migration = str | Callable[[Database], object]
+
+
+class SQLiteFSM(PersistentFSM, VersionedFSM):
+    """A state machine whose state is a SQLite database in the subfolder `state` of `folder`.
+
+        def apply(db, command):
+            return db["orders"].insert({"item": command.decode(), "at": db.now}).last_pk
+
+        fsm = SQLiteFSM("data/n1", apply, migrations=["create table orders (item, at)"])
+
+    `apply` receives a `sqlite_utils.Database` and a command. It must return plain data. If it
+    raises, its changes are undone, and the caller gets the exception. It must depend only on its
+    arguments, and may run more than once for a command, of which one run takes effect. Use `db.now`
+    and `db.random`, or SQL's functions, for the time and for random numbers.
+
+    `migrations` are SQL scripts or functions of `db`. All servers apply a new one at the same log
+    entry, once every voter has it. Only ever append to the list.
+
+    The constructor touches no file. The node opens and closes the state.
+    """
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str],
+        apply: Callable[[Database, bytes], object],
+        *,
+        migrations: Sequence[Migration] = (),
+    ) -> None:
+        if not callable(apply):
+            raise InvalidConfigError(
+                f"apply must be a function of (db, command), not {apply!r:.80}"
+            )
+        if not isinstance(migrations, list | tuple) or not all(
+            isinstance(each, str) or callable(each) for each in migrations
+        ):
+            raise InvalidConfigError(
+                f"migrations must be a list of SQL scripts and functions, not {migrations!r:.80}"
+            )
+        self.version = len(migrations)
+        self._folder = StateFolder(folder)
+        self._apply = apply
+        self._migrations = tuple(migrations)
+        self._db = Database()
+        self._writer: Writer | None = None
+        self._digests: list[DigestJob] = []
+
+    def reading(self) -> AbstractContextManager[StateDatabase]:
+        """Open a read-only view of the state, like `raftsqlite.reading`. For any thread."""
+        return reading(self._folder.path.parent)
+
+    # ---- opening and closing ----
+
+    def _open(self) -> Writer:
+        if self._writer is None:
+            self._folder.lock()
+            try:
+                if self._folder.current() is None:
+                    with self._folder.next_generation() as incoming:
+                        schema.create_state(incoming)
+                self._writer = self._open_current()
+            except BaseException:
+                self._folder.unlock()
+                raise
+        return self._writer
+
+    def _open_current(self) -> Writer:
+        path = self._folder.current() or self._folder.path
+        try:
+            self._check_file(path)
+            self._folder.remove_leftovers()
+            return Writer(path, self._db)
+        except (sqlite3.Error, UnicodeDecodeError) as error:
+            if schema.is_damage(error):
+                raise StoreError(f"{path} is corrupt: {error}. {self._advice()}") from error
+            raise StoreError(f"cannot open {path}: {error}") from error
+
+    def _check_file(self, path: Path) -> None:
+        check_file(path)
+        with closing(open_view(path)) as view, view.lock:
+            cursor = view.cursor
+            if not schema.is_state(cursor) or (
+                schema.has_user_tables(cursor) and not schema.read_value(cursor, schema.POSITION)
+            ):
+                raise StateMismatchError(
+                    f"{path} has no position in a log, so it is damaged or SQLiteFSM did not write"
+                    f" it. {self._advice()}"
+                )
+            if cursor.execute("PRAGMA journal_mode").fetchall() != [("wal",)]:
+                raise StoreError(f"{path} is no longer in WAL mode. {self._advice()}")
+            schema.check_version(cursor, self.version, str(path))
+
+    def _advice(self) -> str:
+        return MOVE_ADVICE.format(folder=self._folder.path)
+
+    def close(self) -> None:
+        """Close the state and end the threads of `digest`. `load_position` opens it again."""
+        while self._digests:
+            self._digests.pop().stop()
+        writer, self._writer = self._writer, None
+        try:
+            if writer is not None:
+                writer.close()
+        finally:
+            self._folder.unlock()
+
+    # ---- the position and the stored results ----
+
+    def load_position(self) -> str | None:
+        """Open the state, and return its position.
+
+        Raises:
+            StoreLockedError: Another `SQLiteFSM` has the state open.
+            StoreError: The file is corrupt.
+            StateMismatchError: The file has tables, but no position.
+            TooOldError: The file has had more migrations than this machine has.
+        """
+        writer = self._open()
+        with writer.handle.lock:
+            position: str | None = schema.read_value(writer.cursor, schema.POSITION)
+        return position
+
+    def store_position(self, position: str) -> None:
+        """Store `position`, and sync it together with all earlier commands."""
+        with self._open().transaction("synchronous=FULL") as cursor:
+            # SQLite would neither write nor sync if the position was unchanged.
+            schema.write_value(cursor, schema.POSITION, "")
+            schema.write_value(cursor, schema.POSITION, position)
+
+    def load_result(self, log: Log) -> Any:
+        """Return the stored result of a command. Raise `KeyError` if there is none."""
+        writer = self._open()
+        with writer.idle() as cursor:
+            return writer.results.load(cursor, log.index)
+
+    def discard_results(self, index: int) -> None:
+        """Delete the stored results of the commands up to `index`."""
+        writer = self._open()
+        with writer.transaction() as cursor:
+            writer.results.discard(cursor, index)
+
+    # ---- commands and migrations ----
+
+    def apply(self, log: Log) -> Any:
+        """Apply one command, and return its result or raise its error."""
+        (result,) = self.apply_batch([log])
+        if isinstance(result, Raised):
+            raise result.error
+        return result
+
+    def apply_batch(self, logs: Sequence[Log]) -> list[Any]:
+        """Apply entries in a transaction. The result of a command that fails is a `Raised`."""
+        writer = self._open()
+        if logs:
+            self.position_after(logs[0])  # raises if the entry was already applied
+        try:
+            writer.maintain()
+            return Batch(self, writer, self._apply).apply(logs)
+        except sqlite3.Error as error:
+            advice = self._advice() if schema.is_damage(error) else "Fix that and restart the node"
+            error.add_note(f"SQLiteFSM could not apply a command to {writer.path}. {advice}")
+            if schema.is_damage(error):
+                raise FSMHaltError(f"{writer.path} is corrupt: {error}. {advice}") from error
+            raise
+
+    def use_version(self, version: int) -> None:
+        """Do nothing, because the state itself records how many migrations it has had."""
+
+    def migrate(self, log: Log, version: int) -> None:
+        """Apply the missing migrations up to `version`: either all of them, or none.
+
+        Foreign keys are checked after each migration, and not enforced within it. Otherwise,
+        rebuilding a table would run the ON DELETE actions of the tables that refer to it.
+        """
+        writer, position = self._open(), self.position_after(log)
+        with writer.transaction("foreign_keys=OFF") as cursor:
+            for migration in self._migrations[writer.version : version]:
+                self._run_migration(writer, log, migration)
+                writer.version += 1
+            schema.write_value(cursor, schema.MIGRATIONS, writer.version)
+            schema.write_value(cursor, schema.POSITION, position)
+
+    def _run_migration(self, writer: Writer, log: Log, migration: Migration) -> None:
+        if isinstance(migration, str):
+            name = repr(" ".join(migration.split())[:60])
+            _, error, trace = writer.run(log, lambda db: db.conn.executescript(migration))
+        else:
+            name = getattr(migration, "__qualname__", repr(migration))
+            _, error, trace = writer.run(log, migration)
+        error = trace.fault or error or find_broken_foreign_key(writer.cursor)
+        if error is not None:
+            cause = "it" if trace.fault is None else "this server's disk or memory"
+            raise FSMHaltError(
+                f"migration {writer.version + 1} ({name}) failed with {error!r}, and the state is"
+                f" unchanged. Fix {cause} and restart the node"
+            ) from error
+
+    # ---- snapshots and digests ----
+
+    def snapshot(self) -> FSMSnapshot:
+        """Return a view of the state, which can be persisted while commands continue."""
+        writer = self._open()
+        with writer.idle():
+            return StateSnapshot(writer.path, checkpoint(writer.handle))
+
+    def restore(self, reader: BinaryIO) -> None:
+        """Replace the state atomically. Raise `SnapshotError` if the snapshot is not a state."""
+        old = self._open()
+        try:
+            with self._folder.next_generation() as incoming:
+                receive_snapshot(reader, incoming, self.version)
+        finally:
+            if self._folder.current() != old.path:
+                self._writer = None
+                old.close()
+        self._open()
+
+    def digest(self) -> Future[bytes]:
+        """Return a future of a hash of the present schema and rows. Commands continue meanwhile."""
+        job = DigestJob(self._open().path)
+        self._digests = [*(each for each in self._digests if not each.future.done()), job]
+        return job.future

@@ -1,0 +1,89 @@
+"""The library's own tables in the state file, and the checks that a file is such a state."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from raft.errors import too_old_error
+from raft.util.files import open_file
+from raftsqlite.fsm.handles import Handle
+
+# The rows of `_raft_state`. Row 0 holds nothing: writing it resets `last_insert_rowid()`.
+POSITION, MIGRATIONS = 1, 2
+OWN_TABLES = {
+    "_raft_state": "CREATE TABLE _raft_state (id INTEGER PRIMARY KEY, value)",
+    # One row for each transaction, under the index of its last stored result.
+    "_raft_results": "CREATE TABLE _raft_results (idx INTEGER PRIMARY KEY, results BLOB)",
+}
+_APPLICATION_ID = int.from_bytes(b"Rft1")
+
+TAG = f"raft_{secrets.token_hex(8)}"
+"""A word in each of the library's statements on a connection that the application also uses.
+
+SQLite authorizes a statement only when it is prepared. Without the tag, the application could run
+a cached statement of the library by using the same text.
+"""
+
+
+def create_state(path: Path) -> None:
+    """Durably create an empty state at `path`."""
+    os.close(open_file(path, os.O_RDWR | os.O_CREAT))  # for mode 0600, which the WAL inherits
+    with closing(Handle(path, writable=True)) as handle, handle.lock:
+        handle.cursor.executescript(
+            f"PRAGMA synchronous=FULL; BEGIN; PRAGMA application_id={_APPLICATION_ID};"
+            f" {'; '.join(OWN_TABLES.values())}; COMMIT; PRAGMA journal_mode=WAL"
+        )
+
+
+def read_value(cursor: sqlite3.Cursor, row: int) -> Any:
+    """Return a value of `_raft_state`, or None if it was never written."""
+    found = cursor.execute(
+        f"SELECT value FROM _raft_state WHERE id = ? -- {TAG}", (row,)
+    ).fetchall()
+    return found[0][0] if found else None
+
+
+def write_value(cursor: sqlite3.Cursor, row: int, value: str | int) -> None:
+    """Set a value of `_raft_state`."""
+    cursor.execute(f"REPLACE INTO _raft_state VALUES (?, ?) -- {TAG}", (row, value))
+
+
+def is_state(cursor: sqlite3.Cursor) -> bool:
+    """Return True if the database has the library's tables, without added triggers or indexes."""
+    if cursor.execute("PRAGMA application_id").fetchall() != [(_APPLICATION_ID,)]:
+        return False
+    own = "SELECT name, sql FROM sqlite_master WHERE lower(tbl_name) IN (?, ?)"
+    if dict(cursor.execute(own, tuple(OWN_TABLES))) != OWN_TABLES:
+        return False
+    return isinstance(read_value(cursor, MIGRATIONS), int | None)
+
+
+def has_user_tables(cursor: sqlite3.Cursor) -> bool:
+    """Return True if the schema has anything besides the library's tables."""
+    return len(cursor.execute("SELECT 1 FROM sqlite_master").fetchall()) > len(OWN_TABLES)
+
+
+def check_version(cursor: sqlite3.Cursor, supported: int, what: str) -> None:
+    """Raise `TooOldError` if the database has had more than `supported` migrations."""
+    applied = read_value(cursor, MIGRATIONS) or 0
+    if applied > supported:
+        raise too_old_error(what, f"{applied} migrations, but SQLiteFSM was given {supported}")
+
+
+def is_damage(error: BaseException) -> bool:
+    """Return True if `error` means that the file is corrupt or is not a database."""
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    # SQLite's message may quote a corrupt schema, which Python then fails to decode.
+    return code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or isinstance(
+        error, UnicodeDecodeError
+    )
+
+
+def quote(name: str) -> str:
+    """Return `name` as an SQL identifier."""
+    return '"' + name.replace('"', '""') + '"'

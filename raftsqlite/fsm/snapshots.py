@@ -1,0 +1,139 @@
+"""Writes and reads snapshots. A snapshot is an ordinary SQLite database file.
+
+It is streamed from the live files, without a scratch copy. While a read transaction is open, SQLite
+checkpoints no later change into the database file, and does not overwrite the frames of the
+write-ahead log that the transaction needs. See https://www.sqlite.org/fileformat2.html#walformat.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import struct
+from array import array
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import BinaryIO
+
+from raft.errors import SnapshotError
+from raft.interfaces import SnapshotSink
+from raft.util.files import open_file, sync
+from raftsqlite.fsm import schema
+from raftsqlite.fsm.handles import Handle, open_view
+
+_MAGIC = b"SQLite format 3\0"
+_CHUNK_BYTES = 1 << 20  # a multiple of every page size
+# A restore syncs this often, because one large sync would delay the syncs of the Raft log.
+_SYNC_BYTES = 32 << 20
+_WAL_HEADER = struct.Struct(">16x8s8x")  # the salt, which changes when the log restarts
+_FRAME_HEADER = struct.Struct(">I4x8s8x")  # the page number and the salt
+
+
+class StateSnapshot:
+    """The state at the moment of construction, at which no write may be in progress.
+
+    `frames` are the frames of the write-ahead log that readers kept from being checkpointed.
+    """
+
+    def __init__(self, path: Path, frames: range) -> None:
+        if frames.start < 0:
+            raise SnapshotError(f"another program is checkpointing {path}. Only the node may write")
+        self._path, self._frames = path, frames
+        with ExitStack() as stack:
+            view = stack.enter_context(closing(open_view(path)))
+            with view.lock:
+                ((self._page_size,),) = view.cursor.execute("PRAGMA page_size").fetchall()
+                ((self._page_count,),) = view.cursor.execute("PRAGMA page_count").fetchall()
+            self._file = view.descriptor()
+            if frames:
+                self._wal = open_file(f"{path}-wal")  # SQLite has no locks on this file
+                stack.callback(os.close, self._wal)
+                (self._salt,) = _WAL_HEADER.unpack(os.pread(self._wal, _WAL_HEADER.size, 0))
+            self._resources = stack.pop_all()
+
+    def persist(self, sink: SnapshotSink) -> None:
+        """Write the database file, with its outdated pages replaced from the write-ahead log."""
+        size = self._page_size
+        newest_frames = array("I", [0]) * self._page_count
+        for frame in self._frames:
+            page, _ = self._read_frame(frame, 0)
+            if page <= self._page_count:
+                newest_frames[page - 1] = frame
+        for first in range(0, self._page_count, _CHUNK_BYTES // size):
+            frames = newest_frames[first : first + _CHUNK_BYTES // size]
+            chunk = bytearray(len(frames) * size)
+            length = os.preadv(self._file, [chunk], first * size)
+            for place, frame in enumerate(frames):
+                if frame:
+                    chunk[place * size : (place + 1) * size] = self._read_frame(frame, size)[1]
+                elif (place + 1) * size > length and not self._frames:
+                    raise SnapshotError(f"{self._path} is shorter than its header says")
+            sink.write(bytes(chunk))
+        self.release()  # lets checkpoints continue while the sink is synced
+
+    def release(self) -> None:
+        """End the read transaction."""
+        self._resources.close()
+
+    def _read_frame(self, frame: int, size: int) -> tuple[int, bytes]:
+        """Return the number of the page in `frame`, and the first `size` bytes of that page."""
+        offset = _WAL_HEADER.size + (frame - 1) * (_FRAME_HEADER.size + self._page_size)
+        data = os.pread(self._wal, _FRAME_HEADER.size + size, offset)
+        if len(data) == _FRAME_HEADER.size + size:
+            page, salt = _FRAME_HEADER.unpack_from(data)
+            if salt == self._salt:
+                return page, data[_FRAME_HEADER.size :]
+        raise SnapshotError(f"another program has changed {self._path}-wal during the snapshot")
+
+
+def receive_snapshot(reader: BinaryIO, path: Path, supported_version: int) -> None:
+    """Durably write a snapshot to `path`. Raise `SnapshotError` unless it is an intact state."""
+    if reader.read(len(_MAGIC)) != _MAGIC:
+        raise _not_a_state("it is not a SQLite database")
+    with open(open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
+        unsynced = file.write(_MAGIC)
+        while chunk := reader.read(_CHUNK_BYTES):
+            unsynced += file.write(chunk)
+            if unsynced >= _SYNC_BYTES:
+                sync(file.fileno())
+                unsynced = 0
+        file.flush()
+        sync(file.fileno())
+    with closing(Handle(path, writable=True)) as handle, handle.lock:
+        try:
+            _check(handle, supported_version)
+        except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+            if (
+                schema.is_damage(error)
+                or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_ERROR
+            ):
+                raise _not_a_state(f"it is damaged ({error})") from error
+            raise
+        # The results belong to the log of another node. The checkpoint is explicit, because
+        # the one at `close` reports no error, and only the database file is renamed.
+        handle.cursor.executescript(
+            "PRAGMA synchronous=FULL; PRAGMA journal_mode=WAL; DELETE FROM _raft_results;"
+            " PRAGMA wal_checkpoint(TRUNCATE)"
+        )
+
+
+def _check(handle: Handle, supported_version: int) -> None:
+    cursor = handle.cursor
+    if not schema.is_state(cursor):
+        raise _not_a_state("it is a SQLite database that SQLiteFSM did not write")
+    schema.check_version(cursor, supported_version, "the snapshot")
+    query = "SELECT page_size * page_count FROM pragma_page_size, pragma_page_count"
+    ((expected,),) = cursor.execute(query).fetchall()
+    if (size := handle.path.stat().st_size) != expected:
+        raise _not_a_state(f"it has {size} bytes instead of {expected}")
+    cursor.execute("PRAGMA ignore_check_constraints=ON")  # they may depend on the time
+    ((verdict,),) = cursor.execute("PRAGMA quick_check(1)").fetchall()
+    if verdict != "ok":
+        raise _not_a_state(f"it is damaged ({verdict})")
+
+
+def _not_a_state(reason: str) -> SnapshotError:
+    return SnapshotError(
+        f"SQLiteFSM cannot restore this snapshot, because {reason}. The state is unchanged. Restore"
+        " a backup of a cluster that uses SQLiteFSM"
+    )

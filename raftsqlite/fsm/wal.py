@@ -1,0 +1,66 @@
+"""Keeps the write-ahead log of the state short."""
+
+from __future__ import annotations
+
+import os
+import time
+
+from raft.logs import get_logger
+from raft.runtime import THREADS
+from raftsqlite.fsm.handles import BUSY_TIMEOUT, Handle
+
+CHECKPOINT_BYTES = 4 << 20  # also the size to which SQLite truncates the log when it restarts it
+_RESTART_BYTES = 32 << 20
+_RESTART_TIMEOUT = 0.25  # seconds for which commands pause so that short readers can finish
+_POLL_INTERVAL = 0.002
+
+_log = get_logger(__name__)
+
+
+class Checkpointer:
+    """Checkpoints between transactions, on the state machine's thread.
+
+    SQLite restarts the log only at a moment when no reader uses it. With overlapping readers, that
+    moment never comes unless the writer pauses. A reader that outlasts the pause keeps the log
+    growing, and the next pause comes when the log has doubled.
+    """
+
+    def __init__(self) -> None:
+        self._restart_at = _RESTART_BYTES
+
+    def checkpoint_if_due(self, handle: Handle) -> None:
+        """Copy the log into the database if it is long enough."""
+        size = os.stat(f"{handle.path}-wal").st_size
+        if size <= CHECKPOINT_BYTES:
+            self._restart_at = _RESTART_BYTES
+        elif size < self._restart_at:
+            checkpoint(handle)
+        elif not _restart(handle):
+            self._restart_at = 2 * size
+            _log.info(
+                "a long reader or a snapshot keeps the write-ahead log growing path=%s bytes=%d",
+                handle.path,
+                size,
+            )
+
+
+def checkpoint(handle: Handle) -> range:
+    """Checkpoint without waiting, and return the numbers of the frames that were not copied."""
+    ((is_busy, total, copied),) = handle.cursor.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+    if is_busy:  # another program is checkpointing, so the numbers are unknown
+        return range(-1, 0)
+    return range(copied + 1, total + 1)
+
+
+def _restart(handle: Handle) -> bool:
+    # Poll, because SQLite's busy handler waits for one lock, which new readers keep sharing.
+    deadline = THREADS.monotonic() + _RESTART_TIMEOUT
+    handle.cursor.execute("PRAGMA busy_timeout=0").fetchall()
+    try:
+        while handle.cursor.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()[0][0]:
+            if THREADS.monotonic() > deadline:
+                return False
+            time.sleep(_POLL_INTERVAL)
+        return True
+    finally:
+        handle.cursor.execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT * 1000:.0f}").fetchall()

@@ -1,0 +1,164 @@
+"""The one connection that writes to the state: its settings, transactions and savepoints."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, cast
+
+from raft.errors import ForkedProcessError, FSMHaltError
+from raft.runtime import THREADS
+from raft.types import Log
+from raftsqlite.fsm import checks, schema
+from raftsqlite.fsm.connection import Connection, Trace
+from raftsqlite.fsm.database import Database
+from raftsqlite.fsm.folder import MOVE_ADVICE
+from raftsqlite.fsm.functions import EntryFunctions
+from raftsqlite.fsm.handles import Handle
+from raftsqlite.fsm.results import StoredResults
+from raftsqlite.fsm.schema import TAG
+from raftsqlite.fsm.wal import CHECKPOINT_BYTES, Checkpointer
+
+_MAINTENANCE_INTERVAL = 0.05  # minimum seconds between looks at the files
+_SETTINGS = (
+    "synchronous=NORMAL",  # the Raft log has the commands that a power cut takes
+    "foreign_keys=ON",
+    "recursive_triggers=ON",  # the default of sqlite-utils
+    "trusted_schema=ON",  # lets defaults and triggers call the functions of `functions.py`
+    "wal_autocheckpoint=0",
+    f"journal_size_limit={CHECKPOINT_BYTES}",
+    "cache_size=-16384",  # KiB
+)
+_RESET_COUNTERS = f"REPLACE INTO _raft_state VALUES (0, NULL) -- {TAG}"
+_SAVEPOINT, _RELEASE, _ROLLBACK_TO = f"SAVEPOINT {TAG}", f"RELEASE {TAG}", f"ROLLBACK TO {TAG}"
+
+
+class Writer:
+    """Writes to one generation of the state. Used by one thread at a time."""
+
+    def __init__(self, path: Path, db: Database) -> None:
+        self.path = path
+        self.results = StoredResults()
+        self._db = db
+        self._checkpointer = Checkpointer()
+        self._next_maintenance_at = 0.0
+        self._connect(())
+
+    def _connect(self, settings: tuple[str, ...]) -> None:
+        handle = Handle(self.path, writable=True, factory=Connection)
+        try:
+            with handle.lock:
+                for setting in (*_SETTINGS, *settings):
+                    handle.cursor.execute(f"PRAGMA {setting} -- {TAG}").fetchall()
+                self.facts = checks.SchemaFacts.read(handle.cursor)
+                self.version: int = schema.read_value(handle.cursor, schema.MIGRATIONS) or 0
+        except BaseException:
+            handle.close()
+            raise
+        self.handle, self.cursor = handle, handle.cursor
+        self.connection = cast(Connection, handle.connection)
+        self._functions = EntryFunctions(self.connection, self._db)
+        self.needs_new_connection = bool(settings)
+
+    def close(self) -> None:
+        """Close the connection."""
+        self.handle.close()
+        self._functions.close()
+
+    @contextmanager
+    def idle(self, *settings: str) -> Iterator[sqlite3.Cursor]:
+        """Yield the cursor of a connection that no command has changed, outside a transaction.
+
+        `settings` are pragmas that apply to this block only.
+        """
+        if self.handle.is_closed:
+            raise ForkedProcessError(
+                "a forked child cannot use its parent's SQLiteFSM, except to read"
+            )
+        if settings or self.needs_new_connection:
+            # Connect first, because closing the last connection would checkpoint and sync.
+            handle, functions = self.handle, self._functions
+            self._connect(settings)
+            handle.close()
+            functions.close()
+        with self.handle.lock:
+            yield self.cursor
+
+    @contextmanager
+    def transaction(self, *settings: str) -> Iterator[sqlite3.Cursor]:
+        """Commit the block, or roll it back if it raises."""
+        with self.idle(*settings) as cursor:
+            cursor.execute(f"BEGIN IMMEDIATE -- {TAG}")
+            try:
+                yield cursor
+                cursor.execute(f"COMMIT -- {TAG}")
+            except BaseException:
+                self.needs_new_connection = True  # which also reads the schema again
+                if self.connection.in_transaction:
+                    cursor.execute(f"ROLLBACK -- {TAG}")
+                raise
+
+    def maintain(self) -> None:
+        """Checkpoint if it is due. Raise `FSMHaltError` if the files were removed or replaced."""
+        if THREADS.monotonic() < self._next_maintenance_at:
+            return
+        try:
+            status = self.path.stat()
+            if (status.st_dev, status.st_ino) != self.handle.identity:
+                raise FileNotFoundError(self.path)
+            with self.idle():
+                self._checkpointer.checkpoint_if_due(self.handle)
+        except FileNotFoundError as error:
+            raise FSMHaltError(
+                f"{self.path} or its -wal file was removed or replaced while the node was running."
+                f" {MOVE_ADVICE.format(folder=self.path.parent)}"
+            ) from error
+        self._next_maintenance_at = THREADS.monotonic() + _MAINTENANCE_INTERVAL
+
+    def run(
+        self, log: Log, function: Callable[[Database], Any]
+    ) -> tuple[Any, BaseException | None, Trace]:
+        """Call user code in a savepoint, and undo its changes if it fails.
+
+        Return its result, its error and its trace. The caller must abandon the transaction if the
+        trace has a `fault` or a `rollback`.
+        """
+        cursor, connection = self.cursor, self.connection
+        # Otherwise `last_insert_rowid()` and `changes()` would show the previous command.
+        cursor.execute(_RESET_COUNTERS)
+        cursor.execute(_SAVEPOINT)
+        self._db._start_command(connection, log, self.version)
+        trace = connection.start_command()
+        result, error = None, None
+        try:
+            result = function(self._db)
+        except BaseException as raised:  # noqa: BLE001 - the caller decides whether to halt
+            error = raised
+        connection.end_command()
+        if trace.changed_connection:
+            self.needs_new_connection = True
+            sqlite3.Connection.__setattr__(connection, "text_factory", str)
+        if not connection.in_transaction:
+            trace.rollback = trace.rollback or error or sqlite3.ProgrammingError("rolled back")
+        if trace.fault is not None or trace.rollback is not None:
+            return None, error or trace.fault or trace.rollback, trace
+        return result, self._end_savepoint(trace, error), trace
+
+    def _end_savepoint(self, trace: Trace, error: BaseException | None) -> BaseException | None:
+        cursor = self.cursor
+        facts = checks.SchemaFacts.read(cursor) if trace.changed_schema else self.facts
+        if error is None and trace.asked_for_now:
+            error = checks.find_stored_now(facts, trace.asked_for_now)
+        if error is None and trace.may_have_max_rowid:
+            error = checks.find_max_rowid(cursor, facts)
+        # Switching the pragma off makes SQLite forget the violations that it has deferred.
+        if error is None and trace.deferred_foreign_keys:
+            error = checks.find_broken_foreign_key(cursor)
+        if error is None:
+            self.facts = facts
+        else:
+            cursor.execute(_ROLLBACK_TO)
+        cursor.execute(_RELEASE)
+        return error
