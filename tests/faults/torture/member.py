@@ -67,6 +67,7 @@ class Settings:
     has_go: bool = False  # there are Go servers (benchmarks/hashicorp): speak as they do
     has_parts: bool = False  # clients use `raft.shared`
     version: int = 0  # of the registers; those of version 0 are not a `VersionedFSM`
+    has_bank: bool = False  # the state machine is the `SQLiteFSM` in `bank`
 
     @property
     def address(self) -> str:
@@ -190,6 +191,17 @@ class Member:
             self._node.read_barrier(ANSWER_SECONDS).result(ANSWER_SECONDS)
         return self._registers.get(key)
 
+    def _do_pay(self, command: list[Any]) -> list[int] | str:
+        from tests.faults.torture.bank import pay
+
+        return pay(self._node, command, ANSWER_SECONDS)
+
+    def _do_audit(self, name: str) -> Any:
+        """Read the bank: after a read barrier if a transfer is named, and otherwise at once."""
+        if name and not self._settings.reads_are_stale:
+            self._node.read_barrier(ANSWER_SECONDS).result(ANSWER_SECONDS)
+        return self._machine.fsm.audit(name)
+
     def _do_status(self) -> dict[str, Any]:
         node = self._node
         return {
@@ -203,6 +215,8 @@ class Member:
 
     def _do_state(self) -> list[Any]:
         """Return the applied index and all that is there; comparable when at rest."""
+        if self._settings.has_bank:
+            return [self._node.applied_index(), encode(self._machine.fsm.dump())]
         if self._settings.has_parts:
             fsm = self._machine.fsm  # its attributes had other names up to 0.1.0
             parts = (
@@ -326,6 +340,10 @@ def transport_kind(settings: Settings) -> type[TCPTransport]:
 
 def machine_around(registers: Registers, settings: Settings) -> Any:
     """Return the node's state machine."""
+    if settings.has_bank:
+        from tests.faults.torture.bank import Bank
+
+        return ExactlyOnce(Bank(Path(settings.folder), settings.version, registers.may_go_on))
     if settings.has_parts:
         from raft.shared import SharedMachine
 

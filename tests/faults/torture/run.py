@@ -11,6 +11,8 @@ if one did take effect, it shows up as a read of a value that was never written.
 - `--shared` makes the clients use a shared dict, and adds workers that take locks and queue items.
   The workers are also killed and paused.
 - `--runs` makes those workers run durable functions instead.
+- `--sqlite` makes the servers run a bank on `SQLiteFSM`. They are also killed during snapshots and
+  restores, and their state folders are lost or replaced by older ones. `tellers` has the checks.
 - `--mixed` runs every second server as the Go program in benchmarks/hashicorp, which has the same
   control protocol, commands, snapshots and state.
 - `--released [NAME]` runs every second server, and half of the workers, from the sources of that
@@ -35,12 +37,14 @@ from typing import Any
 
 from benchmarks.systems import MissingError
 from raft.testing.linearizability import Kind, UndecidedError, violations
-from tests.faults.torture import parts, porcupine, runs
+from tests.faults.torture import bank, parts, porcupine, runs
+from tests.faults.torture.bank_nemesis import BankNemesis
 from tests.faults.torture.clients import Client, Clients, History, read_everything
 from tests.faults.torture.nemesis import Nemesis
 from tests.faults.torture.operations import Operator
 from tests.faults.torture.servers import TortureError, World
 from tests.faults.torture.sources import RELEASED, states_with
+from tests.faults.torture.tellers import Book, Tellers
 from tests.released.nodes import unpack
 
 CLIENTS = 10
@@ -113,6 +117,43 @@ class Round:
                 "wrong": nemesis.wrong + wrong,
                 "waits": nemesis.waits,
             }
+
+    def run_bank(self, folder: Path) -> list[str]:
+        """Torture a cluster that runs the bank, print its figures, and return what is wrong."""
+        pace = 1.0 if self.timeout else 3.0
+        with World(
+            self.kinds, folder, self.timeout, reads_are_stale=self.reads_are_stale, has_bank=True
+        ) as world:
+            world.begin()
+            world.wait_for("a first leader", world.leader, SETTLE_SECONDS)
+            book = Book()
+            tellers = Tellers(world, book, CLIENTS, THOUGHT, self.seed)
+            nemesis = BankNemesis(world, self.seed, 2.5 * pace, 1.5 * pace)
+            try:
+                nemesis.run(time.monotonic() + self.seconds)
+                nemesis.end()
+            finally:
+                tellers.end()
+            if not book.latest:
+                raise TortureError("no transfer was acknowledged, so this round shows nothing")
+            return nemesis.wrong + _check_bank(world, book, nemesis.counts)
+
+
+def _check_bank(world: World, book: Book, faults: Counter[str]) -> list[str]:
+    logs = {server.id: server.log() for server in world.servers.values()}
+    figures = book.counts | Counter(leaders=len(world.terms))
+    for phase in bank.PHASES:
+        figures[f"kills-in-{phase}s"] = sum(bank.interrupted(log, phase) for log in logs.values())
+    for what in ("lost", "replaced"):
+        figures[f"states-{what}"] = faults.pop(f"states_{what}", 0)
+    print(f"servers={len(logs)}", *(f"{name}={count}" for name, count in figures.items()))
+    print(" ", *(f"{name}={count}" for name, count in sorted(faults.items())), flush=True)
+    wrong = [f"{name} refused its state" for name in logs if "StateMismatchError" in logs[name]]
+    try:
+        text = world.wait_for("equal states", lambda: _common_state(world), SETTLE_SECONDS)
+    except TortureError as error:
+        return [*wrong, *book.wrong, str(error)]
+    return wrong + book.violations(json.loads(text))
 
 
 def _common_state(world: World) -> str | None:
@@ -199,6 +240,19 @@ def torture(rounds: list[Round], folder: Path, *, needs_porcupine: bool) -> int:
     return len(found)
 
 
+def torture_bank(rounds: list[Round], folder: Path) -> int:
+    """Run all rounds with the bank; return how many things were found."""
+    found: list[str] = []
+    for number, one in enumerate(rounds):
+        place = folder / f"round-{number + 1}"
+        place.mkdir()
+        found += one.run_bank(place)
+    for text in found:
+        print(f"VIOLATION {text}")
+    print(f"violations={len(found)}")
+    return len(found)
+
+
 def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     """Return the settings of the command line."""
     parser = argparse.ArgumentParser(prog="make torture", description=__doc__.splitlines()[0])
@@ -216,6 +270,7 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
         metavar="NAME",
         help="have every other server run a state of tests/released (default: %(const)s)",
     )
+    others.add_argument("--sqlite", action="store_true", help="run a bank on SQLiteFSM")
     parser.add_argument(
         "--default-timeouts", action="store_true", help="not the short ones of a test"
     )
@@ -231,6 +286,8 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument("--porcupine", action="store_true", help="fail without Go")
     options = parser.parse_args(arguments)
+    if options.sqlite and (options.members or options.shared or options.runs):
+        parser.error("--sqlite cannot be used with --members, --shared or --runs")
     if options.runs and options.mixed:
         parser.error("--runs cannot be used with --mixed: Go servers have no durable functions")
     if options.runs and options.released and options.members:
@@ -277,7 +334,10 @@ def main() -> int:
         for seed, count in enumerate(options.servers, options.seed)
     ]
     try:
-        found = torture(rounds, folder, needs_porcupine=options.porcupine)
+        if options.sqlite:
+            found = torture_bank(rounds, folder)
+        else:
+            found = torture(rounds, folder, needs_porcupine=options.porcupine)
     except (TortureError, MissingError) as error:
         print(f"{error}\nlogs and stores: {folder}", file=sys.stderr)
         return 2

@@ -314,6 +314,7 @@ class World:
         *,
         reads_are_stale: bool = False,
         has_parts: bool = False,
+        has_bank: bool = False,
         record: Path | None = None,
         released: Path | None = None,
     ) -> None:
@@ -341,6 +342,7 @@ class World:
                 number % 4 in (1, 2),  # where kinds alternate, some of each
                 self.has_go,
                 has_parts,
+                has_bank=has_bank,
             )
             sources = released if kind == "r" and released else ROOT
             self.servers[name] = ServerProcess(settings, commands[kind], library, sources)
