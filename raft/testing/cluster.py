@@ -32,7 +32,7 @@ from raft.node import Raft
 from raft.runtime import THREADS
 from raft.snapshots.inmem import InmemSnapshotStore
 from raft.stores.inmem import InmemStore
-from raft.testing.determinism import snapshot_bytes
+from raft.testing.determinism import comparable_bytes
 from raft.testing.fsm import RecordingFSM
 from raft.testing.invariants import Invariants
 from raft.transport.inmem import InmemTransport
@@ -97,7 +97,7 @@ def wait_for(
 
 
 def _comparable_state(fsm: FSM) -> object:
-    return fsm.commands() if isinstance(fsm, RecordingFSM) else snapshot_bytes(fsm)
+    return fsm.commands() if isinstance(fsm, RecordingFSM) else comparable_bytes(fsm)
 
 
 def _callable_without_arguments(make_fsm: MakeFSM) -> bool:
@@ -173,7 +173,7 @@ class Cluster:
     may modify each server's `Config`, and should multiply any durations by `SCALE`. `make_fsm`
     returns an empty state machine, so `Cluster(make_fsm=MyMachine)` runs your own. If `make_fsm`
     requires arguments, it is passed two callbacks: one for applied commands and one for restored
-    commands.
+    commands. Give a `PersistentFSM` new files in every call.
     """
 
     def __init__(
@@ -380,9 +380,9 @@ class Cluster:
     def assert_same_state(self, timeout: float | None = None) -> Any:
         """Wait until all running members have applied the whole log and have equal state.
 
-        Return that state: the list of commands for a `RecordingFSM`, or the snapshot bytes for any
-        other state machine. Raises `AssertionError` on timeout, for example if there is no leader
-        or a member is disconnected from it.
+        Return that state: the list of commands for a `RecordingFSM`, the digest for a
+        `PersistentFSM` that has one, and otherwise the snapshot bytes. Raises `AssertionError` on
+        timeout, for example if there is no leader or a member is disconnected from it.
         """
         try:
             wait_for(self._has_converged, timeout, "equal state machines")

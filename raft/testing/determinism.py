@@ -13,12 +13,25 @@ import os
 import pickle
 import random
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
-from raft.interfaces import FSM, FSMSnapshot, VersionedFSM, fsm_layers, take_fsm_snapshot
-from raft.types import Log
+from raft.encoding.results import Raised
+from raft.engine.fsm.faults import is_machine_fault
+from raft.errors import StateMismatchError
+from raft.interfaces import (
+    FSM,
+    ComparableFSM,
+    FSMSnapshot,
+    VersionedFSM,
+    fsm_layers,
+    take_fsm_snapshot,
+)
+from raft.persistent import NodeLink, PersistentFSM, Position
+from raft.types import NO_INDEX, NO_TERM, Log
 
 Commands = Callable[[random.Random], bytes]
 View = Callable[[Any], object]
@@ -75,6 +88,47 @@ def with_newest_rules(fsm: FSM) -> FSM:
     return fsm
 
 
+def _persistent_layer(fsm: FSM) -> PersistentFSM | None:
+    return next((each for each in fsm_layers(fsm) if isinstance(each, PersistentFSM)), None)
+
+
+def new_replica(make_fsm: Callable[[], FSM]) -> FSM:
+    """Create a state machine, and prepare it as the node of a new cluster would.
+
+    Raises `StateMismatchError` if it is a `PersistentFSM` whose files are already in use.
+    """
+    fsm = make_fsm()
+    if (persistent := _persistent_layer(fsm)) is not None:
+        persistent._node_link = NodeLink(lambda: None, partial(is_machine_fault, halt_on=None))
+        if persistent.load_position():
+            persistent.close()
+            raise StateMismatchError(
+                f"make_fsm returned a {type(persistent).__name__} that already has a state. Each"
+                " replica needs its own files: give it a new folder in every call of make_fsm"
+            )
+        if isinstance(persistent, VersionedFSM) and persistent.version:
+            persistent.migrate(Log(NO_INDEX, NO_TERM), persistent.version)
+        persistent.store_position(Position().encode())  # marks the files as in use
+    return with_newest_rules(fsm)
+
+
+def close_replica(fsm: FSM) -> None:
+    """Release the files of a `PersistentFSM`. Do nothing for any other state machine."""
+    if (persistent := _persistent_layer(fsm)) is not None:
+        persistent.close()
+
+
+def comparable_bytes(fsm: FSM) -> bytes:
+    """Return the bytes of a snapshot, or the digest of a `PersistentFSM` that has one.
+
+    The snapshot of a state on disk is usually a file, whose bytes differ between equal states.
+    """
+    if _persistent_layer(fsm) is None or not isinstance(fsm, ComparableFSM):
+        return snapshot_bytes(fsm)
+    digest: Any = fsm.digest()
+    return bytes(digest.result(_COMMAND_TIMEOUT) if isinstance(digest, Future) else digest)
+
+
 def snapshot_bytes(fsm: FSM) -> bytes:
     """Take a snapshot of the state machine, and return its serialized bytes."""
     view = take_fsm_snapshot(fsm)
@@ -98,6 +152,8 @@ def answer_of(fsm: Any, log: Log) -> object:
         answer = fsm.apply(log) if batch is None else batch([log])[0]
     except Exception as error:  # noqa: BLE001 - exceptions are compared like results
         answer = error
+    if isinstance(answer, Raised):
+        answer = answer.error
     if isinstance(answer, BaseException):
         return Failure(type(answer).__name__, str(answer))
     if type(answer).__eq__ is _IDENTITY_EQ and answer is not None:
@@ -160,9 +216,11 @@ def _receive(pipe: Connection) -> tuple[Any, ...]:
     if not pipe.poll(_COMMAND_TIMEOUT):
         raise TimeoutError(f"a command took longer than {_COMMAND_TIMEOUT:g} s")
     try:
-        outcome: tuple[Any, ...] = pipe.recv()
+        outcome: tuple[Any, ...] | StateMismatchError = pipe.recv()
     except EOFError:
         raise RuntimeError("a replica process exited unexpectedly: see its output") from None
+    if isinstance(outcome, StateMismatchError):
+        raise outcome
     return outcome
 
 
@@ -198,8 +256,14 @@ def _run_replica(
     view: View | None,
 ) -> None:
     """Apply the commands in the subprocess, and send each result and state to the parent."""
-    fsm, rng = with_newest_rules(make_fsm()), random.Random(0)
+    try:
+        fsm, rng = new_replica(make_fsm), random.Random(0)
+        if _persistent_layer(fsm) is not None:
+            close_replica(new_replica(make_fsm))  # fails if all replicas would share their files
+    except StateMismatchError as error:
+        pipe.send(error)
+        return
     for index in range(1, count + 1):
         data = commands(rng)
         answer = answer_of(fsm, Log(index, 1, data=data))
-        pipe.send((data, answer, (view or snapshot_bytes)(fsm)))
+        pipe.send((data, answer, (view or comparable_bytes)(fsm)))

@@ -29,9 +29,11 @@ from raft.testing.determinism import (
     View,
     answer_of,
     check_interpreters,
+    close_replica,
+    comparable_bytes,
+    new_replica,
     persisted,
     short,
-    snapshot_bytes,
     with_newest_rules,
 )
 from raft.testing.invariants import InvariantViolation
@@ -65,7 +67,8 @@ def simulate(
     the `random.Random` that it is given. `check` is called with the state machine after each
     command, and should raise `AssertionError` if the state is invalid. Replicas are compared by the
     bytes of their snapshots. If equal states can serialize differently, pass `view` to return a
-    value to compare instead.
+    value to compare instead. A `PersistentFSM` needs new files in every call of `make_fsm`, and is
+    compared by its `digest` if it has one. A crash discards its state.
 
     Raises `NotDeterministicError`, a subclass of `AssertionError`, naming the command and the seed.
     """
@@ -73,7 +76,7 @@ def simulate(
     # Add a null handler so that simulated nodes do not log to the terminal by default.
     logging.getLogger("raft").addHandler(_NULL_HANDLER)
     for seed in seeds:
-        replicas = ReplicaChecker(seed, make_fsm, commands, check, view or snapshot_bytes)
+        replicas = ReplicaChecker(seed, make_fsm, commands, check, view or comparable_bytes)
         try:
             run_seed(seed, nodes, seconds, replicas.machine)
         except SeedFailedError as error:
@@ -83,6 +86,8 @@ def simulate(
                 f"{replicas.fault}\nrun it again with simulate(..., seeds=[{seed}], nodes={nodes},"
                 f" seconds={seconds:g})"
             ) from None
+        finally:
+            replicas.close()
 
 
 class ReplicaChecker:
@@ -96,7 +101,8 @@ class ReplicaChecker:
         check: Callable[[Any], None] | None,
         view: View,
     ) -> None:
-        self.make_fsm: Callable[[], FSM] = lambda: with_newest_rules(make_fsm())
+        self._make_fsm = make_fsm
+        self._open: dict[int, FSM] = {}  # the user's machines that are not closed yet, by `id`
         self.fault: str | None = None  # description of the first failure found
         self.snapshots: dict[HistoryPosition, bytes] = {}
         self._seed = seed
@@ -106,6 +112,21 @@ class ReplicaChecker:
         self._answers: dict[HistoryPosition, object] = {}
         self._states: dict[HistoryPosition, object] = {}
         self._logs: dict[tuple[int, bytes], Log] = {}  # translated entries, cached for replay
+
+    def make_fsm(self) -> FSM:
+        """Create one of the user's state machines, which stays open until `release` or `close`."""
+        fsm = new_replica(self._make_fsm)
+        self._open[id(fsm)] = fsm
+        return fsm
+
+    def release(self, fsm: FSM) -> None:
+        """Close a state machine that is no longer needed."""
+        close_replica(self._open.pop(id(fsm), fsm))
+
+    def close(self) -> None:
+        """Close all of the user's state machines."""
+        for fsm in list(self._open.values()):
+            self.release(fsm)
 
     def machine(self, *hooks: Callable[[Any], None]) -> MarkedFSM:
         """Create the state machine for one simulated server."""
@@ -184,6 +205,7 @@ class MirroringFSM(MarkedFSM):
             fresh.restore(io.BytesIO(data))
             with_newest_rules(fresh)
             self._report(self._replicas.check_state(place, fresh, "after restoring a snapshot"))
+            self._replicas.release(fresh)
             self._replicas.snapshots[place] = data
 
         return keep
@@ -200,6 +222,7 @@ class MirroringFSM(MarkedFSM):
             self._fsm.restore(io.BytesIO(data))
             with_newest_rules(self._fsm)
         else:
+            self._replicas.release(self._fsm)
             self._fsm = self._replicas.make_fsm()
             for log in self._logs:
                 answer_of(self._fsm, self._replicas.translate(log))
