@@ -8,6 +8,7 @@ python -m raft.testing.simulation --count 60 --forgetting
 python -m raft.testing.simulation --count 60 --elections
 python -m raft.testing.simulation --count 60 --losing
 python -m raft.testing.simulation --count 60 --activation
+python -m raft.testing.simulation --count 60 --persistent
 
 Exit status: 0 if all seeds passed, 1 if any seed failed.
 """
@@ -40,6 +41,7 @@ _TOPIC_HELP = {
     "elections": "also simulate elections and handovers that only one particular server can win",
     "losing": "end each run with an undetectable rollback, and check that the lost writes are kept",
     "activation": "also simulate the first use of new features while voters are silent",
+    "persistent": "use state machines on disk, whose files are lost or replaced by older copies",
 }
 _HASH_SEEDS = ("1", "2")  # PYTHONHASHSEED values used by --verify-determinism
 _MIN_SEEDS_FOR_COVERAGE = (

@@ -27,13 +27,17 @@ from raft.testing.simulation.membership_faults import MembershipFaults
 from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.rogue_servers import RogueServerFaults
 from raft.testing.simulation.runtime import SimulationError
+from raft.testing.simulation.state_faults import StateFaults
 from raft.testing.simulation.upgrades import UpgradeTrials
 
-Topic: TypeAlias = Literal["", "service", "forgetting", "elections", "losing", "activation"]
+Topic: TypeAlias = Literal[
+    "", "service", "forgetting", "elections", "losing", "activation", "persistent"
+]
 """Selects the modules that add faults.
 
 "service" adds `isolation` and `upgrades`, "forgetting" `data_loss`, and "elections" `elections`.
 "activation" adds `activation`, and "losing" ends the run with the trial in `lost_writes`.
+"persistent" adds `state_faults`.
 """
 
 _MAX_FAULT_INTERVAL = 1.0  # maximum seconds between two faults
@@ -78,6 +82,9 @@ class Nemesis:
         elif about == "activation":
             self._activation = ActivationTrials(cluster, self._operations, self.repair)
             self._groups += (self._activation,)
+        elif about == "persistent":
+            # This group must be repaired before `ServerFaults` restarts the servers.
+            self._groups = (StateFaults(cluster), *self._groups)
         elif about == "service":
             self._operations.backup_seconds = self._random_backup_seconds
             self._upgrades = UpgradeTrials(cluster, self._operations, self._repair_all)

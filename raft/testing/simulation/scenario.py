@@ -138,11 +138,14 @@ def run_seed(
     scheduler = Scheduler(seed * 1000 + nodes)
     scenario = Scenario(scheduler, seed, nodes, seconds, about=about)
     scenario.cluster.has_durable_fsms = (
-        machine is None and about != "losing" and seed // 2 % _DURABLE_FSM_SEED_PERIOD == 2
+        machine is None
+        and about not in ("losing", "persistent")
+        and seed // 2 % _DURABLE_FSM_SEED_PERIOD == 2
     )
+    has_sessions = about == "activation" or (about == "persistent" and seed % 2 == 1)
     if machine is not None:
         scenario.cluster.machines = (machine, machine)
-    elif seed // 2 % _EXACTLY_ONCE_SEED_PERIOD == 1 or about == "activation":
+    elif seed // 2 % _EXACTLY_ONCE_SEED_PERIOD == 1 or has_sessions:
         scenario.oracle.is_exactly_once = True
         # Wall clocks differ by up to two hours. Half of these runs use a session lifetime short
         # enough for that skew to expire sessions. In the other half, clients retry with operation

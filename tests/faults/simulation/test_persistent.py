@@ -1,0 +1,111 @@
+"""Test the simulation of state machines on disk, the built-in ones and a user's own."""
+
+from __future__ import annotations
+
+import random
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raft import PersistentFSM, StateMismatchError
+from raft.engine.fsm.resuming import PersistentState
+from raft.testing import Cluster, NotDeterministicError, check_interpreters
+from raft.testing.fsm import RecordingFSM
+from raft.testing.simulation import simulate
+from raft.testing.simulation.scenario import SeedFailedError, run_seed
+from raftsqlite import SQLiteFSM
+
+pytestmark = pytest.mark.timeout(120)
+
+SCHEMA = ["create table items (name text unique, salt integer default (random()))"]
+
+
+def run_some_seeds() -> None:
+    for seed in range(10):
+        run_seed(seed, 3, 15.0, about="persistent")
+
+
+def test_a_run_with_lost_and_older_states_passes():
+    result = run_seed(1, 3, 15.0, about="persistent")
+
+    assert result.acknowledged > 0
+
+
+@pytest.mark.parametrize(
+    ("method", "broken", "message"),
+    [
+        ("covers", lambda *_: True, "refused its own state|holds \\d+ commands"),
+        ("migrate", lambda *_: None, "missed the migration"),
+    ],
+)
+def test_a_node_that_breaks_the_contract_fails_a_seed(monkeypatch, method, broken, message):
+    monkeypatch.setattr(PersistentState, method, broken)
+
+    with pytest.raises(SeedFailedError, match=message):
+        run_some_seeds()
+
+
+def test_an_entry_that_is_delivered_twice_fails_a_seed(monkeypatch):
+    monkeypatch.setattr("raft.persistent._ReplayFilter._skip_upto", lambda _: 0)
+
+    with pytest.raises(SeedFailedError, match="twice: its position is"):
+        run_some_seeds()
+
+
+# ---- a user's machine ----
+
+
+def insert(db: Any, command: bytes) -> int:
+    return db["items"].insert({"name": command.decode()}).last_pk
+
+
+def insert_own_random(db: Any, command: bytes) -> None:
+    db["items"].insert({"name": str(random.random())})
+
+
+def in_new_folder(parent: Path, apply: Any = insert) -> SQLiteFSM:
+    return SQLiteFSM(tempfile.mkdtemp(dir=parent), apply, migrations=SCHEMA)
+
+
+def names(rng: random.Random) -> bytes:
+    return b"%d" % rng.randrange(50)
+
+
+class OnePosition(RecordingFSM, PersistentFSM):
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self._path = path
+
+    def load_position(self) -> str | None:
+        return self._path.read_text() if self._path.exists() else None
+
+    def store_position(self, position: str) -> None:
+        self._path.write_text(position)
+
+
+def test_a_machine_on_sqlite_can_be_simulated(tmp_path):
+    simulate(partial(in_new_folder, tmp_path), names, seeds=[0], seconds=3.0)
+
+
+def test_a_machine_on_sqlite_with_its_own_randomness_is_caught(tmp_path):
+    with pytest.raises(NotDeterministicError, match="the state of two interpreters"):
+        check_interpreters(partial(in_new_folder, tmp_path, insert_own_random), names)
+
+
+def test_replicas_that_would_share_their_files_are_refused(tmp_path):
+    with pytest.raises(StateMismatchError, match="a new folder in every call"):
+        check_interpreters(partial(OnePosition, tmp_path / "position"), names)
+
+
+def test_a_machine_on_sqlite_runs_in_a_test_cluster(tmp_path):
+    with Cluster(3, make_fsm=lambda: in_new_folder(tmp_path)) as cluster:
+        leader = cluster.leader()
+        assert leader.node.call(b"one") == 1
+        before = cluster.assert_same_state()
+
+        cluster.restart(leader)
+
+        assert cluster.assert_same_state() == before
