@@ -5,7 +5,8 @@ model in `disk`. At each point, crash images (states that a crash could leave) a
 durable data, all written data, and subsets in between. Each image is written to a real directory,
 on an in-memory file system if there is one, and opened by the stores. It must contain everything
 that was acknowledged and nothing that was never written, and must accept new entries or snapshots.
-A call that was in progress must have taken effect completely or not at all.
+A call that was in progress must have taken effect completely or not at all. `SQLiteFSM` may also
+lose its latest steps, back to the last `store_position` that returned.
 
 Exit status: 0 if the requested number of distinct images lost nothing, 1 if data was lost, 2 if the
 check could not be run.
@@ -53,12 +54,17 @@ SYNCS = {
     "meta": ("snapshots", "*/meta.json*"),
     "snapshot-names": ("snapshots", "*.tmp"),
     "snapshots-names": ("snapshots", "*/snapshots"),
+    "machine-wal": ("state machine", "*-wal"),
+    "machine-database": ("state machine", "*/state-*.db"),
+    "machine-restore": ("state machine", "*/incoming.tmp"),
+    "machine-names": ("state machine", "*/state"),
 }
 SHARES = {
     "old log": 0.05,
     "torn log": 0.05,
     "segments": 0.2,
     "snapshots": 0.2,
+    "state machine": 0.15,
     "log": 1,
 }  # of the images that are still wanted
 ENOUGH = 10  # faults shown
@@ -183,7 +189,7 @@ class Bench:
 
     def _fault(self, found: State | str, point: _Point) -> str:
         done, begun = point.done, point.begun
-        if found in (self._states[done], self._states[begun]):
+        if found in self._states[self._scenario.oldest_allowed(done) : begun + 1]:
             return ""
         where = f"after {self._steps[done]!r}"
         if begun > done:

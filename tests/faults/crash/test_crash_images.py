@@ -55,7 +55,14 @@ def benches(needs_strace):
 
 @pytest.mark.parametrize(
     ("name", "images"),
-    [("log", 400), ("old log", 60), ("torn log", 60), ("segments", 300), ("snapshots", 200)],
+    [
+        ("log", 400),
+        ("old log", 60),
+        ("torn log", 60),
+        ("segments", 300),
+        ("snapshots", 200),
+        ("state machine", 300),
+    ],
 )
 @pytest.mark.timeout(60)  # a recording, and some hundred images
 def test_no_image_has_lost_anything(benches, name, images):

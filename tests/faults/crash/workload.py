@@ -4,7 +4,8 @@
 
 A scenario is a list of phases that work on the same directory, each in its own process. A phase
 opens the stores, and ends by closing them or by crashing. A step is announced before it starts and
-acknowledged when it returns. From then on, its writes must survive a crash.
+acknowledged when it returns. From then on, its writes must survive a crash. The exception is
+a state machine, which promises that only for `store_position`.
 """
 
 from __future__ import annotations
@@ -16,14 +17,17 @@ import tempfile
 import threading
 import traceback
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
 import raft.snapshots.file
 import raft.stores.segment_log
 import raft.stores.segments
+import raftsqlite.fsm.wal
 import raftsqlite.schema
 import raftsqlite.store
 from raft.engine.state import CLUSTER_ID_KEY, HARD_STATE_KEY, HardState
@@ -34,6 +38,7 @@ from raft.testing.contracts import CONFIGURATION, entries
 from raft.types import SnapshotMeta
 from raft.util.files import sync_directory
 from raftsqlite import SQLiteStore
+from tests.faults.crash.machine import Machine, ModelMachine
 
 GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "store-v1"
 
@@ -49,6 +54,7 @@ class Step:
     name: str
     act: Callable[[Any], object]
     is_upkeep: bool = False
+    is_durable: bool = True  # False if a crash may undo it, until a later step is durable
 
 
 class WrongStateError(Exception):
@@ -232,6 +238,11 @@ class LogScenario:
         """Have the folder as the scenario begins."""
         folder.mkdir()
         self._leave(folder)
+
+    def oldest_allowed(self, done: int) -> int:
+        """Return the earliest step whose state a crash after step `done` may leave."""
+        steps = [step for phase in self.phases for step in phase][:done]
+        return max((at for at, step in enumerate(steps, 1) if step.is_durable), default=0)
 
     def states(self) -> list[State]:
         """Return the state at the beginning and after each step."""
@@ -438,12 +449,60 @@ class SnapshotScenario(LogScenario):
         return state
 
 
+# ---- the state machine on SQLite ----
+
+
+def call(method: str, *arguments: int) -> Step:
+    """A call of `Machine`."""
+    name = f"{method}({', '.join(map(str, arguments))})"
+    is_durable = method == "store_position"
+    return Step(name, methodcaller(method, *arguments), method == "close", is_durable)
+
+
+batch = partial(call, "apply")
+position = partial(call, "store_position")
+BEGIN_SNAPSHOT, END_SNAPSHOT, RESTORE = map(call, ("begin_snapshot", "end_snapshot", "restore"))
+
+LIFE_OF_A_STATE: Sequence[Sequence[Step]] = (
+    (
+        *(call("migrate", 1), batch(2, 2), batch(3, 9), position(10), batch(11, 14)),
+        *(position(14), BEGIN_SNAPSHOT, batch(15, 16), END_SNAPSHOT, batch(17, 22)),
+        *(RESTORE, position(30), batch(31, 33), batch(34, 34)),
+    ),
+    (
+        *(position(34), batch(35, 40), call("discard_results", 33), position(41), BEGIN_SNAPSHOT),
+        *(END_SNAPSHOT, batch(42, 43), batch(44, 50), call("close")),
+    ),
+    (position(50), BEGIN_SNAPSHOT, END_SNAPSHOT, batch(51, 53), RESTORE),
+    (position(60), batch(61, 62), position(62), call("close")),
+)
+
+
+class MachineScenario(LogScenario):
+    """A `SQLiteFSM`."""
+
+    def states(self) -> list[State]:
+        """Return the state at the beginning and after each step."""
+        return self._states(ModelMachine(), ModelMachine.read)
+
+    def recover(self, folder: Path) -> State:
+        """Open what a crash has left, return its state, and see that it takes a command."""
+        with closing(self.open(folder)) as machine:
+            state: State = machine.read()
+            machine.migrate(9_998)
+            machine.apply(9_999, 9_999)
+            if machine.read()[:2] != (9_999, (*state[1], 9_999)):
+                raise WrongStateError("a command applied after the crash is not there")
+        return state
+
+
 SCENARIOS: dict[str, LogScenario] = {
     "log": LogScenario(LIFE_OF_A_LOG),
     "old log": LogScenario(LIFE_OF_AN_OLD_LOG, leave_old_log),
     "torn log": LogScenario(LIFE_OF_A_TORN_LOG, leave_torn_log),
     "segments": LogScenario(LIFE_OF_SEGMENTS, opened=BothStores),
     "snapshots": SnapshotScenario(LIFE_OF_SNAPSHOTS, opened=Snapshots),
+    "state machine": MachineScenario(LIFE_OF_A_STATE, opened=Machine),
 }
 
 
@@ -489,6 +548,7 @@ def lower_thresholds() -> None:
     raftsqlite.store._RETAINED_FREE_PAGES = 4
     raftsqlite.store._VACUUM_PAGES = 5
     raftsqlite.schema._WAL_LIMIT = 96 << 10
+    raftsqlite.fsm.wal.CHECKPOINT_BYTES = 96 << 10
     raft.stores.segment_log._SEGMENT_BYTES = 24 << 10
     raft.stores.segments._PREALLOCATE_BYTES = 8 << 10
     raft.snapshots.file._BLOCK_BYTES = 1 << 10
