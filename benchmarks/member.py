@@ -157,7 +157,7 @@ def main(
                 lambda: node.wait_for_leader(TIMEOUT)[1],
                 operations,
                 lambda command: partial(node.apply(command, TIMEOUT).result, TIMEOUT),
-                _control_handlers(node, fsm) | more(node),
+                control_handlers(node) | {"count": lambda _: fsm.count} | more(node),
             )
 
 
@@ -212,8 +212,8 @@ class Writer:
             self.unknown += isinstance(error, OutcomeUnknownError)
 
 
-def _control_handlers(node: Raft, fsm: CountingFSM) -> Handlers:
-    """Return the request handlers that the recovery benchmark and the interop and WAN tests use."""
+def control_handlers(node: Raft) -> Handlers:
+    """Return the request handlers that the benchmarks and the interop and WAN tests use."""
 
     def write(order: dict[str, Any]) -> str:
         try:
@@ -235,7 +235,6 @@ def _control_handlers(node: Raft, fsm: CountingFSM) -> Handlers:
     return {
         "write": write,
         "applied": lambda _: node.applied_index(),
-        "count": lambda _: fsm.count,
         "term": lambda _: node.current_term(),
         "compute": lambda _: computation.begin(),
         "rest": lambda _: computation.end(),
