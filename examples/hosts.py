@@ -17,6 +17,7 @@ from examples.kv.tour import free_address
 
 HOSTS = ("host1", "host2", "host3")
 _STOP_TIMEOUT = 10.0
+_BOARD_NODE = "examples.board:make_node"
 
 
 class Host:
@@ -68,9 +69,7 @@ class Host:
 
 
 @contextmanager
-def three_hosts(
-    folder: Path, *web: str, node: str = "examples.board:make_node"
-) -> Iterator[list[Host]]:
+def three_hosts(folder: Path, *web: str, node: str = _BOARD_NODE) -> Iterator[list[Host]]:
     """Run three hosts that keep their data and logs in `folder`.
 
     `web` is the web server's Python module followed by its arguments. `node` is the node factory
@@ -85,17 +84,21 @@ def three_hosts(
         yield hosts
 
 
-def run(*web: str) -> None:
-    """Run three hosts until the user presses Ctrl+C."""
+def run(
+    *web: str,
+    node: str = _BOARD_NODE,
+    hint: str = "Make a change on one host, then reload another.",
+) -> None:
+    """Run three hosts until the user presses Ctrl+C. See `three_hosts` for `web` and `node`."""
     stopping = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stopping.set())
     with (
         tempfile.TemporaryDirectory(prefix="raft-") as folder,
-        three_hosts(Path(folder), *web) as hosts,
+        three_hosts(Path(folder), *web, node=node) as hosts,
     ):
         for host in hosts:
             print(f"{host.name}: http://{host.http}")
             print(f"  its log: {host.log}\n  its node: raft status --socket {host.socket}")
-        print("Make a change on one host, then reload another. Press Ctrl+C to stop.", flush=True)
+        print(f"{hint} Press Ctrl+C to stop.", flush=True)
         stopping.wait()

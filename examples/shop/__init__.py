@@ -1,0 +1,1 @@
+"""A shop on a replicated SQLite database, with Flask on three hosts: `python -m examples.shop`."""
