@@ -16,7 +16,7 @@ _HEADING = re.compile(r"^```.*?^```|^(?P<heading>#{1,3}) ", re.MULTILINE | re.DO
 _LINK = re.compile(r"\[([^]]*)\]\([^)]*\)")
 
 CONTENTS = {
-    "The library": "tutorial porting state-machines servers testing interop faq compare",
+    "The library": "tutorial porting state-machines sqlite servers testing interop faq compare",
     "Built on top": "shared functions asyncio",
     "Running a cluster": "install containers operating web backup upgrading old-releases"
     " security transports metrics performance",

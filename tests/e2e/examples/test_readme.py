@@ -102,13 +102,21 @@ def test_the_program_with_open_node_runs_as_printed_and_runs_again(tmp_path: Pat
 
 @pytest.mark.timeout(60)  # two starts with an election each
 def test_the_first_program_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
-    program, _, _ = python_blocks(
-        README
-    )  # tests/integration/shared/test_guide.py runs the other two
+    # tests/integration/shared/test_guide.py runs the second and the third program.
+    program, _, _, _ = python_blocks(README)
     (tmp_path / "counter.py").write_text(program.replace("127.0.0.1:7001", free_address()))
 
     assert run("counter.py", folder=tmp_path) == "3\n"
     assert run("counter.py", folder=tmp_path) == "6\n"
+
+
+@pytest.mark.timeout(60)  # two starts with an election each
+def test_the_sqlite_program_adds_one_order_in_each_run(tmp_path: Path) -> None:
+    program = python_blocks(README)[3]
+    (tmp_path / "orders.py").write_text(program.replace("127.0.0.1:7001", free_address()))
+
+    assert run("orders.py", folder=tmp_path) == "orders: 1\n"
+    assert run("orders.py", folder=tmp_path) == "orders: 2\n"
 
 
 @pytest.mark.timeout(60)  # two starts with an election each
