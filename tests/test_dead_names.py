@@ -29,6 +29,8 @@ ADAPTERS = (
 )
 CALLED_BY_OTHERS = {
     "readall": "io.RawIOBase calls it",
+    "supports_strict": "sqlite-utils reads it",
+    "supports_on_conflict": "sqlite-utils reads it",
     "_check_thread": "asyncio's event loop calls it",
     "Command": "Django finds it in `management.commands.raft`",
     "RaftConfig": "Django finds it in `apps`",

@@ -62,7 +62,7 @@ def find_refusal(action: int, first: str, second: str | None, schema: str | None
             "a command cannot create temporary tables, views or triggers, because a restart would"
             " lose them on one server. Use a WITH clause or an ordinary table"
         )
-    if first in OWN_TABLES or second in OWN_TABLES:
+    if first.lower() in OWN_TABLES or second in OWN_TABLES:
         return f"the tables {' and '.join(OWN_TABLES)} belong to SQLiteFSM. Use your own tables"
     if action == sqlite3.SQLITE_PRAGMA:
         return _find_pragma_refusal(first.lower(), second, schema)

@@ -91,9 +91,9 @@ class Batch:
             return outcome
         if trace.fault is not None:
             error = self._blame_command(log, trace, trace.fault)
-        elif self._fsm.is_machine_fault(error):
+        if self._fsm.is_machine_fault(error):
             raise error
-        elif trace.rollback is None:
+        if trace.rollback is None and trace.fault is None:
             return pack_failure(error)
         self._failed[log.index] = error
         raise _RetryError(log.index)

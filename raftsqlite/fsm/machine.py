@@ -109,9 +109,7 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
         check_file(path)
         with closing(open_view(path)) as view, view.lock:
             cursor = view.cursor
-            if not schema.is_state(cursor) or (
-                schema.has_user_tables(cursor) and not schema.read_value(cursor, schema.POSITION)
-            ):
+            if not schema.is_state(cursor):
                 raise StateMismatchError(
                     f"{path} has no position in a log, so it is damaged or SQLiteFSM did not write"
                     f" it. {self._advice()}"
@@ -187,10 +185,9 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
             writer.maintain()
             return Batch(self, writer, self._apply).apply(logs)
         except sqlite3.Error as error:
-            advice = self._advice() if schema.is_damage(error) else "Fix that and restart the node"
-            error.add_note(f"SQLiteFSM could not apply a command to {writer.path}. {advice}")
             if schema.is_damage(error):
-                raise FSMHaltError(f"{writer.path} is corrupt: {error}. {advice}") from error
+                message = f"{writer.path} is corrupt: {error}. {self._advice()}"
+                raise FSMHaltError(message) from error
             raise
 
     def use_version(self, version: int) -> None:

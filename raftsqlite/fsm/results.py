@@ -7,7 +7,7 @@ from typing import Any
 
 from raft.encoding.results import Raised, decode_result, pack_answer
 from raft.encoding.values import dump_value, load_value
-from raft.errors import FSMError
+from raft.errors import FSMError, ProtocolError
 from raftsqlite.fsm.schema import TAG
 
 _SCALARS = {type(None), bool, int, float, str, bytes}
@@ -23,7 +23,7 @@ def pack_value(value: Any) -> bytes:
             raise ValueError(f"it has more than {_MAX_RESULT_BYTES} bytes")
         if type(value) not in _SCALARS:
             decode_result(packed)
-    except ValueError as error:
+    except (ValueError, ProtocolError) as error:
         raise TypeError(
             f"the command was rolled back, because its result, a {type(value).__name__}, cannot be"
             " stored. Return plain data, such as table.last_pk, cursor.fetchall() or list(rows)"
@@ -53,7 +53,7 @@ class StoredResults:
             size += len(packed)
             if size > _MAX_ROW_BYTES or index == last:
                 insert = f"REPLACE INTO _raft_results VALUES (?, ?) -- {TAG}"
-                cursor.execute(insert, (index, dump_value(row)))
+                cursor.execute(insert, (index, dump_value(list(row.items()))))
                 row, size = {}, 0
 
     def load(self, cursor: sqlite3.Cursor, index: int) -> Any:
@@ -63,13 +63,16 @@ class StoredResults:
                 f"SELECT results FROM _raft_results WHERE idx >= ? ORDER BY idx LIMIT 1 -- {TAG}"
             )
             rows = cursor.execute(query, (index,)).fetchall()
-            self._last_read = load_value(rows[0][0]) if rows else {}
-        return decode_result(self._last_read[index])
+            self._last_read = dict(load_value(rows[0][0])) if rows else {}
+        try:
+            return decode_result(self._last_read[index])
+        except ProtocolError:  # an exception with attributes that can be encoded, but not decoded
+            raise KeyError(index) from None
 
     def discard(self, cursor: sqlite3.Cursor, index: int) -> None:
         """Delete the results up to `index`. Must be called in a transaction."""
         query = f"SELECT results FROM _raft_results WHERE idx > ? ORDER BY idx LIMIT 1 -- {TAG}"
         for (row,) in cursor.execute(query, (index,)).fetchall():
-            self.store(cursor, {at: packed for at, packed in load_value(row).items() if at > index})
+            self.store(cursor, {at: packed for at, packed in load_value(row) if at > index})
         cursor.execute(f"DELETE FROM _raft_results WHERE idx <= ? -- {TAG}", (index,))
         self._last_read = {}

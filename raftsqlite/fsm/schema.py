@@ -54,18 +54,16 @@ def write_value(cursor: sqlite3.Cursor, row: int, value: str | int) -> None:
 
 
 def is_state(cursor: sqlite3.Cursor) -> bool:
-    """Return True if the database has the library's tables, without added triggers or indexes."""
+    """Return True if the library's tables are intact, and give a position for any other tables."""
     if cursor.execute("PRAGMA application_id").fetchall() != [(_APPLICATION_ID,)]:
         return False
     own = "SELECT name, sql FROM sqlite_master WHERE lower(tbl_name) IN (?, ?)"
     if dict(cursor.execute(own, tuple(OWN_TABLES))) != OWN_TABLES:
         return False
+    is_empty = cursor.execute("SELECT count(*) FROM sqlite_master").fetchone()[0] == len(OWN_TABLES)
+    if not is_empty and not read_value(cursor, POSITION):
+        return False
     return isinstance(read_value(cursor, MIGRATIONS), int | None)
-
-
-def has_user_tables(cursor: sqlite3.Cursor) -> bool:
-    """Return True if the schema has anything besides the library's tables."""
-    return len(cursor.execute("SELECT 1 FROM sqlite_master").fetchall()) > len(OWN_TABLES)
 
 
 def check_version(cursor: sqlite3.Cursor, supported: int, what: str) -> None:

@@ -1,0 +1,23 @@
+import pytest
+
+from tests.unit.raftsqlite.fsm.driver import SCHEMA, Driver
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Return a function that opens a machine in a new folder, and applies its migrations."""
+    drivers = []
+
+    def start(*migrations):
+        drivers.append(Driver(tmp_path / f"n{len(drivers)}", migrations or [SCHEMA]))
+        drivers[-1].migrate()
+        return drivers[-1]
+
+    yield start
+    for driver in drivers:
+        driver.fsm.close()
+
+
+@pytest.fixture
+def machine(start):
+    return start()
