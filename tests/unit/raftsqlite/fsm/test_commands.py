@@ -1,6 +1,7 @@
 """What a command of `SQLiteFSM` can do, and what remains of one that fails."""
 
 import random
+import resource
 import sqlite3
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -271,6 +272,33 @@ def test_a_full_disk_undoes_the_batch_even_if_the_command_catches_the_error(mach
     with pytest.raises(sqlite3.OperationalError, match="full"):
         machine.batch(insert("a"), swallowing("insert into t (v) values (zeroblob(1e6))"))
     assert (machine.values(), machine.position()) == ([], 1)
+
+
+def test_a_full_disk_is_not_mistaken_for_an_exhausted_key(start):
+    machine = start("create table t (id integer primary key autoincrement, v)")
+
+    def fill_disk(db):
+        # Like a full disk, this fails only if SQLite may write before the commit.
+        db.conn.trace.is_running = False
+        if sqlite3.Cursor(db.conn).execute("pragma cache_spill").fetchall() != [(0,)]:
+            sqlite3.Cursor(db.conn).execute("pragma max_page_count = 20").fetchall()
+        db.conn.trace.is_running = True
+        return db.execute("insert into t (v) values (zeroblob(1e6))").lastrowid
+
+    assert machine.batch(insert("a"), fill_disk, insert("b")) == [1, 2, 3]
+
+
+def test_a_write_that_the_system_refuses_undoes_the_batch(machine):
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    logs = [machine.log(insert("a")), machine.log(insert(bytes(4 << 20)))]
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, limits[1]))
+    try:
+        with pytest.raises(sqlite3.OperationalError, match="disk"):
+            machine.fsm.apply_batch(logs)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    machine.restart()
+    assert machine.fsm.apply_batch(logs) == [1, 2]
 
 
 @pytest.mark.parametrize("fault", [FSMHaltError(), MemoryError(), OSError(28, "no space")])

@@ -115,7 +115,8 @@ def test_a_child_that_was_forked_inside_a_reading_block_gets_an_error(machine):
 def test_a_snapshot_does_not_drop_the_lock_on_the_file(machine):
     machine.snapshot()
     # The last connection to close deletes the write-ahead log, unless another has a lock.
-    program = "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('select * from t'); c.close()"
+    program = "import sqlite3, sys; c = sqlite3.connect(sys.argv[1])\n"
+    program += "c.execute('select * from t').fetchall(); c.close()"
     path = machine.folder / "state/state-1.db"
     subprocess.run([sys.executable, "-c", program, path], check=True, timeout=60)
     assert "state-1.db-wal" in machine.files()
