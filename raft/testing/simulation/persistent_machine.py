@@ -38,6 +38,7 @@ class StateFile:
     # The synced content, followed by the content after each later transaction.
     history: list[StoredState] = field(default_factory=lambda: [StoredState()])
     copies: list[StoredState] = field(default_factory=list)  # made by an operator
+    has_lost_snapshots: bool = False  # if True, a start may replay from before the stored results
     crashes_at_sync: bool = False  # if True, the process crashes in its next `store_position`
 
 
@@ -103,8 +104,11 @@ class PersistentMarkedFSM(VersionedMarkedFSM, PersistentFSM):
         )
 
     def load_result(self, log: Log) -> Any:
-        """Return the stored result of a command."""
-        return dict(self._stored.results)[log.index]
+        """Return the stored result of a command. Only a lost snapshot excuses its absence."""
+        results = dict(self._stored.results)
+        if log.index not in results and not self._file.has_lost_snapshots:
+            self._on_violation(f"needs the result of entry {log.index}, which it has discarded")
+        return results[log.index]
 
     def discard_results(self, index: int) -> None:
         """Delete the results up to `index`."""

@@ -28,6 +28,11 @@ def run_some_seeds() -> None:
         run_seed(seed, 3, 15.0, about="persistent")
 
 
+def discard_all_results(state: PersistentState, _snapshots: object) -> None:
+    state._fsm.discard_results(1 << 60)
+    state.store_position()
+
+
 def test_a_run_with_lost_and_older_states_passes():
     result = run_seed(1, 3, 15.0, about="persistent")
 
@@ -39,6 +44,7 @@ def test_a_run_with_lost_and_older_states_passes():
     [
         ("covers", lambda *_: True, "refused its own state|holds \\d+ commands"),
         ("migrate", lambda *_: None, "missed the migration"),
+        ("before_snapshot", discard_all_results, "which it has discarded"),
     ],
 )
 def test_a_node_that_breaks_the_contract_fails_a_seed(monkeypatch, method, broken, message):
