@@ -107,6 +107,16 @@ def batch_halt_error(first: Log, last: Log, reason: str) -> FSMFailedError:
     )
 
 
+def batch_fault_error(first: Log, last: Log, error: BaseException) -> FSMFailedError:
+    """Return the error that halts the node when `apply_batch` hits a fault of the local machine."""
+    return FSMFailedError(
+        f"FSM.apply_batch raised {safe_repr(error)} for the entries {first.index} to {last.index},"
+        " so this node stopped before it applied anything later. This points to a fault of this"
+        " machine, such as a full disk: fix it and restart the node",
+        first.index,
+    )
+
+
 def configuration_halt_error(log: Log, error: BaseException) -> FSMFailedError:
     """Return the error that halts the node when `store_configuration` raises."""
     return FSMFailedError(

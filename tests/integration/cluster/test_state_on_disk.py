@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import errno
 import json
 import threading
 from concurrent.futures import Future
@@ -403,3 +404,16 @@ def test_a_batch_raises_only_what_it_wraps_in_raised():
         assert isinstance(node.call(b"return", WAIT), KeyError)
         with pytest.raises(KeyError):
             node.call(b"raise", WAIT)
+
+
+def test_a_batch_that_meets_a_full_disk_blames_the_machine_and_not_the_code():
+    class Full(Account):
+        def apply_batch(self, logs):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    node = Host(kind=Full).start()
+    node.bootstrap_cluster(ALONE).result(WAIT)
+    wait_for(lambda: node.failure)
+    node.shutdown().exception(WAIT)
+
+    assert "a fault of this machine" in str(node.failure)
