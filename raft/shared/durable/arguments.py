@@ -6,6 +6,7 @@ a replay applies it in place, because the function may have other names for the 
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import operator
 from collections import deque
@@ -43,6 +44,7 @@ _ONLY_STR = frozenset({str})
 _TEXT_TYPES = date, time, timedelta, Decimal, UUID, PurePath  # identified by their `str`
 _DATA_TYPES = (Enum, *_TEXT_TYPES, *BUILT_IN_BASES.values())
 _COMPARABLE_TYPES = SCALAR_TYPES | {date, datetime, time, timedelta, Decimal, UUID}
+_DICT_VIEW_TYPES: tuple[type, ...] = type({}.values()), type({}.items())
 # Files and cursors are iterators too, but steps share them for other reasons than to read on.
 _ITERATOR_TYPES = frozenset(
     {GeneratorType, map, filter, zip, enumerate, chain, islice}
@@ -193,7 +195,11 @@ class StepArguments:
         if len(self._snapshots) >= _MAX_OBJECTS or len(path) > _MAX_DEPTH:
             return None
         content = _read_content(value)
-        if content is None:
+        if content is None and issubclass(type(value), _DICT_VIEW_TYPES):
+            # `value.mapping` is only a proxy, and `changes` must recognize a dict that is global.
+            self._examine(gc.get_referents(value)[0], (*path, 0))
+            form = None
+        elif content is None:
             if (form := _form_of_leaf(value)) is None:
                 self._others.append((value, path, _public_data(value)))
         elif (form := _form_of_flat_content(content)) is None:

@@ -3,7 +3,7 @@
 import asyncio
 import enum
 import re
-from collections import Counter
+from collections import Counter, OrderedDict
 from contextlib import suppress
 from datetime import datetime, timedelta
 from decimal import Decimal
@@ -144,6 +144,38 @@ def test_a_replay_repeats_what_a_step_changed_even_if_the_step_raised(driver):
 
     assert driver.execute(function, {"cents": 1000}).result == {"cents": 400}
     assert driver.findings == []
+
+
+def mark_rows(rows):
+    for row in rows:
+        (row[1] if type(row) is tuple else row)["n"] += 1
+
+
+@pytest.mark.parametrize("mapping", [dict, OrderedDict])
+@pytest.mark.parametrize("view", ["values", "items"])
+def test_a_replay_repeats_what_a_step_changed_through_a_dict_view(driver, mapping, view):
+    def function():
+        rows = mapping(b={"n": 1}, a={"n": 5})
+        step(mark_rows, getattr(rows, view)())
+        sleep(1)
+        return rows
+
+    assert driver.execute(function).result == {"b": {"n": 2}, "a": {"n": 6}}
+    assert driver.findings == []
+
+
+def test_a_replay_does_not_change_a_lasting_dict_again_through_its_view(driver):
+    rows = {"a": {"n": 1}}
+
+    def function():
+        step(mark_rows, rows.values())
+        sleep(1)
+
+    driver.start(function)
+    driver.attempt()
+    rows["a"]["n"] = 1
+
+    assert (driver.finish().state, rows) == ("done", {"a": {"n": 1}})
 
 
 def test_a_replay_does_not_fill_a_lasting_list_again(driver):
