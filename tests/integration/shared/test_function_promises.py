@@ -3,8 +3,10 @@
 import asyncio
 import enum
 import re
-from collections import Counter, OrderedDict
-from contextlib import suppress
+import sqlite3
+from array import array
+from collections import ChainMap, Counter, OrderedDict, deque
+from contextlib import closing, suppress
 from datetime import datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -13,6 +15,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 import requests
+from markupsafe import Markup
 
 from raft.shared import RunFailedError, changed, receive, sleep, step, step_key, wait_for
 from raft.shared.fsm.commands import RemoveWorker, RenewWorker
@@ -250,6 +253,33 @@ def test_a_frozenset_becomes_a_set_and_an_infinite_decimal_a_float(driver):
 
     values = frozenset({1}), Decimal("Infinity"), Decimal("NaN")
     assert driver.execute(function, *values).result == ["set", "float", "float"]
+
+
+def fetch_row():
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.row_factory = sqlite3.Row
+        return database.execute("select 1 as a").fetchone()
+
+
+@pytest.mark.parametrize(
+    ("make", "expected"),
+    [
+        (fetch_row, [1]),
+        (lambda: range(2), [0, 1]),
+        (lambda: deque([1], maxlen=1), [1]),
+        (lambda: array("i", [1]), [1]),
+        (lambda: memoryview(b"a"), [97]),
+        (lambda: bytearray(b"a"), b"a"),
+        (lambda: ChainMap({"a": 1}, {"a": 2}), {"a": 1}),
+        (lambda: Markup("<b>"), "<b>"),
+        (lambda: Decimal("-0"), Decimal(0)),
+    ],
+)
+def test_other_types_become_the_plain_types_that_the_page_names(driver, make, expected):
+    def convert():
+        return make()
+
+    assert driver.execute(lambda: repr(step(convert))).result == repr(expected)
 
 
 @pytest.mark.parametrize("member", [(1, 2), UUID(int=1), Decimal(1), 2**70])
