@@ -11,11 +11,12 @@ import contextvars
 import copy
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 from raft.runtime import THREADS
+from raft.shared.client import conversions
 from raft.shared.client.connection import SharedConnection
 from raft.shared.durable import source
 from raft.shared.durable.execution import Attempt
@@ -211,6 +212,10 @@ class _Checker:
         self.executions: list[_FirstExecution] = []
         self._functions: dict[str, Function[..., Any]] = {}
         self._number = 0  # of the run under test
+        self._conversions: list[Finding] = []
+
+    def note_conversion(self, advice: str) -> None:
+        self._conversions.append(Finding("conversion", advice, source.caller_location()))
 
     def check(self, function: Function[..., T], args: Any, named: Any) -> T:
         self._function = function
@@ -227,7 +232,7 @@ class _Checker:
         return run.result()
 
     def _check_replays(self) -> None:
-        findings = []
+        findings = self._conversions.copy()
         for execution in self.executions:
             findings += execution.findings
             for record in execution.records:
@@ -330,6 +335,8 @@ def check_replay(
                 f"messages needs a list for each name: write {{{name!r}: [{values!r}]}}"
             )
     checker = _Checker(answers or {}, messages or {})
-    with checker.node.replace_all_nodes(), closing(checker.parts):
+    with checker.node.replace_all_nodes(), closing(checker.parts), ExitStack() as stack:
+        conversions.observers.append(checker.note_conversion)
+        stack.callback(conversions.observers.remove, checker.note_conversion)
         durable = function if isinstance(function, Function) else Function(checker.parts, function)
         return cast(T, checker.check(durable, args, named))

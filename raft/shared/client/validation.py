@@ -14,6 +14,7 @@ from typing import Any
 from raft.encoding.values import dump_value, load_value
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
+from raft.shared.client.conversions import find_conversion, find_mappings, warn_of_conversion
 from raft.types import check_name, sanitize_for_log
 
 Value = Any
@@ -70,11 +71,16 @@ def survives_encoding(value: object) -> bool:
     return value is None or type(value) in (str, bool) or (type(value) is int and not value >> 63)
 
 
-def pack(value: Value) -> bytes:
-    """Encode a value for the log. Raise `ValueError` if it could not be decoded again."""
+def pack(value: Value, *, warn: bool = True) -> bytes:
+    """Encode a value for the log. Raise `ValueError` if it could not be decoded again.
+
+    If `warn` is true, warn of a mapping that will read differently, such as a web form.
+    """
+    is_simple = survives_encoding(value)
+    mappings = [] if is_simple else find_mappings(value)
     try:
         data = dump_value(value)
-        if not survives_encoding(value):
+        if not is_simple:
             load_value(data)
     except ValueError as error:
         if "timezone" in str(error):
@@ -84,10 +90,14 @@ def pack(value: Value) -> bytes:
             ) from None
         raise
     except RaftError as error:
+        rule = "Dict keys and set members must be strings, bytes, floats or 64-bit integers"
+        advice = find_conversion(mappings)
         raise ValueError(
             f"cannot store this {type(value).__name__}, because it could not be read back:"
-            f" {error}. Dict keys and set members must be strings, bytes, floats or 64-bit integers"
+            f" {error}. {rule}{advice and '. '}{advice}"
         ) from None
+    if mappings and warn and (advice := find_conversion(mappings)):
+        warn_of_conversion(advice)
     return data
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from typing import Literal, NamedTuple, Protocol
 
-FindingKind = Literal["mismatch", "verdict", "arguments", "answer", "record", "lock", "cleanup"]
+FindingKind = Literal[
+    "mismatch", "verdict", "arguments", "answer", "record", "lock", "cleanup", "conversion"
+]
 
 _FAILING_STEP = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")
 
@@ -21,6 +23,7 @@ class Finding(NamedTuple):
     - `record`: a step's change of an argument cannot be replayed.
     - `lock`: a wait releases a lock.
     - `cleanup`: an `except` block may act at each wait.
+    - `conversion`: a mapping reads differently after it is stored.
     """
 
     kind: FindingKind

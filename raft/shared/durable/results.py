@@ -77,7 +77,8 @@ def pack_error(error: BaseException) -> bytes:
 
 def _plain_or_text(value: object) -> Any:
     with suppress(Exception):  # a user-defined container may raise anything
-        if not issubclass(type(value), StandIn) and len(pack(value)) <= _MAX_ERROR_FIELD_BYTES:
+        is_stand_in = issubclass(type(value), StandIn)
+        if not is_stand_in and len(pack(value, warn=False)) <= _MAX_ERROR_FIELD_BYTES:
             return value
     return _truncated_text(value)
 

@@ -1,0 +1,101 @@
+"""Finds the mappings that silently read differently after they have been stored.
+
+The encoder reads the storage of a dict subclass, which for a web form holds lists. Programs may
+rely on those lists, and stored data contains them, so this module only warns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from itertools import chain
+from typing import Any
+
+from raft.logs import get_logger
+
+_log = get_logger(__name__)
+
+_SCALAR_TYPES = frozenset({type(None), bool, int, float, str, bytes})
+_ONLY_DICT = frozenset({dict})
+_FLAT_TYPES = str, bytes, bytearray, memoryview, range  # sequences that hold no containers
+_MAX_CONTAINERS = 100_000  # examined in one value; a lazy sequence may make new ones without end
+
+observers: list[Callable[[str], object]] = []
+"""Called with the advice of each warning, including those that are not logged again."""
+
+
+def find_mappings(value: Any) -> list[Mapping[Any, Any]]:
+    """Return the mappings in `value` that are not exactly dicts."""
+    mappings, pending = [], [value]
+    seen: dict[int, object] = {}
+    while pending and len(seen) < _MAX_CONTAINERS:
+        if (cls := type(item := pending.pop())) in _SCALAR_TYPES or id(item) in seen:
+            continue
+        seen[id(item)] = item  # keeps the item alive, so that its id is not reused
+        if cls is dict:
+            children = item.values()
+        elif cls is list or cls is tuple:
+            children = item
+        else:
+            children = ()
+            with suppress(Exception):  # a user-defined container may raise anything
+                if issubclass(cls, Mapping):
+                    children = _stored_dict(item).values()
+                    mappings.append(item)
+                elif issubclass(cls, Sequence) and not issubclass(cls, _FLAT_TYPES):
+                    children = list(item)
+        if not _is_flat(children):
+            pending += children
+    return mappings
+
+
+def _is_flat(items: Any) -> bool:
+    """Return True if all items are scalars, or all are rows of scalars. This is a fast path."""
+    return _SCALAR_TYPES.issuperset(map(type, items)) or (
+        _ONLY_DICT.issuperset(map(type, items))
+        and _SCALAR_TYPES.issuperset(map(type, chain.from_iterable(map(dict.values, items))))
+    )
+
+
+def _stored_dict(mapping: Mapping[Any, Any]) -> dict[Any, Any]:
+    return dict(dict.items(mapping) if isinstance(mapping, dict) else mapping.items())
+
+
+def find_conversion(mappings: list[Mapping[Any, Any]]) -> str:
+    """Return advice for the first mapping that reads differently once stored, or else "".
+
+    Call this after encoding, because a lookup may change a user-defined mapping.
+    """
+    for mapping in mappings:
+        with suppress(Exception):  # a user-defined mapping may raise anything
+            if advice := _compare_with_dict(mapping):
+                return advice
+    return ""
+
+
+def _compare_with_dict(mapping: Mapping[Any, Any]) -> str:
+    name, keys, stored = type(mapping).__name__, list(mapping), _stored_dict(mapping)
+    if keys != list(stored) or [mapping[key] for key in keys] != list(stored.values()):
+        advice = f"{name} is stored with other values, or in another order, than it shows. Write"
+        lists = ", or dict(value.lists()) to keep all values" if hasattr(mapping, "lists") else ""
+        return f"{advice} dict(value.items()){lists}"
+    other_cases = (key.swapcase() for key in keys if type(key) is str)
+    if (key := next((key for key in other_cases if key not in stored), None)) and key in mapping:
+        return (
+            f"{name} ignores the case of keys, but is stored as a dict, which does not. Write"
+            " {key.lower(): item for key, item in value.items()}"
+        )
+    return ""
+
+
+def warn_of_conversion(advice: str) -> None:
+    """Pass advice from `find_conversion` to the observers, and log it if it is new."""
+    _log_once(advice)
+    for observer in observers:
+        observer(advice)
+
+
+@lru_cache(maxsize=256)
+def _log_once(advice: str) -> None:
+    _log.warning("value will read differently after it is stored: %s", advice)

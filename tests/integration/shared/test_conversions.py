@@ -1,0 +1,102 @@
+"""Test the values that the encoder would silently change, or cannot encode."""
+
+from collections import ChainMap, Counter, OrderedDict, UserDict, defaultdict, deque
+from types import MappingProxyType
+
+import pytest
+from django.utils.datastructures import MultiValueDict
+from requests.structures import CaseInsensitiveDict
+from werkzeug.datastructures import CombinedMultiDict, ImmutableDict, MultiDict
+
+from raft.encoding.values import dump_value
+from raft.shared import sleep, step
+from raft.shared.client import conversions
+from raft.shared.client.validation import pack
+from raft.testing import ReplayError, check_replay
+from tests.integration.shared.replay_driver import Driver
+
+FORM = MultiDict([("a", 1), ("a", 2)])
+
+
+@pytest.fixture(autouse=True)
+def forget_warnings():
+    conversions._log_once.cache_clear()
+
+
+def echo(value):
+    return value
+
+
+def reordered():
+    value = OrderedDict(a=1, b=2)
+    value.move_to_end("a")
+    return value
+
+
+@pytest.mark.parametrize(
+    ("value", "advice"),
+    [
+        (FORM, "dict(value.items())"),
+        (MultiValueDict({"a": [1]}), "dict(value.lists())"),
+        ([{"forms": (deque([FORM]),)}], "MultiDict"),
+        (ChainMap({"form": FORM}), "MultiDict"),
+        (reordered(), "dict(value.items())"),
+        (CaseInsensitiveDict({"ETag": "1"}), "key.lower()"),
+    ],
+)
+def test_a_mapping_that_reads_differently_keeps_its_bytes_and_warns_once(caplog, value, advice):
+    driver = Driver()
+    driver.shared.dict("d").set("key", value)
+    assert advice in caplog.text
+
+    assert pack(value) == dump_value(value)
+    driver.shared.queue("q").put(value)
+    assert caplog.text.count("will read differently") == 1
+
+
+def test_a_mapping_that_reads_like_a_dict_does_not_warn(caplog):
+    classes = Counter, OrderedDict, UserDict, ChainMap, MappingProxyType, ImmutableDict
+    counts = defaultdict(int, a=1)
+    values = [counts, MultiDict(), *(cls({"a": 1, "A": 2, "b": 3, 1: 4}) for cls in classes)]
+
+    Driver().shared.queue("q").put(values)
+
+    assert (caplog.text, counts) == ("", {"a": 1})
+
+
+def test_a_run_still_gets_the_lists_of_a_form(caplog):
+    def function(form):
+        result = step(echo, FORM)
+        sleep(1)
+        return [form, result]
+
+    assert Driver().execute(function, FORM).result == [{"a": [1, 2]}] * 2
+    assert "dict(value.items())" in caplog.text
+
+
+def return_form():
+    step(echo, FORM)
+
+
+def ignore(value):
+    pass
+
+
+@pytest.mark.parametrize("call", [(return_form,), (ignore, FORM)])
+def test_check_replay_reports_a_form_each_time(call):
+    for _ in range(2):
+        with pytest.raises(ReplayError, match=r"MultiDict.*dict\(value.items"):
+            check_replay(*call)
+
+
+def test_a_mapping_that_cannot_be_read_back_says_what_to_write():
+    with pytest.raises(ValueError, match=r"dict\(value.items"):
+        pack(CombinedMultiDict([FORM]))
+
+
+def test_a_list_that_contains_itself_is_refused():
+    value = []
+    value += [value, value]
+
+    with pytest.raises(ValueError, match="not plain data"):
+        pack(value)
