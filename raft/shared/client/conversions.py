@@ -6,6 +6,7 @@ rely on those lists, and stored data contains them, so this module only warns.
 
 from __future__ import annotations
 
+from collections import UserString
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -26,7 +27,11 @@ observers: list[Callable[[str], object]] = []
 
 
 def find_mappings(value: Any) -> list[Mapping[Any, Any]]:
-    """Return the mappings in `value` that are not exactly dicts."""
+    """Return the mappings in `value` that are not exactly dicts.
+
+    Raise `ValueError` for a `UserString`. Each of its items is another one, so the encoder would
+    recurse until the process crashes.
+    """
     mappings, pending = [], [value]
     seen: dict[int, object] = {}
     while pending and len(seen) < _MAX_CONTAINERS:
@@ -37,6 +42,8 @@ def find_mappings(value: Any) -> list[Mapping[Any, Any]]:
             children = item.values()
         elif cls is list or cls is tuple:
             children = item
+        elif issubclass(cls, UserString) and item:
+            raise ValueError(f"{cls.__name__} is not plain data: write str(value)")
         else:
             children = ()
             with suppress(Exception):  # a user-defined container may raise anything

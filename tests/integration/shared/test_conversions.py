@@ -1,6 +1,6 @@
 """Test the values that the encoder would silently change, or cannot encode."""
 
-from collections import ChainMap, Counter, OrderedDict, UserDict, defaultdict, deque
+from collections import ChainMap, Counter, OrderedDict, UserDict, UserString, defaultdict, deque
 from types import MappingProxyType
 
 import pytest
@@ -99,4 +99,10 @@ def test_a_list_that_contains_itself_is_refused():
     value += [value, value]
 
     with pytest.raises(ValueError, match="not plain data"):
+        pack(value)
+
+
+@pytest.mark.parametrize("value", [UserString("a"), {"k": [UserString("a")]}])
+def test_a_user_string_is_refused_instead_of_crashing_the_process(value):
+    with pytest.raises(ValueError, match=r"str\(value\)"):
         pack(value)
