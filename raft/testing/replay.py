@@ -235,6 +235,8 @@ class _Checker:
         findings = self._conversions.copy()
         for execution in self.executions:
             findings += execution.findings
+            if any(each.kind == "overlap" for each in execution.findings):
+                continue  # its replays would differ by chance, and hide the cause
             for record in execution.records:
                 replay = execution.replay(record)
                 if execution.compare(replay):

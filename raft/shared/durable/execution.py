@@ -139,7 +139,8 @@ class Attempt(ExecutionContext):
         self._claim = Claim(run, claimed_at, parts, on_error)
         self._is_stopping = is_stopping
         self._record_lock = threading.Lock()  # `asyncio.to_thread` lets other threads call steps
-        self._has_begun_step = False
+        self._running_steps: list[str] = []  # a list, because `append` and `remove` are atomic
+        self._has_begun_step = self._has_overlapped = False
         self._real_errors: dict[int, BaseException] = {}  # of steps recorded here, by position
         self._code: Callable[..., Any] | None = None  # the user's function
         self._report: ReportRun | None = None
@@ -280,8 +281,12 @@ class Attempt(ExecutionContext):
         token = current_context.set(context)  # `use_context` is measurably slower
         try:
             try:
+                self._running_steps.append(name)
+                if len(self._running_steps) > 1:
+                    self._warn_of_overlap(name)
                 packed = context.pack(name, value := work())
             finally:
+                self._running_steps.remove(name)
                 current_context.reset(token)
             if self._verdict is not None:  # the step has used a stand-in, so its result is unsafe
                 raise self._verdict
@@ -296,6 +301,16 @@ class Attempt(ExecutionContext):
             raise
         self._record(name, self._add_mark(packed, arguments))
         return value if survives_encoding(value) else self.decode(packed)
+
+    def _warn_of_overlap(self, name: str) -> None:
+        with self._record_lock:
+            has_warned, self._has_overlapped = self._has_overlapped, True
+        if not has_warned:
+            self._warn(
+                "overlap",
+                f"step '{name}' began while another step of the run was executing, so a replay may"
+                " swap their results. Use threads or asyncio.gather inside one step",
+            )
 
     def decode(self, packed: bytes) -> Any:
         """Return a recorded value as the function gets it, or raise a recorded error."""

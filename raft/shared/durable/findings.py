@@ -6,7 +6,15 @@ import re
 from typing import Literal, NamedTuple, Protocol
 
 FindingKind = Literal[
-    "mismatch", "verdict", "arguments", "answer", "record", "lock", "cleanup", "conversion"
+    "mismatch",
+    "verdict",
+    "arguments",
+    "answer",
+    "record",
+    "lock",
+    "cleanup",
+    "conversion",
+    "overlap",
 ]
 
 _FAILING_STEP = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")
@@ -24,6 +32,7 @@ class Finding(NamedTuple):
     - `lock`: a wait releases a lock.
     - `cleanup`: an `except` block may act at each wait.
     - `conversion`: a mapping reads differently after it is stored.
+    - `overlap`: two steps execute at the same time.
     """
 
     kind: FindingKind

@@ -1,5 +1,6 @@
 """Test `check_replay`, which needs no node."""
 
+import asyncio
 import inspect
 import itertools
 import os
@@ -344,3 +345,31 @@ def test_the_tracer_of_a_debugger_sees_the_steps_and_is_restored():
 
     assert after is tracer
     assert echo.__code__ in seen
+
+
+def test_steps_that_overlap_in_time_are_reported(caplog):
+    barrier = threading.Barrier(3, timeout=10)
+
+    def meet():
+        return barrier.wait()
+
+    async def gather():
+        return await asyncio.gather(*(asyncio.to_thread(step, meet) for _ in range(3)))
+
+    def function():
+        return asyncio.run(gather())
+
+    assert "inside one step" in error_of(function)
+    assert caplog.text.count("while another step") == 1
+
+
+def test_steps_that_take_turns_on_other_threads_are_not_reported():
+    async def in_turns():
+        with pytest.raises(ZeroDivisionError):
+            await asyncio.to_thread(step, divmod, 1, 0)
+        return [await asyncio.to_thread(step, echo, each) for each in "ab"]
+
+    def function():
+        return asyncio.run(in_turns())
+
+    assert check_replay(function) == ["a", "b"]
