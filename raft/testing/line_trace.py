@@ -50,10 +50,6 @@ class Snapshot:
     def __str__(self) -> str:
         return self.text.replace("…", ", ".join(map(str, self.parts))) if self.parts else self.text
 
-    def has_text(self) -> bool:
-        """Return True if the value contains a string, whose hash differs between processes."""
-        return self.text.endswith(("'", '"')) or any(each.has_text() for each in self.parts)
-
 
 def take_snapshot(value: Any, parents: tuple[int, ...] = ()) -> Snapshot:
     """Copy what can be compared of a value. Objects of libraries all count as equal."""

@@ -151,7 +151,7 @@ class _FirstExecution(_Execution):
     def _add_event(self, verb: str, what: Snapshot) -> None:
         super()._add_event(verb, what)
         # Only another process would show this difference.
-        if what.parts and what.has_text() and (location := source.set_loop_location()):
+        if verb == "calls the step" and (location := source.set_loop_location()):
             message = (
                 "This loop goes through a set, which has another order in another process. Loop"
                 " over sorted(...) instead"

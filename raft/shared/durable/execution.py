@@ -271,11 +271,10 @@ class Attempt(ExecutionContext):
         key = self.next_step_key(name)
         self._raise_if_cancelled()
         arguments = StepArguments(function, args, named or {}, self._code)
-        if (record := self._take_record(name, arguments.digest)) is not None:
+        call = function, args, named
+        if (record := self._take_record(name, arguments.digest, call)) is not None:
             return self._replay(name, record, arguments)
-        if self._rewound_iterators:
-            self._check_iterators(name, arguments)
-        self._check_new_step(arguments.digest)
+        self._check_new_step(name, arguments, call)
         work, context = self._transactions.watch(name, work), ExecutionContext(key, is_step=True)
         self._has_begun_step = True
         token = current_context.set(context)  # `use_context` is measurably slower
@@ -320,10 +319,12 @@ class Attempt(ExecutionContext):
         """Return a new step's position and name, as `Run.look` would list it."""
         return f"{len(self._history.steps) + 1} {name}"
 
-    def _take_record(self, name: str, digest: bytes | None = None) -> Record | None:
+    def _take_record(
+        self, name: str, digest: bytes | None = None, call: Sequence[Any] = ()
+    ) -> Record | None:
         """Return the record of a call, or None if it is new. End the attempt on a mismatch."""
         try:
-            return self._history.take(name, digest)
+            return self._history.take(name, digest, call)
         except MismatchError as error:
             reason = str(error)
         if self._plan_replay_by_digest():
@@ -369,13 +370,17 @@ class Attempt(ExecutionContext):
             raise self.refuse(StepError(advice))
         self._warn("arguments", advice)
 
-    def _check_new_step(self, digest: bytes) -> None:
+    def _check_new_step(self, name: str, arguments: StepArguments, call: Sequence[Any]) -> None:
+        if self._rewound_iterators:
+            self._check_iterators(name, arguments)
         self._check_run_limits()
         self._confirm_ownership()
         if self._claim.has_recorded and self._has_begun_step:
             return  # only the first new step can continue a loop of another process
         failed_call, has_crashed = self._claim.last_try.call, self.lost_tries > 0
-        if self._history.is_in_reordered_loop(digest, failed_call, has_crashed=has_crashed):
+        if self._history.is_in_reordered_loop(
+            arguments.digest, call, failed_call, has_crashed=has_crashed
+        ):
             raise self.refuse(StepError(_SET_LOOP_ADVICE), source.set_loop_location() or "")
         self._check_finished_set_loops()
 
@@ -516,6 +521,7 @@ class Attempt(ExecutionContext):
         """
         self._proceed()
         self._answer_reads.waits += 1
+        self._history.forget_finished_loops()
         while True:
             self._raise_if_cancelled(awaits)
             seconds = None

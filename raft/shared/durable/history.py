@@ -5,6 +5,10 @@ the call's arguments. A call with another digest still *borrows* the record, bec
 have passed a timestamp. Misalignment is proven when one digest is both that of a lent record and
 that of a call without a record of its own. The function is then replayed a second time, and calls
 find their records by digest.
+
+In a loop over a set that had another order when it was recorded, a record is *unproven* unless its
+digest matches and covers the loop's item. The run then stops wherever the order matters: if the
+loop goes on or may have ended early, or if the function uses results that differ.
 """
 
 from __future__ import annotations
@@ -15,7 +19,8 @@ from typing import Any, NamedTuple
 
 from raft.encoding.values import dump_value
 from raft.shared.durable import source
-from raft.shared.durable.records import read_mark
+from raft.shared.durable.arguments import hides_item, is_plain_call
+from raft.shared.durable.records import read_mark, without_mark
 from raft.shared.durable.results import unpack_result
 from raft.shared.fsm.run_commands import CANCEL_STEP
 
@@ -41,6 +46,18 @@ def mark_call(digest: bytes) -> dict[str, Any]:
     return {"call": digest, "seed": _HASH_SEED}
 
 
+def is_from_other_seed(mark: Mapping[str, Any]) -> bool:
+    """Return True if the process that made a mark had another order for sets of strings."""
+    return bool(mark.get("seed", _HASH_SEED) != _HASH_SEED)
+
+
+def _unproven_loops(call: Sequence[Any], *, is_borrowed: bool) -> list[source.SetLoop]:
+    """Return the enclosing loops over sets in which a record may belong to another item."""
+    if not is_borrowed and is_plain_call(call):
+        return []  # most calls, for which reading the stack would double the time of a replay
+    return [loop for loop in source.find_set_loops() if is_borrowed or hides_item(call, loop.items)]
+
+
 class History:
     """The records of a run, and which of them one replay has used."""
 
@@ -56,10 +73,11 @@ class History:
         self._cancel_position: int | None = None  # None once the function has been cancelled
         self._lent: set[tuple[str, bytes]] = set()  # records that went to another call
         self._unmatched: set[tuple[str, bytes]] = set()  # calls without a record of their own
-        self._reordered_loops: set[source.SetLoop] = set()
+        # The current loops with unproven records, each with the first outcome of each call site.
+        self._reordered_loops: dict[source.SetLoop, dict[object, object]] = {}
         self.wrong_items_at = ""
-        """The `file:line` of a loop over a set that may have ended early, after other items than
-        those that were recorded."""
+        """The `file:line` of a loop over a set whose items may have got each other's outcomes, or
+        that may have ended early, after other items than those that were recorded."""
         self.extend(steps)
 
     def extend(self, steps: Sequence[tuple[str, int, bytes]]) -> None:
@@ -97,8 +115,14 @@ class History:
 
     # ---- matching calls ----
 
-    def take(self, name: str, digest: bytes | None = None) -> Record | None:
-        """Return the record for a call, or None if the call is new. May raise `MismatchError`."""
+    def take(
+        self, name: str, digest: bytes | None = None, call: Sequence[Any] = ()
+    ) -> Record | None:
+        """Return the record for a call, or None if the call is new. May raise `MismatchError`.
+
+        `call` holds the function and the arguments of a step.
+        """
+        self.forget_finished_loops()
         if not self._unused:
             if digest is not None and (name, digest) in self._lent:
                 raise _out_of_order(name)
@@ -112,16 +136,16 @@ class History:
         mark, is_borrowed = self._mark(position), False
         if digest is not None and (recorded := mark.get("call", digest)) != digest:
             is_borrowed = True
-            loops = self._note_set_loops(mark)
-            if loops and ("error" in mark or any(each.may_end_early for each in loops)):
-                self.wrong_items_at = source.set_loop_location() or ""
             self._lent.add((name, recorded))
             self._unmatched.add((name, digest))
             if (name, digest) in self._lent or (name, recorded) in self._unmatched:
                 raise _out_of_order(name)
         self._unused.remove(position)
         self._latest = position
-        return Record(position, packed, mark, is_borrowed)
+        record = Record(position, packed, mark, is_borrowed)
+        if digest is not None and is_from_other_seed(mark):
+            self._check_set_loops(name, record, call)
+        return record
 
     def _search(self, name: str, digest: bytes | None) -> int:
         """Return the best unused record: by name, then by digest, and then the next in line."""
@@ -139,26 +163,46 @@ class History:
 
     # ---- loops over sets ----
 
-    def _note_set_loops(self, mark: Mapping[str, Any]) -> list[source.SetLoop]:
-        """Remember and return the enclosing loops that had another order when `mark` was made."""
-        loops = [] if mark.get("seed", _HASH_SEED) == _HASH_SEED else source.find_set_loops()
-        self._reordered_loops.update(loops)
-        return loops
+    def _check_set_loops(self, name: str, record: Record, call: Sequence[Any]) -> None:
+        """Note if a record from a process with another hash seed is unproven, and if it matters."""
+        for loop in _unproven_loops(call, is_borrowed=record.is_borrowed):
+            result = None if source.is_result_discarded() else without_mark(record.packed)
+            outcome = result, record.mark.get("changes")
+            outcomes = self._reordered_loops.setdefault(loop, {})
+            first = outcomes.setdefault((name, source.call_site()), outcome)
+            if loop.may_end_early or "error" in record.mark or outcome != first:
+                self.wrong_items_at = source.set_loop_location() or ""
+
+    def forget_finished_loops(self) -> None:
+        """Forget the loops that the function has left, because it may begin them again."""
+        if self._reordered_loops:
+            for loop in self._reordered_loops.keys() - source.find_set_loops():
+                del self._reordered_loops[loop]
 
     def is_in_reordered_loop(
-        self, digest: bytes, failed_call: Mapping[str, Any] | None, *, has_crashed: bool
+        self,
+        digest: bytes,
+        call: Sequence[Any],
+        failed_call: Mapping[str, Any] | None,
+        *,
+        has_crashed: bool,
     ) -> bool:
         """Return True if a new step continues a loop over a set that had another order before.
 
         Step keys count calls, so the step would get the key of another item. `failed_call` is the
         mark of the previous try at this position. After a crash, that try is unknown.
         """
-        if failed_call is not None and failed_call["call"] != digest:
-            self._note_set_loops(failed_call)
-        elif has_crashed and self.by_digest:
-            self._note_set_loops(self._mark(self._latest))
-        loops, self._reordered_loops = self._reordered_loops, set()
-        return bool(loops) and not loops.isdisjoint(source.find_set_loops())
+        if self._reordered_loops:
+            return True
+        if (
+            failed_call is not None
+            and is_from_other_seed(failed_call)
+            and _unproven_loops(call, is_borrowed=failed_call["call"] != digest)
+        ):
+            return True
+        is_reordered = has_crashed and self.by_digest and self._latest >= 0
+        is_reordered = is_reordered and is_from_other_seed(self._mark(self._latest))
+        return is_reordered and bool(source.find_set_loops())
 
     # ---- cancellation with cleanup ----
 

@@ -15,8 +15,8 @@ from enum import Enum
 from functools import partial
 from numbers import Number
 from pathlib import PurePath
-from types import FunctionType, MethodType, ModuleType
-from typing import Any
+from types import BuiltinMethodType, FunctionType, MethodDescriptorType, MethodType, ModuleType
+from typing import Any, cast
 from uuid import UUID
 
 _MAX_DEPTH = 6  # of nested wrappers; also ends the comparison of recursive closures
@@ -54,6 +54,16 @@ def describe_step(function: object, caller: object, depth: int = _MAX_STEP_DEPTH
         inner = [each for each in _captured(definition) if type(each) is FunctionType]
         names += [describe_step(each, caller, depth - 1) for each in inner]
     return names
+
+
+def carries_data(function: object) -> bool:
+    """Return True if a callable may hold data that `describe_step` omits, as a closure does."""
+    if type(function) is FunctionType:
+        return "<locals>" in function.__qualname__ and bool(_captured(function))
+    if type(function) in (MethodType, BuiltinMethodType):
+        owner = cast(MethodType, function).__self__
+        return not issubclass(type(owner), type | ModuleType | None)
+    return not issubclass(type(function), type | MethodDescriptorType)
 
 
 def is_same_definition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:

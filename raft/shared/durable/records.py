@@ -53,6 +53,11 @@ def read_mark(packed: bytes) -> dict[str, Any]:
     return mark if isinstance(mark, dict) else {}
 
 
+def without_mark(packed: bytes) -> bytes:
+    """Return an encoded result without its mark. An encoded error is returned unchanged."""
+    return dump_value(load_value(packed)[:-1]) if packed.startswith(_MARKED_RESULT) else packed
+
+
 def began_without_marks(steps: Iterable[Sequence[Any]]) -> bool:
     """Return True if a worker of 0.1.0 recorded the first result in `RunRecord.steps`."""
     first = next((packed for name, _, packed in steps if packed and name != _CANCEL_STEP), None)

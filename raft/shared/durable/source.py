@@ -16,6 +16,7 @@ import sys
 import sysconfig
 from collections import ChainMap
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from traceback import walk_tb
 from types import CodeType, FrameType, FunctionType, ModuleType
@@ -126,6 +127,7 @@ def _resolve(node: ast.AST, names: Mapping[str, Any]) -> object:
     return names.get(node.id) if isinstance(node, ast.Name) else None
 
 
+@lru_cache(maxsize=4096)
 def _last_assignment(code: CodeType, name: ast.Name) -> ast.expr | None:
     """Return the value that the function last assigns to a variable above this use of it."""
     assignments = [
@@ -345,18 +347,21 @@ _ORDER_KEEPING_CALLS = "enumerate", "iter", "list", "tuple", "zip", "reversed"
 _SET_METHODS = "copy", "union", "difference", "intersection", "symmetric_difference"
 
 
-class SetLoop(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class SetLoop:
     """One execution of a loop whose order depends on the hash seed of the process."""
 
     frame: FrameType
     line: int
     may_end_early: bool  # it contains `break` or `return`
+    items: list[Any] = field(compare=False)  # the loop's variables now, except for numbers
 
 
 def find_set_loops() -> list[SetLoop]:
     """Return the loops around the caller that visibly iterate over a set that the function made.
 
-    Sets from the log have a fixed order, and so have sets of numbers.
+    Sets from the log have a fixed order, and so have sets of numbers. The order is also irrelevant
+    if the function never reads the loop's variable.
     """
     found = []
     inner: dict[str, Any] = {}  # up to Python 3.11, a comprehension has a frame of its own
@@ -365,17 +370,46 @@ def find_set_loops() -> list[SetLoop]:
         for node in _find(code, ast.For, *_COMPREHENSIONS):
             if not _spans(node.body if isinstance(node, ast.For) else [node], frame.f_lineno):
                 continue
-            names = {**_names(frame), **inner}
+            names = {**frame.f_locals, **inner}
             for loop in [node] if isinstance(node, ast.For) else node.generators:
-                items = [names.get(n.id) for n in ast.walk(loop.target) if isinstance(n, ast.Name)]
-                has_seeded_item = any(
-                    not issubclass(type(each), int | float | None) for each in items
-                )
-                if has_seeded_item and _has_set_order(loop.iter, code, names):
-                    has_exit = any(isinstance(n, ast.Break | ast.Return) for n in ast.walk(node))
-                    found.append(SetLoop(frame, node.lineno, has_exit))
+                values = map(names.get, _used_variables(code, loop.target))
+                items = [each for each in values if not issubclass(type(each), int | float | None)]
+                if items and _has_set_order(loop.iter, code, ChainMap(names, frame.f_globals)):
+                    found.append(SetLoop(frame, node.lineno, _has_exit(node), items))
         inner = {} if code.co_name.isidentifier() else {**frame.f_locals, **inner}
     return found
+
+
+@lru_cache(maxsize=4096)
+def _used_variables(code: CodeType, target: ast.expr) -> list[str]:
+    """Return the variables of a loop's target that the function reads anywhere."""
+    read = {node.id for node in _find(code, ast.Name) if isinstance(node.ctx, ast.Load)}
+    return [node.id for node in ast.walk(target) if isinstance(node, ast.Name) and node.id in read]
+
+
+@lru_cache(maxsize=4096)
+def _has_exit(node: ast.AST) -> bool:
+    """Return True if a node contains `break` or `return`, outside the functions that it defines."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        return False
+    is_exit = isinstance(node, ast.Break | ast.Return)
+    return is_exit or any(map(_has_exit, ast.iter_child_nodes(node)))
+
+
+def is_result_discarded() -> bool:
+    """Return True if the user's code drops the value of the call that it is making."""
+    following = (_next_opcode(frame.f_code, frame.f_lasti) for frame in _frames())
+    return next((name for name in following if name != "RETURN_VALUE"), "") == "POP_TOP"
+
+
+@lru_cache(maxsize=4096)
+def _next_opcode(code: CodeType, offset: int) -> str:
+    return next((each.opname for each in dis.get_instructions(code) if each.offset > offset), "")
+
+
+@lru_cache(maxsize=4096)
+def _is_sorted_in_place(code: CodeType, variable: str) -> bool:
+    return f"{variable}.sort" in map(ast.unparse, _find(code, ast.Attribute))
 
 
 def set_loop_location() -> str | None:
@@ -405,7 +439,7 @@ def _has_set_order(node: ast.expr, code: CodeType, names: Mapping[str, Any]) -> 
             return any(check(loop.iter) for loop in loops)
     value = _resolve(node, names)
     if isinstance(node, ast.Name) and type(value) in (list, tuple):  # as in `list(set(names))`
-        is_sorted = f"{node.id}.sort" in map(ast.unparse, _find(code, ast.Attribute))
+        is_sorted = _is_sorted_in_place(code, node.id)
         return not is_sorted and (made := _last_assignment(code, node)) is not None and check(made)
     return (type(value) is set or type(value) is frozenset) and len(value) > 1
 
@@ -565,7 +599,7 @@ class _Evaluator:
             if not isinstance(
                 node, ast.Name
             ):  # `except`, `case`, `def` and `import` bind names too
-                lost = {getattr(node, field, "") for field in ("name", "asname", "rest")}
+                lost = {getattr(node, each, "") for each in ("name", "asname", "rest")}
             elif node.id in mutable:
                 lost = mutable  # they may be parts of the same object
             else:

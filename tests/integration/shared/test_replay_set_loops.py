@@ -1,0 +1,148 @@
+"""Test loops over a set whose calls cannot be told apart, in a process with another hash seed."""
+
+from functools import partial
+
+import pytest
+
+from raft.shared import sleep, step
+from raft.testing import ReplayError, check_replay
+from tests.integration.shared.replay_driver import Driver
+from tests.integration.shared.test_replay import Name
+
+NAMES = [Name(each) for each in "abcd"]
+mailed = []
+
+
+class User:
+    def __init__(self, name):
+        self.name = name
+
+    def mail(self):
+        return mail(self)
+
+
+def mail(user, *_):
+    mailed.append(user.name)
+    return f"receipt of {user.name}"
+
+
+def ping():
+    mailed.append("ping")
+    return len(mailed)
+
+
+def with_object(_, name):
+    return step(mail, User(name))
+
+
+def with_method(_, name):
+    return step(User(name).mail)
+
+
+def with_partial(_, name):
+    return step(partial(mail, User(name)))
+
+
+def with_closure(_, name):
+    def send():
+        return mail(User(name))
+
+    return step(send)
+
+
+def with_number(number, name):
+    return step(mail, User(name), number, name)
+
+
+each_call = pytest.mark.parametrize(
+    "call", [with_object, with_method, with_partial, with_closure, with_number]
+)
+
+
+@pytest.fixture
+def resume(monkeypatch):
+    """Return a function that executes one attempt here, and the others under another seed."""
+    mailed.clear()
+
+    def resume(function, stop_after=None):
+        driver = Driver()
+        driver.start(function)
+        driver.attempt(stop_after)
+        monkeypatch.setattr(Name, "order", "dcba")
+        monkeypatch.setattr("raft.shared.durable.history._HASH_SEED", -1)
+        return driver.finish()
+
+    return resume
+
+
+def collect(call):
+    receipts = {}
+    for number, name in enumerate(set(NAMES)):
+        receipts[name] = call(number, name)
+    sleep(1)
+    return receipts
+
+
+@each_call
+@pytest.mark.parametrize("recorded", [1, 3, 4])
+def test_a_loop_stops_before_it_repeats_an_item_or_swaps_results(resume, call, recorded):
+    assert "Loop over sorted(...)" in resume(partial(collect, call), recorded).why
+    assert mailed == NAMES[:recorded]
+
+
+@each_call
+def test_check_replay_reports_the_loop(call):
+    def function():
+        collect(call)
+
+    with pytest.raises(ReplayError, match="Loop over sorted"):
+        check_replay(function)
+
+
+def test_a_failed_try_does_not_pass_its_key_to_another_object(resume):
+    def refuse(user):
+        raise ConnectionError(mail(user))
+
+    def function():
+        for name in set(NAMES):
+            step(refuse, User(name))
+
+    assert "Loop over sorted(...)" in resume(function).why
+    assert mailed == ["a"]
+
+
+@each_call
+def test_finished_loops_that_ignore_their_results_go_on(resume, call):
+    def function():
+        for _ in range(2):
+            for number, name in enumerate(set(NAMES)):
+                call(number, name)
+            sleep(1)
+
+    assert (resume(function).state, sorted(mailed)) == ("done", sorted(NAMES * 2))
+
+
+def test_a_finished_loop_with_equal_results_goes_on(resume):
+    info = resume(partial(collect, lambda _, name: step(bool, User(name))))
+
+    assert info.result == dict.fromkeys("abcd", True)
+
+
+def test_a_call_that_names_its_item_gets_its_own_result(resume):
+    info = resume(partial(collect, lambda _, name: step(mail, User(name), name)))
+
+    assert info.result == {name: f"receipt of {name}" for name in "abcd"}
+
+
+def test_a_half_finished_loop_of_identical_calls_goes_on(resume):
+    info = resume(partial(collect, lambda *_: step(ping)), 2)
+
+    assert sorted(info.result.values()) == [1, 2, 3, 4]
+
+
+def test_a_half_finished_loop_over_numbers_goes_on(resume):
+    def function():
+        for number in {1, 2, 3}:
+            step(mail, User(number))
+
+    assert (resume(function, 2).state, mailed) == ("done", [1, 2, 3])
