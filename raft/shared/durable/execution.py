@@ -32,7 +32,14 @@ from raft.shared.durable.context import (
     use_context,
 )
 from raft.shared.durable.findings import Finding, FindingKind, failing_step
-from raft.shared.durable.history import CHANGE_PREFIX, History, MismatchError, Record, mark_call
+from raft.shared.durable.history import (
+    CHANGE_PREFIX,
+    History,
+    MismatchError,
+    Record,
+    is_from_other_seed,
+    mark_call,
+)
 from raft.shared.durable.records import (
     add_mark,
     began_without_marks,
@@ -41,7 +48,7 @@ from raft.shared.durable.records import (
 )
 from raft.shared.durable.results import StepError
 from raft.shared.durable.retries import StepOptions, retry_delay
-from raft.shared.durable.sorted_sets import with_sorted_sets
+from raft.shared.durable.sorted_sets import has_seeded_order, with_sorted_sets
 from raft.shared.durable.transactions import TransactionGuard
 from raft.shared.fsm.commands import ReportRun
 from raft.shared.fsm.run_commands import (
@@ -273,7 +280,7 @@ class Attempt(ExecutionContext):
         arguments = StepArguments(function, args, named or {}, self._code)
         call = function, args, named
         if (record := self._take_record(name, arguments.digest, call)) is not None:
-            return self._replay(name, record, arguments)
+            return self._replay(name, record, arguments, (*args, *(named or {}).values()))
         self._check_new_step(name, arguments, call)
         work, context = self._transactions.watch(name, work), ExecutionContext(key, is_step=True)
         self._has_begun_step = True
@@ -331,7 +338,9 @@ class Attempt(ExecutionContext):
             self._end(None)
         self.report_mismatch(reason)
 
-    def _replay(self, name: str, record: Record, arguments: StepArguments) -> Any:
+    def _replay(
+        self, name: str, record: Record, arguments: StepArguments, values: Sequence[Any]
+    ) -> Any:
         mark, label = record.mark, f"{record.position + 1} {name}"
         if record.is_borrowed and not self._has_borrowed:
             self._has_borrowed = True
@@ -355,6 +364,12 @@ class Attempt(ExecutionContext):
         except BaseException as error:
             self._recorded_errors.append((error, label))
             raise
+        if type(result) is list and any(map(has_seeded_order, values)) and is_from_other_seed(mark):
+            self._warn(
+                "arguments",
+                f"step '{label}' has made a list from a set, which has another order in this"
+                " process. Pass sorted(...) instead of the set",
+            )
         self._rewound_iterators |= arguments.iterators(self._code)
         return result
 

@@ -146,3 +146,15 @@ def test_a_half_finished_loop_over_numbers_goes_on(resume):
             step(mail, User(number))
 
     assert (resume(function, 2).state, mailed) == ("done", [1, 2, 3])
+
+
+@pytest.mark.parametrize(("members", "warnings"), [(NAMES, 1), ([1, 2], 0)])
+def test_a_list_that_a_step_has_made_of_a_set_of_strings_warns(resume, caplog, members, warnings):
+    def function():
+        unique = set(members)
+        found = step(list, unique)
+        sleep(1)
+        return dict(zip(unique, found, strict=True))
+
+    assert resume(function).state == "done"
+    assert caplog.text.count("Pass sorted(...)") == warnings
