@@ -111,6 +111,14 @@ def _step_key_prefix(run: RunRecord) -> str:
     return hashlib.sha256(dump_value([run.function, run.id])).hexdigest()[:32]
 
 
+def _raise_crash(name: str) -> NoReturn:
+    """Take the place of a step whose last try has lost its worker."""
+    raise StepError(
+        f"the worker process ended during the last try of step '{name}', or a call held the"
+        " interpreter lock (GIL) for 15 seconds. Check whether the step has acted"
+    )
+
+
 class Attempt(ExecutionContext):
     """One execution of a run on a worker thread.
 
@@ -185,6 +193,12 @@ class Attempt(ExecutionContext):
     def lost_tries(self) -> int:
         """The number of tries at the current step whose worker was lost, since the last failure."""
         return max(0, self.tries - 1 - self._claim.last_try.number)
+
+    @property
+    def _used_step_tries(self) -> int:
+        """The number of earlier tries that count for `step.using`: its failures, and crashes."""
+        last_try = self._claim.last_try
+        return last_try.step_failures + last_try.crashes + self.lost_tries
 
     # ---- calling the function ----
 
@@ -282,6 +296,8 @@ class Attempt(ExecutionContext):
         if (record := self._take_record(name, arguments.digest, call)) is not None:
             return self._replay(name, record, arguments, (*args, *(named or {}).values()))
         self._check_new_step(name, arguments, call)
+        if options is not None and self._has_crashed_in_last_try(options):
+            work = partial(_raise_crash, name)
         work, context = self._transactions.watch(name, work), ExecutionContext(key, is_step=True)
         self._has_begun_step = True
         token = current_context.set(context)  # `use_context` is measurably slower
@@ -426,6 +442,10 @@ class Attempt(ExecutionContext):
 
     # ---- errors of steps ----
 
+    def _has_crashed_in_last_try(self, options: StepOptions) -> bool:
+        tries = options.tries or self._function.tries
+        return self.lost_tries > 0 and self._used_step_tries >= tries
+
     def _handle_step_error(
         self, name: str, error: BaseException, arguments: StepArguments, options: StepOptions | None
     ) -> None:
@@ -439,7 +459,8 @@ class Attempt(ExecutionContext):
         if self._verdict is not None:
             return
         failures = self._claim.last_try.step_failures + 1
-        if failures < (options.tries or self._function.tries) and not options.is_final(error):
+        has_tries_left = self._used_step_tries + 1 < (options.tries or self._function.tries)
+        if has_tries_left and not options.is_final(error):
             pause = self._function.pause if options.pause is None else options.pause
             self._claim.last_try = self._claim.last_try._replace(step_failures=failures)
             self._report_error(error, retry_delay(pause, failures))
@@ -522,6 +543,7 @@ class Attempt(ExecutionContext):
         this_try = claim.last_try._replace(
             position=len(self._history.steps),
             number=claim.tries,
+            crashes=claim.last_try.crashes + self.lost_tries,
             call=failed.call if failed else claim.last_try.call,
         )
         self._report = claim.retrying(error, step, delay, this_try)

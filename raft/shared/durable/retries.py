@@ -60,6 +60,7 @@ class FailedTry(NamedTuple):
     number: int = 0  # which try it was
     step_failures: int = 0  # tries that `step.using` has counted, and that the function does not
     call: dict[str, Any] | None = None  # the mark of the step that failed, if one did
+    crashes: int = 0  # earlier tries whose worker was lost
 
     def to_mark(self) -> dict[str, Any]:
         """Return the mark to add to the encoded error."""

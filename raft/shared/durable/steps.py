@@ -61,7 +61,7 @@ def _using(
     key. If the function does not catch the error of the last try, the run fails.
 
     Args:
-        tries: the maximum number of tries; the durable function's `tries` by default.
+        tries: the maximum number of tries, including crashes; the function's `tries` by default.
         pause: seconds before the first retry; the durable function's `pause` by default.
         final: errors that are not retried: a class, a tuple of classes, or a predicate.
         timeout: seconds after which a try raises `TimeoutError`. Only for an `async def` step.

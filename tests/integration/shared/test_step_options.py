@@ -8,6 +8,7 @@ import pytest
 from raft.errors import InvalidConfigError
 from raft.shared import Shared, SharedMachine, changed, sleep, step, wait_for
 from raft.shared.durable.findings import failing_step
+from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from raft.testing.cluster import Cluster
 from tests.integration.shared.replay_driver import Driver
 
@@ -224,3 +225,52 @@ def test_a_lock_around_a_wait_is_reported_and_entered_again(driver):
 
         assert (driver.execute(function).state, driver.kinds()) == ("done", ["lock"])
         locks.close()
+
+
+# ---- crashes ----
+
+
+def crash(driver):
+    driver.claim()
+    driver._send(RemoveWorker(-1))
+    driver._send(RenewWorker(-1, "", {"f": 0}, 10**18, 0, []))
+
+
+def test_a_crash_in_the_last_try_of_a_step_raises_and_lets_the_cleanup_run(driver, act):
+    def function():
+        try:
+            step.using(tries=1)(act, "pay")
+        finally:
+            step(act, "release")
+
+    driver.start(function)
+    crash(driver)
+    info = driver.finish()
+
+    assert (info.state, failing_step(info), driver.acts) == ("failed", "1 act", ["release"])
+    assert "the worker process ended" in info.why
+
+
+def test_crashes_and_errors_add_up_to_the_tries_of_a_step(driver, fail):
+    driver.start(lambda: step.using(tries=5)(fail, "book", 9), tries=9)
+    for _ in range(2):
+        crash(driver)
+        driver.attempt()
+
+    assert (driver.finish().state, len(driver.acts)) == ("failed", 3)
+
+
+def test_repeat_executes_a_step_whose_last_try_has_crashed(driver, act):
+    driver.start(lambda: step.using(tries=1)(act, "pay"))
+    crash(driver)
+    assert (driver.finish().state, driver.acts) == ("failed", [])
+    driver.run.repeat()
+
+    assert driver.finish().result == "pay"
+
+
+def test_a_crash_does_not_count_for_the_next_step(driver, act):
+    driver.start(lambda: [step(act, "reserve"), step.using(tries=1)(act, "pay")])
+    crash(driver)
+
+    assert driver.finish().result == ["reserve", "pay"]
