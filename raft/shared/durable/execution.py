@@ -242,7 +242,9 @@ class Attempt(ExecutionContext):
             self._claim.tries -= 1
             raise StepError(
                 f"the worker process ended during attempt {self.tries} of {self.max_tries},"
-                " or a call held the interpreter lock (GIL) for 15 seconds"
+                " or a call held the interpreter lock (GIL) for 15 seconds. Cleanup steps were"
+                " skipped, if there are any: repeat() resumes the run. To clean up after a crash,"
+                " give the step fewer tries than the function, with step.using(tries=...)"
             )
         is_plain_retry = run.result and not failing_step(run)
         if is_plain_retry and len(run.steps) == 1 and run.steps[0][0] == CANCEL_STEP:

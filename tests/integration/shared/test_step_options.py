@@ -274,3 +274,17 @@ def test_a_crash_does_not_count_for_the_next_step(driver, act):
     crash(driver)
 
     assert driver.finish().result == ["reserve", "pay"]
+
+
+def test_a_crash_in_the_last_try_of_the_function_says_that_cleanup_was_skipped(driver, act):
+    def function():
+        try:
+            step(act, "pay")
+        finally:
+            step(act, "release")
+
+    driver.start(function, tries=1)
+    crash(driver)
+
+    assert "Cleanup steps were skipped" in str(driver.finish().result)
+    assert driver.acts == []
