@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 from raft.runtime import THREADS
 from raft.shared.client import conversions
 from raft.shared.client.connection import SharedConnection
-from raft.shared.durable import source
+from raft.shared.durable import source, stray_calls
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.findings import Finding
 from raft.shared.durable.functions import Function, connections_with_functions
@@ -212,10 +212,15 @@ class _Checker:
         self.executions: list[_FirstExecution] = []
         self._functions: dict[str, Function[..., Any]] = {}
         self._number = 0  # of the run under test
-        self._conversions: list[Finding] = []
+        self._observed: list[Finding] = []
+        self._has_stray_call = False
 
     def note_conversion(self, advice: str) -> None:
-        self._conversions.append(Finding("conversion", advice, source.caller_location()))
+        self._observed.append(Finding("conversion", advice, source.caller_location()))
+
+    def note_stray_call(self, advice: str) -> None:
+        self._has_stray_call = True
+        self._observed.append(Finding("verdict", advice, source.caller_location()))
 
     def check(self, function: Function[..., T], args: Any, named: Any) -> T:
         self._function = function
@@ -232,10 +237,10 @@ class _Checker:
         return run.result()
 
     def _check_replays(self) -> None:
-        findings = self._conversions.copy()
+        findings = self._observed.copy()
         for execution in self.executions:
             findings += execution.findings
-            if any(each.kind == "overlap" for each in execution.findings):
+            if self._has_stray_call or any(each.kind == "overlap" for each in execution.findings):
                 continue  # its replays would differ by chance, and hide the cause
             for record in execution.records:
                 replay = execution.replay(record)
@@ -340,5 +345,7 @@ def check_replay(
     with checker.node.replace_all_nodes(), closing(checker.parts), ExitStack() as stack:
         conversions.observers.append(checker.note_conversion)
         stack.callback(conversions.observers.remove, checker.note_conversion)
+        stray_calls.observers.append(checker.note_stray_call)
+        stack.callback(stray_calls.observers.remove, checker.note_stray_call)
         durable = function if isinstance(function, Function) else Function(checker.parts, function)
         return cast(T, checker.check(durable, args, named))

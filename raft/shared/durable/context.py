@@ -125,6 +125,9 @@ class ExecutionContext:
     def note_answer(self, name: str, answer: object) -> None:
         """Note that `wait_for(name)` is about to return `answer`."""
 
+    def note_stray_call(self, error: StepError) -> None:
+        """Note that a thread of this function has failed to call a step. Runs on that thread."""
+
     def note_lock_release(self, lock: str) -> None:
         """Note that an exception is leaving the `with` block of a shared lock."""
 

@@ -658,6 +658,11 @@ class Attempt(ExecutionContext):
             self._notify("verdict", str(error), location)
         return error
 
+    def note_stray_call(self, error: StepError) -> None:
+        """Fail the run, because it would end without that step. Runs on another thread."""
+        if not self.is_legacy:
+            self.refuse(StepError(*error.args))
+
     def _warn(self, kind: FindingKind, message: str, location: str = "") -> None:
         location = location or source.caller_location()
         _log.warning(

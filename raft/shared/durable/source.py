@@ -14,11 +14,13 @@ import inspect
 import operator
 import sys
 import sysconfig
+import threading
 from collections import ChainMap
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from traceback import walk_tb
+from itertools import takewhile
+from traceback import walk_stack, walk_tb
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
@@ -338,6 +340,46 @@ def find_passing_error(error: BaseException) -> BaseException | None:
             if code.co_code[frame.f_lasti] == _EXIT_AFTER_ERROR and _parse(code) and not is_handled:
                 in_exit = exception if in_exit is None else in_exit
     return in_exit
+
+
+# ---- steps on other threads ----
+
+
+def find_thread_starter() -> object:
+    """Return the attempt whose function has made `step` the target of this thread or its pool.
+
+    That function must pass `step` to a call, and have the thread or pool in a local variable.
+    Return None unless exactly one does, or if this thread has user code that may catch an error.
+    """
+    frames = list(_frames())
+    modules = {frame.f_globals.get("__name__") for frame in frames}
+    if not modules <= {"threading", "concurrent.futures.thread"}:
+        return None
+    references = (frame.f_locals.get("executor_reference") for frame in frames)
+    pool = next((reference() for reference in references if reference is not None), None)
+    runner = threading.current_thread() if pool is None else pool
+    found = []
+    for top in sys._current_frames().values():
+        stack = [frame for frame, _ in walk_stack(top)]
+        inside = list(takewhile(lambda each: each.f_code is not call_user_code.__code__, stack))
+        if len(inside) + 1 < len(stack) and any(_passes_step(each, runner) for each in inside):
+            found.append(stack[len(inside) + 1].f_locals.get("self"))
+    return found[0] if len(found) == 1 else None
+
+
+def _passes_step(frame: FrameType, runner: object) -> bool:
+    """Return True if a frame holds the thread or pool `runner`, and passes `step` to a call."""
+    code, names = frame.f_code, _names(frame)
+    # A pool in a parameter or a closure may serve other runs too.
+    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    own = {*code.co_varnames, *code.co_cellvars}.difference(parameters)
+    values = [names.get(name) for name in own]
+    values += [item for value in values if type(value) is list for item in value]
+    return any(value is runner for value in values) and any(
+        _api_name(argument, code, names) == "step"
+        for call in _find(code, ast.Call)
+        for argument in (*call.args[:1], *(keyword.value for keyword in call.keywords))
+    )
 
 
 # ---- loops over sets ----

@@ -15,6 +15,7 @@ from raft.shared.durable.context import ExecutionContext, current_context
 from raft.shared.durable.finalizers import is_collecting_garbage
 from raft.shared.durable.results import StepError
 from raft.shared.durable.retries import FinalErrors, StepOptions
+from raft.shared.durable.stray_calls import report_stray_call
 from raft.types import check_name
 
 P = ParamSpec("P")
@@ -168,11 +169,13 @@ def _require_context(function_name: str) -> ExecutionContext:
             " `with contextlib.closing(...)`"
         )
     if (context := current_context.get()) is None:
-        raise StepError(
+        error = StepError(
             f"{function_name}() was called outside a durable function. Mark the function with"
             " @shared.durable. Threads that a durable function starts cannot call"
             f" {function_name}(): start them inside a step"
         )
+        report_stray_call(error)
+        raise error
     return context
 
 
