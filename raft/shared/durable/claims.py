@@ -13,7 +13,7 @@ from raft.runtime import THREADS
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import nanoseconds
 from raft.shared.durable.findings import with_failing_step
-from raft.shared.durable.records import add_mark
+from raft.shared.durable.records import add_mark, pack_failure
 from raft.shared.durable.results import describe_failure, pack_error
 from raft.shared.durable.retries import FailedTry
 from raft.shared.fsm.commands import RecordStep, ReportRun
@@ -90,7 +90,7 @@ class Claim:
 
     def failed(self, error: BaseException, step: str) -> ReportRun:
         """Return the report of a permanent failure. `step` names the failing step, if any."""
-        result, text = pack_error(error), with_failing_step(describe_failure(error), step)
+        result, text = pack_failure(error), with_failing_step(describe_failure(error), step)
         return self._report(FAILED, FAILED_RUN_RETENTION, self.tries, result=result, error=text)
 
     def retrying(

@@ -20,6 +20,7 @@ from raft.shared.durable.blocking import waiting_for_run
 from raft.shared.durable.claims import FAILED_RUN_RETENTION
 from raft.shared.durable.context import current_context
 from raft.shared.durable.execution import Attempt
+from raft.shared.durable.records import unpack_failure
 from raft.shared.durable.results import (
     RunFailedError,
     RunNotFoundError,
@@ -269,9 +270,8 @@ class Run(Generic[T]):
                         " failure again. Start a new run instead of calling repeat()"
                     )
                 )
-            raise RunFailedError(
-                f"run {self.number} has failed: {outcome.error!r}"
-            ) from outcome.error
+            cause = unpack_failure(packed)
+            raise RunFailedError(f"run {self.number} has failed: {cause!r}") from cause
         return cast(T, attempt.decode(packed) if isinstance(attempt, Attempt) else outcome)
 
     def _poll_result(self, deadline: float) -> bytes | None:

@@ -9,14 +9,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 from raft.encoding.results import MARK_ATTRIBUTE, decode_result
 from raft.encoding.values import dump_value, load_value
 from raft.logs import get_logger
 from raft.shared.durable.describing import MAX_MESSAGE_CHARS, Describer, is_unrecorded, safe_text
 from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
-from raft.shared.durable.results import pack_error, unpack_result
+from raft.shared.durable.results import MAX_PAYLOAD_BYTES, pack_error, unpack_result
 from raft.shared.durable.sorted_sets import with_sorted_sets
 from raft.shared.durable.stand_ins import KnownFacts
 
@@ -78,6 +78,23 @@ def pack_step_error(error: BaseException) -> bytes:
     ):
         _log.warning("error is too large to record exactly class=%s", type(error).__qualname__)
     return packed
+
+
+def pack_failure(error: BaseException) -> bytes:
+    """Encode the last error of a run. Only a mark can keep the class and members of a group."""
+    if (
+        isinstance(error, ExceptionGroup)
+        and len(packed := pack_step_error(error)) <= MAX_PAYLOAD_BYTES
+    ):
+        return packed
+    return pack_error(error)
+
+
+def unpack_failure(packed: bytes) -> BaseException:
+    """Return the error that `pack_failure` has encoded."""
+    if (description := read_mark(packed).get("error")) is not None:
+        return _rebuild_error(packed, description, None)
+    return cast(BaseException, decode_result(packed).error)
 
 
 def unpack_record(

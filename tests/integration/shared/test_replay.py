@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from raft.shared import StepError, changed, receive, sleep, step, step_key, wait_for
+from raft.shared import RunFailedError, StepError, changed, receive, sleep, step, step_key, wait_for
 from raft.shared.durable.findings import failing_step
 from raft.shared.fsm.commands import RemoveWorker, RenewWorker
 from tests.integration.shared.replay_driver import Driver
@@ -755,3 +755,17 @@ def test_a_base_exception_is_retried_before_the_cleanup(driver, act, fail, call,
 
     assert driver.execute(function).state == "done"
     assert driver.acts == ["fetch", "fetch", "close"]
+
+
+def test_the_cause_of_a_failed_run_keeps_the_members_of_a_group(driver):
+    def function():
+        raise ExceptionGroup("two failed", [ValueError("a"), KeyError("b")])
+
+    driver.execute(function, tries=1)
+    with pytest.raises(RunFailedError, match="two failed") as caught:
+        driver.run.result()
+
+    assert list(map(repr, caught.value.__cause__.exceptions)) == [
+        "ValueError('a')",
+        "KeyError('b')",
+    ]
