@@ -173,10 +173,17 @@ def _to_task_result(record: RunRecord, task: Task) -> TaskResult:
         kwargs=kwargs,
         backend=alias,
         errors=errors,
-        worker_ids=[run.worker] * max(run.tries, run.began is not None),
+        worker_ids=[run.worker] * _count_attempts(record),
     )
     object.__setattr__(result, "_return_value", None if is_error else run.result)
     return result
+
+
+def _count_attempts(run: RunRecord) -> int:
+    """Return how many tries have begun. A step or wait resets `run.tries`, but not the errors."""
+    errors = {name for name in run.answers if name.startswith(_ERROR_PREFIX)}
+    earlier = errors - {f"{_ERROR_PREFIX}{run.taken}"}
+    return max(run.tries, len(earlier) + bool(run.began))
 
 
 def _earlier_errors(run: RunRecord) -> list[bytes]:

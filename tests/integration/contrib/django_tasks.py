@@ -60,6 +60,14 @@ def flaky(context, attempts):
     return context.attempt
 
 
+@task(takes_context=True)
+def fail_then_sleep(context):
+    if shared.dict("tries before a sleep").count(context.task_result.id) == 1:
+        raise KeyError
+    sleep(0.01)
+    return context.attempt
+
+
 @task
 def slow():
     first = step(time.time)
@@ -194,6 +202,11 @@ class Tests(unittest.TestCase):
 
         assert result.return_value == 3
         assert [each.exception_class for each in result.errors] == [KeyError] * 2
+
+    def test_a_wait_keeps_the_number_of_the_attempt(self):
+        result = ended(fail_then_sleep.enqueue())
+
+        assert (result.return_value, result.attempts, len(result.errors)) == (2, 2, 1)
 
     def test_a_task_that_fails_has_its_error(self):
         result = ended(flaky.enqueue(4))
