@@ -288,3 +288,17 @@ def test_a_crash_in_the_last_try_of_the_function_says_that_cleanup_was_skipped(d
 
     assert "Cleanup steps were skipped" in str(driver.finish().result)
     assert driver.acts == []
+
+
+def test_a_failure_during_a_cancel_is_no_crash_of_the_cleanup_step(driver, act):
+    def pay():
+        driver.run.cancel(cleanup=True)
+        raise ConnectionError
+
+    def function():
+        try:
+            step(pay)
+        finally:
+            step.using(tries=1)(act, "release")
+
+    assert (driver.execute(function).state, driver.acts) == ("failed", ["release"])
