@@ -420,6 +420,13 @@ class Attempt(ExecutionContext):
     def _check_finished_set_loops(self) -> None:
         if location := self._history.wrong_items_at:
             raise self.refuse(StepError(_SET_LOOP_ADVICE), location)
+        if location := self._history.swapped_results_at:
+            self._history.swapped_results_at = ""
+            self._warn(
+                "swapped",
+                f"the items of the loop at {location} may have got each other's results, because"
+                " its set has another order in this process. Loop over sorted(...)",
+            )
 
     def _check_run_limits(self) -> None:
         # Marks have an allowance of their own, so that they do not take room from the results.

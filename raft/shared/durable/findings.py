@@ -15,6 +15,7 @@ FindingKind = Literal[
     "cleanup",
     "conversion",
     "overlap",
+    "swapped",
 ]
 
 _FAILING_STEP = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")

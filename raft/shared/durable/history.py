@@ -7,8 +7,8 @@ that of a call without a record of its own. The function is then replayed a seco
 find their records by digest.
 
 In a loop over a set that had another order when it was recorded, a record is *unproven* unless its
-digest matches and covers the loop's item. The run then stops wherever the order matters: if the
-loop goes on or may have ended early, or if the function uses results that differ.
+digest matches and covers the loop's item. The run then stops if the loop goes on or may have ended
+early. Results that differ get only a warning, because a function that adds them up is right.
 """
 
 from __future__ import annotations
@@ -76,8 +76,10 @@ class History:
         # The current loops with unproven records, each with the first outcome of each call site.
         self._reordered_loops: dict[source.SetLoop, dict[object, object]] = {}
         self.wrong_items_at = ""
-        """The `file:line` of a loop over a set whose items may have got each other's outcomes, or
-        that may have ended early, after other items than those that were recorded."""
+        """The `file:line` of a loop over a set that may have ended early, after other items than
+        those that were recorded."""
+        self.swapped_results_at = ""
+        """The `file:line` of a loop over a set whose items may have got each other's results."""
         self.extend(steps)
 
     def extend(self, steps: Sequence[tuple[str, int, bytes]]) -> None:
@@ -170,8 +172,10 @@ class History:
             outcome = result, record.mark.get("changes")
             outcomes = self._reordered_loops.setdefault(loop, {})
             first = outcomes.setdefault((name, source.call_site()), outcome)
-            if loop.may_end_early or "error" in record.mark or outcome != first:
+            if loop.may_end_early or "error" in record.mark:
                 self.wrong_items_at = source.set_loop_location() or ""
+            elif outcome != first:
+                self.swapped_results_at = source.set_loop_location() or ""
 
     def forget_finished_loops(self) -> None:
         """Forget the loops that the function has left, because it may begin them again."""

@@ -84,10 +84,18 @@ def collect(call):
 
 
 @each_call
-@pytest.mark.parametrize("recorded", [1, 3, 4])
-def test_a_loop_stops_before_it_repeats_an_item_or_swaps_results(resume, call, recorded):
+@pytest.mark.parametrize("recorded", [1, 3])
+def test_a_loop_stops_before_it_repeats_an_item(resume, call, recorded):
     assert "Loop over sorted(...)" in resume(partial(collect, call), recorded).why
     assert mailed == NAMES[:recorded]
+
+
+@each_call
+def test_a_finished_loop_that_only_gathers_its_results_ends_with_a_warning(resume, call, caplog):
+    info = resume(lambda: sorted(collect(call).values()))
+
+    assert info.result == [f"receipt of {name}" for name in "abcd"]
+    assert "may have got each other's results" in caplog.text
 
 
 @each_call
