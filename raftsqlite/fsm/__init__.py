@@ -3,7 +3,8 @@
 | job | modules |
 |---|---|
 | the files | `folder`, `handles`, `schema`, `wal` |
-| applying commands | `batches`, `writer`, `results`, `checks` |
+| applying commands | `batches`, `writer`, `results`, `checks`, `migrations` |
 | what a command can use | `database`, `connection`, `authorizer`, `functions` |
+| additions to sqlite-utils | `tables`, `datetimes` |
 | reading the state | `readers`, `snapshots`, `digest` |
 """

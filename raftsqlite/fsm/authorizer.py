@@ -94,10 +94,17 @@ def changes_schema(action: int, first: str) -> bool:
 def changes_connection(action: int, first: str, second: str | None) -> bool:
     """Return True if `action` may leave state on the connection that a restart would reset.
 
-    That state is a setting, the planner's statistics, or the count of deferred violations.
+    That state is a setting, the planner's statistics, the count of deferred violations, or what a
+    virtual table has cached.
     """
     if action == sqlite3.SQLITE_PRAGMA:
         return second is not None and first.lower() in _COMMAND_PRAGMAS
     if action in _WRITES:
         return first.startswith("sqlite_stat")
-    return action in (sqlite3.SQLITE_ANALYZE, sqlite3.SQLITE_ALTER_TABLE, sqlite3.SQLITE_DROP_TABLE)
+    return action in (
+        sqlite3.SQLITE_ANALYZE,
+        sqlite3.SQLITE_CREATE_VTABLE,
+        sqlite3.SQLITE_DROP_VTABLE,
+        sqlite3.SQLITE_ALTER_TABLE,
+        sqlite3.SQLITE_DROP_TABLE,
+    )

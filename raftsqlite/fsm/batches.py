@@ -2,7 +2,8 @@
 
 A batch is normally one transaction. It is committed early, with the position so far, after a
 command that changed the connection, or whose foreign keys SQLite checks only at a commit. If a
-command rolls the whole transaction back, the commands before it run again.
+command rolls the whole transaction back, the commands before it run again. So they do if a command
+fails in a database with virtual tables, because those keep state that a savepoint does not restore.
 """
 
 from __future__ import annotations
@@ -15,13 +16,21 @@ from raft.encoding.results import Raised
 from raft.persistent import PersistentFSM
 from raft.types import Log, LogType
 from raftsqlite.fsm import schema
-from raftsqlite.fsm.connection import Trace
+from raftsqlite.fsm.connection import Trace, mark_as_command_error
 from raftsqlite.fsm.database import Database
 from raftsqlite.fsm.results import pack_failure, pack_value
 from raftsqlite.fsm.writer import Writer
 
 # With these settings, SQLite writes to no file before the commit.
 _IN_MEMORY = ("cache_spill=OFF", "temp_store=MEMORY")
+# The codes with which the end of a savepoint or of a transaction fails because of a command.
+_COMMAND_CODES = {
+    sqlite3.SQLITE_CONSTRAINT,
+    sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY,
+    sqlite3.SQLITE_CONSTRAINT_PRIMARYKEY,
+    sqlite3.SQLITE_CORRUPT_VTAB,
+    sqlite3.SQLITE_ERROR,
+}
 
 
 class _RetryError(Exception):
@@ -59,7 +68,7 @@ class Batch:
         writer, fsm = self._writer, self._fsm
         results: list[Any] = []
         stored: dict[int, bytes] = {}
-        is_committing = False
+        log = None
         try:
             with writer.transaction(*self._settings) as cursor:
                 for log in logs:
@@ -73,12 +82,19 @@ class Batch:
                     if writer.facts.may_defer or writer.connection.trace.changed_connection:
                         break
                 writer.results.store(cursor, stored)
+                assert log is not None
                 schema.write_value(cursor, schema.POSITION, fsm.position_after(log))
-                is_committing = True
-        except sqlite3.IntegrityError as error:
-            if not is_committing or log.index in self._failed or fsm.is_machine_fault(error):
+        except sqlite3.Error as error:
+            if log is None or getattr(error, "sqlite_errorcode", None) not in _COMMAND_CODES:
                 raise
-            self._failed[log.index] = error  # the last command violated a deferred foreign key
+            mark_as_command_error(error)
+            if fsm.is_machine_fault(error):
+                raise
+            if log is not logs[0]:  # a command is blamed only if it fails alone
+                raise _RetryError(log.index - 1) from None
+            if log.index in self._failed:
+                raise
+            self._failed[log.index] = error  # from a deferred foreign key or a virtual table
             raise _RetryError(log.index) from None
         return results
 

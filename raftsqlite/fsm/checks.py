@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
+from collections.abc import Iterable
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -22,7 +23,9 @@ class SchemaFacts(NamedTuple):
     may_defer: bool  # True if a foreign key may be DEFERRABLE INITIALLY DEFERRED
     has_autoincrement: bool
     stored_functions: frozenset[str]  # the date functions in indexes and generated columns
-    plain_tables: tuple[str, ...]  # the tables without AUTOINCREMENT
+    has_virtual_tables: bool
+    # For each table, those without AUTOINCREMENT that hold its rows. A virtual table has several.
+    plain_tables: dict[str, list[str]]
 
     @classmethod
     def read(cls, cursor: sqlite3.Cursor) -> SchemaFacts:
@@ -39,11 +42,16 @@ class SchemaFacts(NamedTuple):
                 stored += [_first_group(sql[at.end() :]) for at in _GENERATED_COLUMN.finditer(sql)]
             else:
                 stored.append(sql.partition("(")[2])
+        query = f"SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage = 0 -- {TAG}"
+        virtual = [name for (name,) in cursor.execute(query).fetchall()]
+        plain = [n for n in tables if "autoincrement" not in tables[n] and n not in OWN_TABLES]
         return cls(
             any("deferred" in text.lower() for _, _, text in rows),
             "sqlite_sequence" in tables,
             frozenset(_DATE_CALL.findall(" ".join(stored))),
-            tuple(n for n in tables if "autoincrement" not in tables[n] and n not in OWN_TABLES),
+            bool(virtual),
+            {name: [name] for name in plain}
+            | {name: [n for n in plain if n.startswith(f"{name}_")] for name in virtual},
         )
 
 
@@ -63,9 +71,11 @@ def find_stored_now(facts: SchemaFacts, asked_for_now: frozenset[str]) -> sqlite
     return None
 
 
-def find_max_rowid(cursor: sqlite3.Cursor, facts: SchemaFacts) -> sqlite3.Error | None:
-    """Return an error if a table has the highest rowid, after which SQLite picks them at random."""
-    for name in facts.plain_tables:
+def find_max_rowid(
+    cursor: sqlite3.Cursor, facts: SchemaFacts, tables: Iterable[str]
+) -> sqlite3.Error | None:
+    """Return an error if one of `tables` has the highest rowid, after which rowids are random."""
+    for name in sorted({n for table in tables for n in facts.plain_tables.get(table, ())}):
         query = f"SELECT 1 FROM {quote(name)} WHERE _rowid_ = {MAX_ROWID} -- {TAG}"
         if has_rowid(cursor, name) and cursor.execute(query).fetchall():
             return sqlite3.IntegrityError(

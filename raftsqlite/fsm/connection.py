@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator
-from typing import Any, NoReturn, Self
+from typing import Any, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
 from raftsqlite.fsm import authorizer
+from raftsqlite.fsm.datetimes import adapt_row
 from raftsqlite.fsm.schema import OWN_TABLES
 
 MAX_ROWID = 2**63 - 1
+_MAX_KNOWN_STATEMENTS = 4096  # beyond this number, a new connection starts with an empty record
 
 # The result codes that depend on this server. BUSY and LOCKED are missing, because the writer holds
 # the write lock: only the command's own open cursors can cause them.
@@ -42,8 +44,18 @@ class Trace:
     changed_schema = False
     changed_connection = False
     deferred_foreign_keys = False
-    may_have_max_rowid = False
+    created_virtual_table = False
+    undid_changes = False  # True if a statement failed, or a savepoint may have been rolled back
+    statement = ""  # the SQL that was started last
+    unchecked_tables: frozenset[str] = frozenset()  # the tables that may have got `MAX_ROWID`
     asked_for_now: frozenset[str] = frozenset()  # the SQL functions that were called with 'now'
+
+
+class _Writes(NamedTuple):
+    """The tables in which a statement may insert or update rows, also through triggers."""
+
+    tables: frozenset[str] = frozenset()
+    is_plain_insert: bool = True  # True if it neither updates rows nor writes through a trigger
 
 
 class Cursor(sqlite3.Cursor):
@@ -57,27 +69,37 @@ class Cursor(sqlite3.Cursor):
         connection, trace = self.connection, self._trace
         if not (trace.is_running and connection.in_transaction):
             self._refuse()
+        trace.statement = sql
         try:
-            _execute(self, sql, parameters)
+            _execute(self, sql, adapt_row(parameters))
         except (sqlite3.Error, MemoryError) as error:
+            self._note_writes(sql)
             self._fail(error)
         if self.description is not None:
             connection.open_cursors.add(self)
-        values = parameters.values() if isinstance(parameters, dict) else parameters
-        if self.lastrowid == MAX_ROWID or MAX_ROWID in values:
-            trace.may_have_max_rowid = True
+        writes = connection.writes.get(sql)
+        if writes and (
+            self.rowcount != 1 or self.lastrowid == MAX_ROWID or not writes.is_plain_insert
+        ):
+            trace.unchecked_tables |= writes.tables
         return self
 
     def executemany(self, sql: str, parameters: Any, /) -> Self:
         if not (self._trace.is_running and self.connection.in_transaction):
             self._refuse()
-        self._trace.may_have_max_rowid = True
-        self._call(super().executemany, sql, parameters)
+        self._trace.statement = sql
+        try:
+            self._call(super().executemany, sql, map(adapt_row, parameters))
+        finally:
+            self._note_writes(sql)
         return self
+
+    def _note_writes(self, sql: str) -> None:
+        self._trace.unchecked_tables |= self.connection.writes.get(sql, _Writes()).tables
 
     def executescript(self, script: str, /) -> Self:
         """Run the statements one by one, because the standard method commits first."""
-        for statement in _split_script(script):
+        for statement in split_script(script):
             for _ in self.execute(statement):
                 pass
         return self
@@ -112,18 +134,23 @@ class Cursor(sqlite3.Cursor):
     def _fail(self, error: BaseException) -> NoReturn:
         """Record an error of SQLite, and raise it, or the reason for which SQL was refused."""
         trace = self._trace
+        trace.undid_changes = True
         if _is_fault(error):
             trace.fault = trace.fault or error
         elif trace.refusal is not None:
             error, trace.refusal = sqlite3.NotSupportedError(trace.refusal), None
         else:
-            # `is_machine_fault` goes by this code, and would blame the server for some of them.
-            code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
-            is_kept = isinstance(error, sqlite3.IntegrityError | sqlite3.DataError)
-            vars(error)["sqlite_errorcode"] = code if is_kept else sqlite3.SQLITE_ERROR
+            mark_as_command_error(error)
         if trace.is_running and not self.connection.in_transaction:
             trace.rollback = trace.rollback or error
         raise error from None
+
+
+def mark_as_command_error(error: BaseException) -> None:
+    """Replace the result codes for which `is_machine_fault` would blame the server."""
+    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+    is_kept = isinstance(error, sqlite3.IntegrityError | sqlite3.DataError)
+    vars(error)["sqlite_errorcode"] = code if is_kept else sqlite3.SQLITE_ERROR
 
 
 def _is_fault(error: BaseException) -> bool:
@@ -133,7 +160,8 @@ def _is_fault(error: BaseException) -> bool:
     return is_local or isinstance(error, MemoryError)
 
 
-def _split_script(script: str) -> Iterator[str]:
+def split_script(script: str) -> Iterator[str]:
+    """Yield the statements of an SQL script."""
     start = end = 0
     while end := script.find(";", end) + 1:
         if sqlite3.complete_statement(script[start:end]):
@@ -166,10 +194,11 @@ class Connection(sqlite3.Connection):
 
     trace: Trace
     open_cursors: WeakSet[Cursor]
+    writes: dict[str, _Writes]  # by SQL text, because a cached statement is not authorized again
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        vars(self).update(trace=Trace(), open_cursors=WeakSet())
+        vars(self).update(trace=Trace(), open_cursors=WeakSet(), writes={})
         self.trace.is_running = False
         super().set_authorizer(self._authorize)
 
@@ -187,7 +216,12 @@ class Connection(sqlite3.Connection):
             self.open_cursors.clear()
 
     def _authorize(
-        self, action: int, first: str | None, second: str | None, schema: str | None, _: object
+        self,
+        action: int,
+        first: str | None,
+        second: str | None,
+        schema: str | None,
+        trigger: str | None,
     ) -> int:
         trace, first = self.trace, first or ""
         if not trace.is_running:
@@ -202,7 +236,20 @@ class Connection(sqlite3.Connection):
         if authorizer.changes_connection(action, first, second):
             trace.changed_connection = True
             trace.deferred_foreign_keys |= first.lower() == "defer_foreign_keys"
+            trace.created_virtual_table |= action == sqlite3.SQLITE_CREATE_VTABLE
+        if action == sqlite3.SQLITE_SAVEPOINT and first == "ROLLBACK":
+            trace.undid_changes = True
+        if action in (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE):
+            self._record_write(first, action == sqlite3.SQLITE_INSERT and trigger is None)
         return sqlite3.SQLITE_OK
+
+    def _record_write(self, table: str, is_plain_insert: bool) -> None:
+        known = self.writes.get(self.trace.statement, _Writes())
+        self.writes[self.trace.statement] = _Writes(
+            known.tables | {table}, known.is_plain_insert and is_plain_insert
+        )
+        if len(self.writes) > _MAX_KNOWN_STATEMENTS:
+            self.trace.changed_connection = True
 
     def cursor(self) -> Cursor:  # type: ignore[override]  # another factory would be unguarded
         cursor = Cursor(self)

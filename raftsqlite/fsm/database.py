@@ -8,12 +8,13 @@ from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from random import Random
-from typing import Self
+from typing import Any, Self
 
 import sqlite_utils
 
 from raft.types import Log
 from raftsqlite.fsm.schema import OWN_TABLES
+from raftsqlite.fsm.tables import StateTable
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -23,6 +24,11 @@ class StateDatabase(sqlite_utils.Database):
 
     version: int
     """The number of migrations that have been applied."""
+
+    def table(self, table_name: str, **options: Any) -> sqlite_utils.db.Table:
+        table = super().table(table_name, **options)
+        table.__class__ = StateTable  # sqlite-utils has no setting for the class
+        return table
 
     def table_names(self, fts4: bool = False, fts5: bool = False) -> list[str]:
         return [name for name in super().table_names(fts4, fts5) if name not in OWN_TABLES]

@@ -23,12 +23,11 @@ from raftsqlite.fsm.database import Database, StateDatabase
 from raftsqlite.fsm.digest import DigestJob
 from raftsqlite.fsm.folder import MOVE_ADVICE, StateFolder
 from raftsqlite.fsm.handles import open_view
+from raftsqlite.fsm.migrations import Migration, call_migration, check_migrations
 from raftsqlite.fsm.readers import reading
 from raftsqlite.fsm.snapshots import StateSnapshot, receive_snapshot
 from raftsqlite.fsm.wal import checkpoint
 from raftsqlite.fsm.writer import Writer
-
-Migration = str | Callable[[Database], object]
 
 
 class SQLiteFSM(PersistentFSM, VersionedFSM):
@@ -61,12 +60,7 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
             raise InvalidConfigError(
                 f"apply must be a function of (db, command), not {apply!r:.80}"
             )
-        if not isinstance(migrations, list | tuple) or not all(
-            isinstance(each, str) or callable(each) for each in migrations
-        ):
-            raise InvalidConfigError(
-                f"migrations must be a list of SQL scripts and functions, not {migrations!r:.80}"
-            )
+        check_migrations(migrations)
         self.version = len(migrations)
         self._folder = StateFolder(folder)
         self._apply = apply
@@ -213,7 +207,7 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
             _, error, trace = writer.run(log, lambda db: db.conn.executescript(migration))
         else:
             name = getattr(migration, "__qualname__", repr(migration))
-            _, error, trace = writer.run(log, migration)
+            _, error, trace = writer.run(log, lambda db: call_migration(migration, db))
         error = trace.fault or error or find_broken_foreign_key(writer.cursor)
         if error is not None:
             cause = "it" if trace.fault is None else "this server's disk or memory"

@@ -7,16 +7,24 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Self, cast
 from weakref import WeakSet
 
 from raft.errors import StoreError
 from raftsqlite.fsm import schema
 from raftsqlite.fsm.database import StateDatabase
+from raftsqlite.fsm.datetimes import adapt_row
 from raftsqlite.fsm.folder import MOVE_ADVICE, StateFolder
 from raftsqlite.fsm.handles import Handle
 
 _MAX_ATTEMPTS = 10  # each further attempt needs another restore to finish in the meantime
+
+
+class _ReadCursor(sqlite3.Cursor):
+    """Binds datetimes in the form in which commands store them."""
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        return super().execute(sql, adapt_row(parameters))
 
 
 class _ReadConnection(sqlite3.Connection):
@@ -26,7 +34,7 @@ class _ReadConnection(sqlite3.Connection):
         super().__init__(*arguments, **options)
         self.cursors: WeakSet[sqlite3.Cursor] = WeakSet()
 
-    def cursor(self, factory: Any = sqlite3.Cursor) -> Any:
+    def cursor(self, factory: Any = _ReadCursor) -> Any:
         cursor = super().cursor(factory)
         self.cursors.add(cursor)
         return cursor
@@ -105,8 +113,8 @@ def _open(folder: StateFolder, path: Path) -> tuple[Handle, int] | None:
 
 def _no_state(folder: StateFolder) -> StoreError:
     return StoreError(
-        f"there is no state in {folder.path} yet. Pass the folder that SQLiteFSM was given, start"
-        " the node, and wait for read_barrier()"
+        f"there is no state in {folder.path} yet. It exists once the node has applied its first"
+        " command or migration. If the node has, pass the folder that SQLiteFSM was given"
     )
 
 

@@ -137,6 +137,10 @@ class Writer:
         except BaseException as raised:  # noqa: BLE001 - the caller decides whether to halt
             error = raised
         connection.end_command()
+        # A rollback does not reach what a virtual table keeps in the connection. The new connection
+        # also has no cached ROLLBACK TO, which the authorizer would not see.
+        if trace.undid_changes and self.facts.has_virtual_tables:
+            trace.changed_connection = True
         if trace.changed_connection:
             self.needs_new_connection = True
             sqlite3.Connection.__setattr__(connection, "text_factory", str)
@@ -151,13 +155,18 @@ class Writer:
         facts = checks.SchemaFacts.read(cursor) if trace.changed_schema else self.facts
         if error is None and trace.asked_for_now:
             error = checks.find_stored_now(facts, trace.asked_for_now)
-        if error is None and trace.may_have_max_rowid:
-            error = checks.find_max_rowid(cursor, facts)
+        if error is None and trace.unchecked_tables:
+            # A table may have been renamed since it was written to.
+            tables = facts.plain_tables if trace.changed_schema else trace.unchecked_tables
+            error = checks.find_max_rowid(cursor, facts, tables)
         # Switching the pragma off makes SQLite forget the violations that it has deferred.
         if error is None and trace.deferred_foreign_keys:
             error = checks.find_broken_foreign_key(cursor)
         if error is None:
             self.facts = facts
+        elif self.facts.has_virtual_tables or trace.created_virtual_table:
+            trace.rollback = error  # only a new connection undoes everything
+            return error
         else:
             cursor.execute(_ROLLBACK_TO)
         cursor.execute(_RELEASE)

@@ -1,0 +1,64 @@
+"""The `sqlite_utils` table that `db[name]` returns."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import Iterable
+from functools import wraps
+from typing import Any
+
+from sqlite_utils.db import Table, TransactionError
+
+from raftsqlite.fsm.datetimes import adapt_row, adapt_value
+from raftsqlite.fsm.schema import quote
+
+
+class StateTable(Table):
+    """Stores datetimes in SQLite's form, and keeps its triggers when it is rebuilt."""
+
+    def insert_all(self, records: Iterable[Any], *arguments: Any, **options: Any) -> Table:
+        # `insert`, `upsert` and `upsert_all` also call this method.
+        return super().insert_all(map(adapt_row, records), *arguments, **options)
+
+    def update(self, pk_values: Any, updates: Any = None, *arguments: Any, **options: Any) -> Table:
+        return super().update(pk_values, adapt_row(updates), *arguments, **options)
+
+    def convert(self, columns: Any, fn: Any, *arguments: Any, **options: Any) -> Table:
+        adapted = wraps(fn)(lambda value: adapt_value(fn(value)))
+        return super().convert(columns, adapted, *arguments, **options)
+
+    def transform(self, **options: Any) -> Table:
+        """Rebuild the table, and create its triggers again, which sqlite-utils would lose."""
+        triggers = self.db.execute(
+            "SELECT name, sql FROM sqlite_master"
+            " WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE ORDER BY rowid",
+            [self.name],
+        ).fetchall()
+        options["drop"] = list(options.get("drop") or ())
+        for name, sql in triggers:
+            _check_trigger(name, sql, [*options["drop"], *(options.get("rename") or ())])
+        try:
+            with self.db.atomic():
+                for name, _ in triggers:
+                    self.db.execute(f"DROP TRIGGER {quote(name)}")
+                super().transform(**options)
+                for _, sql in triggers:
+                    self.db.execute(sql)
+        except TransactionError:
+            raise sqlite3.NotSupportedError(
+                f"a command cannot transform the table {self.name}, because that would run the ON"
+                " DELETE actions of the tables that refer to it. Call transform() in a migration"
+            ) from None
+        return self
+
+
+def _check_trigger(name: str, sql: str, lost_columns: list[str]) -> None:
+    """Raise if a trigger may use a lost column. SQLite would notice only when the trigger runs."""
+    for column in lost_columns:
+        if re.search(rf"(?<!\w){re.escape(column)}(?!\w)", sql, re.IGNORECASE):
+            raise sqlite3.NotSupportedError(
+                f"transform() cannot drop or rename the column {column}, because the trigger {name}"
+                " mentions it. Drop the trigger first, and create it again afterwards. For"
+                " full-text search, use disable_fts() and enable_fts()"
+            )

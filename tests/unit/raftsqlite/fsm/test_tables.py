@@ -1,0 +1,87 @@
+"""Datetimes, rowids and `transform()` in the tables of `SQLiteFSM`."""
+
+import sqlite3
+from datetime import UTC, datetime, timedelta, timezone
+
+import pytest
+
+from raft import FSMHaltError
+from tests.unit.raftsqlite.fsm.driver import SCHEMA, insert
+
+MAX = "9223372036854775807"
+AT = datetime(2001, 9, 9, 3, 46, 40, 250000, timezone(timedelta(hours=2)))
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda db: db["t"].insert({"v": db.now}, replace=True),
+        lambda db: db["t"].insert_all([["v"], [AT]]),
+        lambda db: db["t"].upsert({"id": 1, "v": AT}, pk="id"),
+        lambda db: db["t"].insert({"v": 0}).update(1, {"v": AT}),
+        lambda db: db["t"].insert({"v": 1}).convert("v", lambda _: AT),
+        lambda db: db["t"].lookup({"v": AT}),
+        lambda db: db.execute("insert into t (v) values (?)", [AT]),
+        lambda db: db.execute("insert into t (v) values (:v)", {"v": AT}),
+        lambda db: db.conn.executemany("insert into t (v) values (?)", [[AT]]),
+    ],
+)
+def test_a_datetime_has_one_text_form(machine, write):
+    machine.run(lambda db: write(db) and None)
+    assert machine.values() == ["2001-09-09 01:46:40.250000"]
+    with machine.fsm.reading() as db:
+        assert db["t"].count_where("v = ?", [AT]) == 1
+        assert db.conn.cursor().execute("select id from t where v = ?", [AT]).fetchall() == [(1,)]
+
+
+def test_a_datetime_compares_correctly_with_the_time_of_sqlite(machine):
+    for second in 39, 40, 41:
+        machine.run(insert(datetime(2001, 9, 9, 1, 46, second, tzinfo=UTC)))
+    query = "select v < current_timestamp, v = current_timestamp from t order by id"
+    assert machine.run(query) == [(1, 0), (0, 1), (0, 0)]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"update t set id = {MAX}",
+        f"insert into t values ({MAX}, 'b'), (5, 'c')",
+        f"insert into t (v) values ('a') on conflict (v) do update set id = {MAX}",
+        "insert into source values (1)",
+        f"insert into f (rowid, t) values ({MAX}, 'b'), (5, 'c')",
+    ],
+)
+def test_no_statement_leaves_the_highest_rowid(start, sql):
+    machine = start(
+        SCHEMA,
+        "create table source (v); create trigger copy after insert on source"
+        f" begin insert into t values ({MAX}, 'b'); end",
+        "create virtual table f using fts5(t)" if " f " in sql else "",
+    )
+    machine.run(insert("a"))
+    for _ in range(2):  # the second time, the statement is cached
+        with pytest.raises(sqlite3.IntegrityError, match="rowid"):
+            machine.run(sql)
+    assert machine.run(insert("z")) == 2
+
+
+def searchable(db):
+    db["d"].create({"id": int, "t": str, "x": str}, pk="id").enable_fts(["t"], create_triggers=True)
+
+
+def test_transform_keeps_the_triggers(start):
+    machine = start(searchable, lambda db: db["d"].transform(drop=["x"]))
+    found = machine.run(lambda db: list(db["d"].insert({"t": "tea"}).search("tea")))
+    assert [row["t"] for row in found] == ["tea"]
+
+
+@pytest.mark.parametrize("change", [{"drop": ["t"]}, {"rename": {"t": "text"}}])
+def test_transform_refuses_to_break_a_trigger(start, change):
+    with pytest.raises(FSMHaltError, match="Drop the trigger"):
+        start(searchable, lambda db: db["d"].transform(**change))
+
+
+def test_a_transform_that_would_cascade_is_referred_to_a_migration(start):
+    machine = start(SCHEMA, "create table child (t references t (id) on delete cascade)")
+    with pytest.raises(sqlite3.NotSupportedError, match="in a migration"):
+        machine.run(lambda db: db["t"].transform(rename={"v": "w"}))
