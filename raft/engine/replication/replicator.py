@@ -103,6 +103,7 @@ class TransferProgress(NamedTuple):
     match_index: int
     transfer_id: object
     transferred: float
+    is_snapshot: bool = False
 
 
 class PeerReplicator:
@@ -206,9 +207,8 @@ class PeerReplicator:
             self._window,
         )
         if sending is not None:
-            return TransferProgress(
-                match, sending.started_at, self._context.runtime.monotonic() - sending.started_at
-            )
+            seconds = self._context.runtime.monotonic() - sending.started_at
+            return TransferProgress(match, sending.started_at, seconds, is_snapshot=True)
         transfer_id, transferred = (
             (None, 0) if window is None else (window.pipeline, window.acknowledged_bytes())
         )

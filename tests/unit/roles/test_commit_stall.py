@@ -100,10 +100,11 @@ class Watch:
         self.commitment = Commitment(self.core.runtime, voters, start_index, lambda: None)
         self.way, self.arrived, self.match = object(), 0.0, 0
         self.watch = CommitStallDetector(self.core, self.commitment, self)
+        self.is_snapshot = False
         self.loss = None
 
     def progress(self):
-        return {"n2": TransferProgress(self.match, self.way, self.arrived)}
+        return {"n2": TransferProgress(self.match, self.way, self.arrived, self.is_snapshot)}
 
     def advance(self, seconds, rate=0.0):
         """Let time pass, with looks, while so much arrives in a second."""
@@ -161,6 +162,15 @@ def test_what_is_sent_again_is_progress_only_where_it_gets_further():
         watch.advance(0.6 * STALL, rate=1000.0)
 
     assert isinstance(watch.loss, LeadershipLostError)
+
+
+def test_a_long_snapshot_transfer_is_progress_after_a_pipeline_has_carried_some_bytes():
+    """The seconds of the transfer must not be compared with the bytes of the pipeline."""
+    watch = Watch()
+    watch.advance(0.5 * STALL, rate=1000.0)
+    watch.way, watch.arrived, watch.is_snapshot = object(), 0.0, True
+
+    assert watch.advance(5 * STALL, rate=1.0) is None
 
 
 @pytest.mark.parametrize("match", [1, 5])

@@ -7,7 +7,7 @@ entry. Such a leader would otherwise keep its lease forever while no request com
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from raft.engine.core import Core
 from raft.engine.replication.commitment import Commitment
@@ -29,22 +29,24 @@ class _VoterProgress:
     match_index: int
     attempt: object
     baseline: float
-    best_progress: float = 0.0
+    # By `is_snapshot`, because a snapshot is measured in seconds, and a pipeline in bytes.
+    best_progress: dict[bool, float] = field(default_factory=dict)
 
     def update(self, now: TransferProgress) -> bool:
         """Record the voter's current progress, and return True if it exceeds the previous best."""
         if now.match_index != self.match_index:
             is_further = now.match_index > self.match_index
             self.match_index, self.attempt = now.match_index, now.transfer_id
-            self.baseline, self.best_progress = now.transferred, 0.0
+            self.baseline, self.best_progress = now.transferred, {}
             return is_further
         if now.transfer_id is not self.attempt:
             # Resent data counts as progress only once it gets further than the earlier attempts
             # did.
             self.attempt, self.baseline = now.transfer_id, now.transferred
-        is_further = now.transferred - self.baseline > self.best_progress
-        self.best_progress = max(self.best_progress, now.transferred - self.baseline)
-        return is_further
+        progress = now.transferred - self.baseline
+        best = self.best_progress.get(now.is_snapshot, 0.0)
+        self.best_progress[now.is_snapshot] = max(best, progress)
+        return progress > best
 
 
 class CommitStallDetector:
@@ -97,7 +99,9 @@ class CommitStallDetector:
                 continue  # this peer is not holding up the next commit
             peer = self._voters.get(server_id)
             if peer is None:
-                self._voters[server_id] = _VoterProgress(*reach)
+                self._voters[server_id] = _VoterProgress(
+                    reach.match_index, reach.transfer_id, reach.transferred
+                )
             elif peer.update(reach):
                 has_moved = True
         return has_moved
