@@ -35,6 +35,7 @@ from raft.shared.durable.data_objects import (
 )
 from raft.shared.durable.describing import Describer, is_unrecorded
 from raft.shared.durable.identity import carries_data, describe_step
+from raft.shared.durable.ownership import Ownership
 from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
 
 _MAX_OBJECTS = 20_000  # containers and objects that are examined in the arguments of one step
@@ -260,7 +261,8 @@ class StepArguments:
         """Return the encoded changes that the step has made, or None if it has made none.
 
         `caller` is the durable function. Its global and closure variables are left out: they
-        outlive an execution, so a replay must not change them again.
+        outlive an execution, so a replay must not change them again. `reapply` finds the other
+        long-lived objects, with a search that would be too slow for each new step.
         """
         if not self._snapshots:
             return None
@@ -307,19 +309,32 @@ class StepArguments:
             found.pop(id(each), None)
         return found
 
-    def reapply(self, changes: bytes, on_verdict: VerdictHook | None = None) -> bool:
+    def reapply(
+        self,
+        changes: bytes,
+        on_verdict: VerdictHook | None = None,
+        ownership: Ownership | None = None,
+    ) -> bool:
         """Repeat the recorded `changes`. Return False if any of them is lost.
 
         A change is lost if it could not be recorded, or if what it replaces is not as it was in the
-        first execution.
+        first execution. Long-lived objects are left alone. If this execution has created one, its
+        change counts as lost, because the function may depend on it.
         """
         snapshots = {_digest(each.path): each for each in self._snapshots.values()}
         rebuilder = Rebuilder(changes, _ADVICE)
         rebuilder.objects.update({address: each.value for address, each in snapshots.items()})
         is_complete: bool = rebuilder.descriptions[0]
+        shared = ownership.find_shared() if ownership else set()
         for address, *change in rebuilder.descriptions[1]:
             try:
-                is_complete &= _apply_change(rebuilder, snapshots[address], *change)
+                before = snapshots[address]
+                is_older = ownership is not None and ownership.is_older(before.value)
+                if is_older or id(before.value) in shared:
+                    _skip_change(rebuilder, before, *change[1:])
+                    is_complete &= is_older
+                else:
+                    is_complete &= _apply_change(rebuilder, before, *change)
             except Exception:  # noqa: BLE001 - the arguments have another structure this time
                 is_complete = False
         rebuilder.on_verdict = on_verdict
@@ -423,6 +438,16 @@ def _compare_dicts(old: dict[Any, Any], new: dict[Any, Any]) -> tuple[list[Any],
 def _digest_of_entries(content: dict[Any, Any], keys: list[Any]) -> bytes:
     values = [content.get(key) for key in keys]
     return _digest([value if type(value) in SCALAR_TYPES else None for value in values])
+
+
+def _skip_change(
+    rebuilder: Rebuilder, before: _Snapshot, removed: list[Any], added: list[Any]
+) -> None:
+    """Rebuild the objects of a change without applying it, because later changes may use them."""
+    parts = added if type(before.content) is set else chain.from_iterable(added)
+    for description in chain(removed, parts):
+        with suppress(KeyError):  # it refers to an item that has left the long-lived object
+            rebuilder.rebuild(description)
 
 
 def _apply_change(

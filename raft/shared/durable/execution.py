@@ -40,6 +40,7 @@ from raft.shared.durable.history import (
     is_from_other_seed,
     mark_call,
 )
+from raft.shared.durable.ownership import Ownership
 from raft.shared.durable.records import (
     add_mark,
     began_without_marks,
@@ -171,6 +172,7 @@ class Attempt(ExecutionContext):
         self._received: Counter[str] = Counter()  # messages by name
         self._changes: dict[str, bool] = {}
         self._rewound_iterators: dict[int, object] = {}  # arguments of replayed steps, by id
+        self._ownership: Ownership | None = None  # set if there are changes to repeat
         self._failed_step: _FailedStep | None = None
         self._recorded_errors: list[tuple[BaseException, str]] = []  # each with its step
         self._verdict: StepError | None = None
@@ -252,6 +254,8 @@ class Attempt(ExecutionContext):
             raise CancelledError
         self._confirm_ownership()
         self._code = call.func if isinstance(call, partial) else call
+        if self._history.has_argument_changes():
+            self._ownership = Ownership(self._code)
         if isinstance(call, partial) and not self.is_legacy:
             args, named = with_sorted_sets([list(call.args), call.keywords], run.data)
             return partial(call.func, *args, **named)
@@ -367,7 +371,8 @@ class Attempt(ExecutionContext):
                 f"step '{label}' was recorded with other arguments, or for another function of that"
                 " name. Get changing values, such as the time or the rows of a query, in a step",
             )
-        if "changes" in mark and not arguments.reapply(mark["changes"], self.refuse):
+        changes = mark.get("changes")
+        if changes and not arguments.reapply(changes, self.refuse, self._ownership):
             self._warn(
                 "record",
                 f"step '{label}' has changed an argument, and a replay cannot repeat that change."

@@ -94,6 +94,10 @@ class History:
                 self._unused.append(position)
         self.steps = list(steps)
 
+    def has_argument_changes(self) -> bool:
+        """Return True if a recorded step has changed an argument."""
+        return any("changes" in self._mark(position) for position in range(len(self.steps)))
+
     def mark_bytes(self) -> int:
         """Return the size of all marks."""
         return sum(len(dump_value(self._mark(position))) for position in range(len(self.steps)))

@@ -45,6 +45,11 @@ def call_user_code(call: Callable[[], T]) -> T:
     return call()
 
 
+def executing_code() -> list[tuple[CodeType, dict[str, Any]]]:
+    """Return the code and the global variables of the durable function and its current helpers."""
+    return [(frame.f_code, frame.f_globals) for frame in _frames()]
+
+
 def _frames() -> Iterator[FrameType]:
     """Yield the frames of the durable function and its helpers, innermost first."""
     frame: FrameType | None = sys._getframe(1)
