@@ -121,6 +121,16 @@ def _public_data(value: object) -> dict[str, Any]:
     return {k: v for k, v in attributes if _is_data(type(v)) and not k.startswith("_")}
 
 
+def _has_attributes_beside_items(value: object) -> bool:
+    """Return True for an instance of a container's subclass, whose content omits its attributes."""
+    cls = type(value)
+    if cls in (dict, list, set, tuple) or built_in_base(cls) is None:
+        return False
+    if cls.__dictoffset__:
+        return object.__getattribute__(value, "__dict__") is not value
+    return bool(getattr(cls, "__slots__", ()))
+
+
 def _is_data(cls: type) -> bool:
     return cls in SCALAR_TYPES or issubclass(cls, _DATA_TYPES) or is_data_class(cls)
 
@@ -223,6 +233,8 @@ class StepArguments:
         if len(self._snapshots) >= _MAX_OBJECTS or len(path) > _MAX_DEPTH:
             return None
         content = _read_content(value)
+        if content is not None and _has_attributes_beside_items(value):
+            self._others.append((value, path, _public_data(value)))
         if content is None and issubclass(type(value), _DICT_VIEW_TYPES):
             # `value.mapping` is only a proxy, and `changes` must recognize a dict that is global.
             self._examine(gc.get_referents(value)[0], (*path, 0))

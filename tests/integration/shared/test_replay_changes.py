@@ -79,3 +79,38 @@ def test_a_list_that_was_logged_still_belongs_to_the_execution(caplog):
         return rows
 
     assert (check_replay(function), bool(caplog.records)) == ([1], True)
+
+
+class Page(list):
+    number = 1
+
+
+class Context(dict):
+    __slots__ = ("number",)
+
+
+@pytest.mark.parametrize("cls", [Page, Context])
+def test_a_replay_warns_of_an_attribute_that_a_step_assigned_on_a_container(cls):
+    driver = Driver()
+
+    def function():
+        step(setattr, cls(), "number", 2)
+        sleep(1)
+
+    assert (driver.execute(function).state, driver.kinds()) == ("done", ["record"])
+
+
+class AttributeDict(dict):
+    def __init__(self):
+        self.__dict__ = self
+
+
+def test_a_replay_repeats_an_attribute_that_is_an_item_of_its_dict():
+    driver = Driver()
+
+    def function():
+        step(setattr, context := AttributeDict(), "number", 2)
+        sleep(1)
+        return context.number
+
+    assert (driver.execute(function).result, driver.findings) == (2, [])
