@@ -390,7 +390,8 @@ def _lasting_objects(caller: Any, step_function: Any) -> Iterator[object]:
 
 
 # A change is a list: the object's address, a check of its earlier state, what to remove, and what
-# to add. For a sequence, the last part lists its new items instead.
+# to add. For a sequence, the last part lists its new items instead. For a set, the check is of its
+# order after the change.
 
 
 def _describe_change(describer: Describer, before: _Snapshot, after: Any) -> list[Any]:
@@ -401,10 +402,11 @@ def _describe_change(describer: Describer, before: _Snapshot, after: Any) -> lis
         is_appended = len(after) > len(old) and all(map(operator.is_, old, after))
         return [address, len(old) if is_appended else _digest(before.form), [], parts]
     if type(old) is set:
-        removed, added = old - after, after - old
+        # `after` is a copy, which may have another order.
+        removed, added = old - after, [m for m in set.__iter__(before.value) if m not in old]
         return [
             address,
-            None,
+            _digest_of_order(before.value),
             *([describer.describe(m) for m in each] for each in (removed, added)),
         ]
     removed, assigned = _compare_dicts(old, after)
@@ -452,6 +454,10 @@ def _digest_of_entries(content: dict[Any, Any], keys: list[Any]) -> bytes:
     return _digest([value if type(value) in SCALAR_TYPES else None for value in values])
 
 
+def _digest_of_order(members: set[Any]) -> bytes:
+    return StepArguments(None, list(members), {}).digest
+
+
 def _skip_change(
     rebuilder: Rebuilder, before: _Snapshot, removed: list[Any], added: list[Any]
 ) -> None:
@@ -483,7 +489,8 @@ def _apply_change(
     if type(old) is set:
         set.difference_update(target, keys)
         set.update(target, [rebuild(member) for member in added])
-        return True
+        # The function holds this very set, so one with the recorded order cannot replace it.
+        return check in (None, _digest_of_order(target))
     entries = [(rebuild(key), rebuild(value), is_unrecorded(value)) for key, value in added]
     if check != _digest_of_entries(old, [*keys, *(key for key, _, _ in entries)]):
         return False

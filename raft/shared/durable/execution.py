@@ -375,8 +375,8 @@ class Attempt(ExecutionContext):
         if changes and not arguments.reapply(changes, self.refuse, self._ownership):
             self._warn(
                 "record",
-                f"step '{label}' has changed an argument, and a replay cannot repeat that change."
-                " Return the new value from the step",
+                f"step '{label}' has changed an argument, and a replay cannot repeat that change,"
+                " or the order of a set. Return the new value from the step",
             )
         if "uncommitted" in mark:
             self._transactions.note_replayed(name, mark["uncommitted"])

@@ -31,6 +31,7 @@ from raft.shared.durable.describing import (
     is_unrecorded,
     safe_text,
 )
+from raft.shared.durable.recorded_sets import with_recorded_order
 from raft.shared.durable.results import StepError
 from raft.shared.durable.stand_ins import KnownFacts, make_stand_in
 
@@ -200,6 +201,8 @@ class Rebuilder:
                 base.__setitem__(instance, key, value)
         else:
             base.__init__(instance, content)
+        if cls in (set, frozenset):
+            instance = self.objects[number] = with_recorded_order(instance, content)
         return instance
 
     # ---- errors ----

@@ -114,3 +114,68 @@ def test_a_replay_repeats_an_attribute_that_is_an_item_of_its_dict():
         return context.number
 
     assert (driver.execute(function).result, driver.findings) == (2, [])
+
+
+MEMBERS = [[f"name {number}" for number in range(200)], [64, 8, 16, 0, 32, 24], [7, 15, 23]]
+
+
+class MissingError(Exception):
+    def __init__(self, names):
+        super().__init__("missing")
+        self.names = names
+
+
+@pytest.mark.parametrize("cls", [set, frozenset])
+@pytest.mark.parametrize("members", MEMBERS)
+def test_a_set_that_a_step_puts_into_an_argument_keeps_its_order(cls, members):
+    driver = Driver()
+
+    def load(context):
+        context["names"] = cls(members)
+        return list(context["names"])
+
+    def function():
+        order = step(load, context := {})
+        sleep(1)
+        return order == list(context["names"]) and context["names"] == cls(members)
+
+    assert (driver.execute(function).result, driver.findings) == (True, [])
+
+
+@pytest.mark.parametrize("members", MEMBERS)
+def test_a_loop_over_a_set_in_a_caught_error_finishes(members):
+    driver = Driver()
+    act, _ = driver.steps()
+
+    def check():
+        raise MissingError(set(members))
+
+    def function():
+        try:
+            step(check)
+        except MissingError as error:
+            names = error.names
+        for name in names:
+            step(act, name)
+        sleep(1)
+        return [names.pop() for _ in members]
+
+    order = list(set(members))
+    assert (driver.execute(function).result, driver.acts, driver.findings) == (order, order, [])
+
+
+@pytest.mark.parametrize("members", MEMBERS)
+def test_a_set_that_a_step_fills_keeps_its_order_or_the_replay_warns(members):
+    driver = Driver()
+
+    def collect(names):
+        names.update(members)
+        return list(names)
+
+    def function():
+        order = step(collect, names := set())
+        sleep(1)
+        return order == list(names), names == set(members)
+
+    is_in_order, is_equal = driver.execute(function).result
+    assert (is_equal, driver.kinds()) == (True, [] if is_in_order else ["record"])
