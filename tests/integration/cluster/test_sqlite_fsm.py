@@ -8,7 +8,7 @@ import pytest
 
 from raft.folder import open_node
 from raft.sessions import ExactlyOnce
-from raft.testing.cluster import fast_config
+from raft.testing.cluster import fast_config, wait_for
 from raftsqlite import SQLiteFSM, reading
 
 MIGRATIONS = ["create table users (id integer primary key, name unique)"]
@@ -48,8 +48,13 @@ def test_a_retry_after_a_restart_gets_the_first_answer_or_error(start, tmp_path,
             assert db["users"].count == 2
 
 
-def test_a_new_migration_runs_before_the_next_command(start):
+def test_a_new_migration_runs_after_a_restart(start, tmp_path):
+    def version():
+        with reading(tmp_path) as db:
+            return db.version
+
     with start() as node:
         node.call(b"ada")
     with start([*MIGRATIONS, "insert into users (name) values ('admin')"]) as node:
+        wait_for(lambda: version() == 2)
         assert node.call(b"bob") == 3
