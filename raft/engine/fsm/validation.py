@@ -18,6 +18,7 @@ from raft.interfaces import (
     ConfigurationStore,
     PartsFSM,
     QueryableFSM,
+    VersionedFSM,
     fsm_layers,
 )
 from raft.persistent import PersistentFSM
@@ -43,11 +44,18 @@ def check_fsm(fsm: object) -> None:
             wanted[name] = arguments
     for name, arguments in wanted.items():
         _check_method(fsm, name, arguments)
-    _check_wrappers(cast(FSM, fsm))
+    _check_persistent_fsm(cast(FSM, fsm))
 
 
-def _check_wrappers(fsm: FSM) -> None:
-    """Raise `TypeError` if a `PersistentFSM` could get entries that it has already applied."""
+def _check_persistent_fsm(fsm: FSM) -> None:
+    """Raise `TypeError` if a `PersistentFSM` could get an entry twice, or miss a migration."""
+    *_, machine = fsm_layers(fsm)
+    has_migrate = getattr(type(machine), "migrate", None) is not PersistentFSM.migrate
+    if isinstance(machine, PersistentFSM) and has_migrate and not isinstance(machine, VersionedFSM):
+        raise TypeError(
+            f"{type(machine).__name__}.migrate would never be called: inherit from"
+            " raft.VersionedFSM too, and set `version`"
+        )
     for outer, inner in pairwise(fsm_layers(fsm)):
         if isinstance(outer, PersistentFSM):
             raise TypeError(f"{type(outer).__name__} is a PersistentFSM, so it cannot wrap another")

@@ -309,6 +309,14 @@ def test_a_migration_runs_once_for_a_state(host):
     assert host.balance() == 300
 
 
+def test_a_migration_that_no_version_could_trigger_is_refused():
+    class Unversioned(Account):
+        version, migrate = 1, Migrating.migrate
+
+    with pytest.raises(TypeError, match=r"inherit from raft\.VersionedFSM too"):
+        Host(ExactlyOnce, Unversioned).start()
+
+
 def test_a_migration_that_fails_halts_the_node_until_it_is_fixed():
     class Broken(Migrating):
         def migrate(self, log, version):
