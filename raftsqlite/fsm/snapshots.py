@@ -19,6 +19,7 @@ from raft.errors import SnapshotError
 from raft.interfaces import SnapshotSink
 from raft.util.files import open_file, sync
 from raftsqlite.fsm import schema
+from raftsqlite.fsm.folder import MOVE_ADVICE
 from raftsqlite.fsm.handles import Handle, open_view
 
 _MAGIC = b"SQLite format 3\0"
@@ -40,7 +41,7 @@ class StateSnapshot:
             raise SnapshotError(f"another program is checkpointing {path}. Only the node may write")
         self._path, self._frames = path, frames
         with ExitStack() as stack:
-            view = stack.enter_context(closing(open_view(path)))
+            view = self._view = stack.enter_context(closing(open_view(path)))
             with view.lock:
                 ((self._page_size,),) = view.cursor.execute("PRAGMA page_size").fetchall()
                 ((self._page_count,),) = view.cursor.execute("PRAGMA page_count").fetchall()
@@ -52,7 +53,11 @@ class StateSnapshot:
             self._resources = stack.pop_all()
 
     def persist(self, sink: SnapshotSink) -> None:
-        """Write the database file, with its outdated pages replaced from the write-ahead log."""
+        """Write the database file, with its outdated pages replaced from the write-ahead log.
+
+        Raises `SnapshotError` if a restore would refuse the file, so that it replaces no good copy.
+        """
+        self._check_view()
         size = self._page_size
         newest_frames = array("I", [0]) * self._page_count
         for frame in self._frames:
@@ -74,6 +79,13 @@ class StateSnapshot:
     def release(self) -> None:
         """End the read transaction."""
         self._resources.close()
+
+    def _check_view(self) -> None:
+        with self._view.lock:
+            damage = _find_damage(self._view.cursor)
+        if damage is not None:
+            advice = MOVE_ADVICE.format(folder=self._path.parent)
+            raise SnapshotError(f"{self._path} is corrupt: {damage}. {advice}")
 
     def _read_frame(self, frame: int, size: int) -> tuple[int, bytes]:
         """Return the number of the page in `frame`, and the first `size` bytes of that page."""
@@ -103,10 +115,7 @@ def receive_snapshot(reader: BinaryIO, path: Path, supported_version: int) -> No
         try:
             _check(handle, supported_version)
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
-            if (
-                schema.is_damage(error)
-                or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_ERROR
-            ):
+            if _is_unusable(error):
                 raise _not_a_state(f"it is damaged ({error})") from error
             raise
         # The results belong to the log of another node. The checkpoint is explicit, because
@@ -126,10 +135,27 @@ def _check(handle: Handle, supported_version: int) -> None:
     ((expected,),) = cursor.execute(query).fetchall()
     if (size := handle.path.stat().st_size) != expected:
         raise _not_a_state(f"it has {size} bytes instead of {expected}")
-    cursor.execute("PRAGMA ignore_check_constraints=ON")  # they may depend on the time
-    ((verdict,),) = cursor.execute("PRAGMA quick_check(1)").fetchall()
-    if verdict != "ok":
-        raise _not_a_state(f"it is damaged ({verdict})")
+    if (damage := _find_damage(cursor)) is not None:
+        raise _not_a_state(f"it is damaged ({damage})")
+
+
+def _find_damage(cursor: sqlite3.Cursor) -> str | None:
+    """Return what is wrong with the database, or None. SQLite reads it all, without the GIL."""
+    try:
+        if not schema.is_state(cursor):
+            return "its position in the log cannot be read"
+        cursor.execute("PRAGMA ignore_check_constraints=ON")  # they may depend on the time
+        ((verdict,),) = cursor.execute("PRAGMA quick_check(1)").fetchall()
+    except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+        if _is_unusable(error):
+            return str(error)
+        raise
+    return None if verdict == "ok" else " ".join(verdict.split())
+
+
+def _is_unusable(error: Exception) -> bool:
+    """Return True if `error` is caused by the content of the file, and not by this server."""
+    return schema.is_damage(error) or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_ERROR
 
 
 def _not_a_state(reason: str) -> SnapshotError:

@@ -4,6 +4,7 @@ import io
 import random
 import sqlite3
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
@@ -48,6 +49,43 @@ def test_a_snapshot_outlives_a_restore_and_a_close(machine):
     machine.restart()
     machine.restore(persist(view))
     assert machine.values() == ["a"]
+
+
+@pytest.mark.parametrize("offset", [0, 8])
+def test_a_damaged_state_is_not_copied_into_a_snapshot(machine, offset):
+    machine.run(insert("needle"))
+    machine.fsm.close()
+    path = machine.folder / "state/state-1.db"
+    data = bytearray(path.read_bytes())
+    place = data.index(b"needle") // 4096 * 4096 + offset
+    data[place : place + 8] = b"\xee" * 8
+    path.write_bytes(data)
+    sink = io.BytesIO()
+    view = machine.fsm.snapshot()
+    with pytest.raises(SnapshotError, match=r"corrupt.*Move the folder .*state away"):
+        view.persist(sink)
+    view.release()
+    assert not sink.getvalue()
+
+
+def test_neither_commands_nor_closing_wait_for_the_check_of_a_snapshot(machine):
+    view, checking, resume = machine.fsm.snapshot(), threading.Event(), threading.Event()
+
+    def pause(sql):
+        if "quick_check" in sql:
+            checking.set()
+            resume.wait(30)
+
+    view._view.connection.set_trace_callback(pause)
+    with ThreadPoolExecutor(1) as pool:
+        snapshot = pool.submit(persist, view)
+        assert checking.wait(10)
+        machine.run(insert("a"))
+        machine.fsm.close()
+        assert not snapshot.done()
+        resume.set()
+    machine.restore(snapshot.result())
+    assert machine.values() == []
 
 
 def test_a_restore_keeps_open_readers_and_leaves_one_generation(machine):
