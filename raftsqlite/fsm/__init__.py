@@ -5,6 +5,6 @@
 | the files | `folder`, `handles`, `schema`, `wal` |
 | applying commands | `batches`, `writer`, `results`, `checks`, `migrations` |
 | what a command can use | `database`, `connection`, `authorizer`, `functions` |
-| additions to sqlite-utils | `tables`, `datetimes` |
+| additions to sqlite-utils | `tables`, `records`, `datetimes` |
 | reading the state | `readers`, `snapshots`, `digest` |
 """

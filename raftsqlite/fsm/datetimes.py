@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-_PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes})
+PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes})
 _SEQUENCE_TYPES = (list, tuple)
 
 
@@ -23,7 +23,7 @@ def adapt_value(value: object) -> object:
 
 def adapt_row(row: Any) -> Any:
     """Apply `adapt_value` to a record or to the parameters of a statement, without changing it."""
-    if type(row) in _SEQUENCE_TYPES and _PLAIN_TYPES.issuperset(map(type, row)):
+    if type(row) in _SEQUENCE_TYPES and PLAIN_TYPES.issuperset(map(type, row)):
         return row  # the common case, which every statement pays for
     is_mapping = isinstance(row, Mapping)
     if not (is_mapping or isinstance(row, Sequence)):

@@ -6,27 +6,46 @@ import re
 import sqlite3
 from collections.abc import Iterable
 from functools import wraps
+from inspect import signature
 from typing import Any
 
 from sqlite_utils.db import Table, TransactionError
 
-from raftsqlite.fsm.datetimes import adapt_row, adapt_value
+from raftsqlite.fsm.records import adapt_field, adapt_record
 from raftsqlite.fsm.schema import quote
 
 
 class StateTable(Table):
-    """Stores datetimes in SQLite's form, and keeps its triggers when it is rebuilt."""
+    """Stores values alike on all servers, and keeps its triggers when it is rebuilt."""
 
     def insert_all(self, records: Iterable[Any], *arguments: Any, **options: Any) -> Table:
         # `insert`, `upsert` and `upsert_all` also call this method.
-        return super().insert_all(map(adapt_row, records), *arguments, **options)
+        return super().insert_all(map(adapt_record, records), *arguments, **options)
 
     def update(self, pk_values: Any, updates: Any = None, *arguments: Any, **options: Any) -> Table:
-        return super().update(pk_values, adapt_row(updates), *arguments, **options)
+        return super().update(pk_values, adapt_record(updates), *arguments, **options)
 
     def convert(self, columns: Any, fn: Any, *arguments: Any, **options: Any) -> Table:
-        adapted = wraps(fn)(lambda value: adapt_value(fn(value)))
-        return super().convert(columns, adapted, *arguments, **options)
+        call = signature(super().convert).bind(columns, fn, *arguments, **options)
+        if call.arguments.get("multi"):  # `fn` returns records, which are passed to `update`
+            return super().convert(columns, fn, *arguments, **options)
+        refusals: list[TypeError] = []
+
+        @wraps(fn)
+        def adapted(value: object) -> object:
+            result = fn(value)
+            try:
+                return adapt_field(result)
+            except TypeError as error:
+                refusals.append(error)
+                raise
+
+        try:
+            return super().convert(columns, adapted, *arguments, **options)
+        except sqlite3.OperationalError:
+            if refusals:  # SQLite reports only that a function raised
+                raise refusals[0] from None
+            raise
 
     def transform(self, **options: Any) -> Table:
         """Rebuild the table, and create its triggers again, which sqlite-utils would lose."""

@@ -34,6 +34,39 @@ def test_a_datetime_has_one_text_form(machine, write):
         assert db.conn.cursor().execute("select id from t where v = ?", [AT]).fetchall() == [(1,)]
 
 
+@pytest.mark.parametrize("nested", [map(int, "1"), {"a", "b"}, object(), b"a"])
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda table, value: table.insert({"v": value}),
+        lambda table, value: table.insert_all([["v"], [value]]),
+        lambda table, value: table.upsert({"id": 1, "v": value}, pk="id"),
+        lambda table, value: table.update(1, {"v": value}),
+        lambda table, value: table.convert("v", lambda _: value),
+        lambda table, value: table.convert("v", lambda _: {"v": value}, multi=True),
+    ],
+)
+def test_a_nested_value_that_is_not_json_fails_only_its_command(machine, write, nested):
+    _, failed, _ = machine.batch(
+        insert("a"), lambda db: write(db["t"], {"ids": [nested]}) and None, insert("b")
+    )
+    assert isinstance(failed.error, TypeError)
+    assert f"{type(nested).__name__} inside a dict" in str(failed.error)
+    assert machine.values() == ["a", "b"]
+
+
+def test_nested_json_is_stored_and_a_nested_datetime_has_the_one_text_form(machine):
+    for value in {1: ("é", None, 1.5)}, [AT]:
+        machine.run(lambda db, value=value: db["t"].insert({"v": value}).last_pk)
+    assert machine.values() == ['{"1": ["é", null, 1.5]}', '["2001-09-09 01:46:40.250000"]']
+
+
+def test_a_conversion_into_several_columns_may_return_bytes_and_datetimes(machine):
+    machine.run(insert("a"))
+    machine.run(lambda db: db["t"].convert("v", lambda _: {"v": b"b", "w": AT}, multi=True) and 0)
+    assert machine.run("select v, w from t") == [(b"b", "2001-09-09 01:46:40.250000")]
+
+
 def test_a_datetime_compares_correctly_with_the_time_of_sqlite(machine):
     for second in 39, 40, 41:
         machine.run(insert(datetime(2001, 9, 9, 1, 46, second, tzinfo=UTC)))
