@@ -17,8 +17,9 @@ from raftsqlite.fsm.datetimes import PLAIN_TYPES, adapt_value
 def adapt_record(record: Any) -> Any:
     """Apply `adapt_field` to the values of a record, without changing it."""
     kind = type(record)  # the exact types come first, because testing for an ABC is slow
-    is_mapping = kind is dict or (kind is not list and isinstance(record, Mapping))
-    if not (is_mapping or kind is list or isinstance(record, Sequence)):
+    is_row = kind is list or kind is tuple
+    is_mapping = kind is dict or (not is_row and isinstance(record, Mapping))
+    if not (is_mapping or is_row or isinstance(record, Sequence)):
         return record  # the caller reports the wrong type
     values = record.values() if is_mapping else record
     if PLAIN_TYPES.issuperset(map(type, values)):
