@@ -57,3 +57,24 @@ def test_an_undone_setting_of_a_virtual_table_is_forgotten(start, undo):
     before, _, after = machine.batch(RANK, undo(SET_RANK), RANK)
     assert not isinstance(before, Raised)
     assert after == before
+
+
+def test_damage_inside_a_full_text_index_fails_the_command_and_the_digest(start):
+    machine = start("create virtual table f using fts5(t)")
+    machine.run(lambda db: db["f"].insert_all({"t": f"word{i}"} for i in range(50)) and None)
+    ((block,),) = machine.run("select block from f_data order by length(block) desc limit 1")
+    machine.fsm.close()
+    path = machine.folder / "state/state-1.db"
+    path.write_bytes(path.read_bytes().replace(block, b"\xff" * len(block)))
+    (result,) = machine.batch("select count(*) from f where f match 'word*'")
+    assert "malformed" in str(result.error)
+    with pytest.raises(sqlite3.DatabaseError, match="malformed"):
+        machine.digest()
+
+
+def test_a_stale_external_content_index_fails_only_the_command(start):
+    machine = start(SCHEMA, "create virtual table f using fts5(v, content=t, content_rowid=id)")
+    machine.run(insert("a"))
+    failed, _ = machine.batch("insert into f (f, rank) values ('integrity-check', 1)", insert("b"))
+    assert failed.error.sqlite_errorname == "SQLITE_CORRUPT_VTAB"
+    assert machine.values() == ["a", "b"]
