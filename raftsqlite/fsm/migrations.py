@@ -49,8 +49,10 @@ def _check_script(number: int, script: str) -> None:
 
 
 def call_migration(function: Callable[[Database], object], db: Database) -> None:
-    """Call a migration. Raise `TypeError` if it only returned a coroutine or a generator."""
+    """Call a migration. Raise `TypeError` if it only returned SQL, a coroutine or a generator."""
     result = function(db)
+    if isinstance(result, str):
+        raise TypeError("the migration returned a string: pass SQL to db.executescript() instead")
     if inspect.iscoroutine(result):
         result.close()  # avoids the warning that it was never awaited
     if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):

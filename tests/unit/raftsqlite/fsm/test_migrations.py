@@ -39,3 +39,8 @@ def test_a_script_may_have_triggers_and_savepoints(start):
         "create table t (v default '; begin;'); savepoint s; rollback to s; release s;"
         " create trigger g after insert on t begin select 1; end;"
     )
+
+
+def test_a_migration_that_returns_its_sql_instead_of_running_it_fails(start):
+    with pytest.raises(FSMHaltError, match="executescript"):
+        start(lambda db: "create table users (name)")
