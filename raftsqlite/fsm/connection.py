@@ -6,8 +6,12 @@ on its outcome and remove its traces before the next command.
 
 from __future__ import annotations
 
+import re
 import sqlite3
+import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import cache
 from typing import Any, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
@@ -170,6 +174,13 @@ def split_script(script: str) -> Iterator[str]:
     yield script[start:]
 
 
+class _ThreadState(threading.local):
+    is_in_command = False
+
+
+this_thread = _ThreadState()
+
+
 def _refused(name: str) -> Callable[..., NoReturn]:
     def refuse(*_arguments: Any, **_options: Any) -> NoReturn:
         raise sqlite3.NotSupportedError(
@@ -179,8 +190,30 @@ def _refused(name: str) -> Callable[..., NoReturn]:
     return refuse
 
 
+@cache
+def _built_in_functions() -> frozenset[str]:
+    with closing(sqlite3.connect(":memory:")) as connection:
+        return frozenset(row[0] for row in connection.execute("PRAGMA function_list"))
+
+
+def _check_function_name(connection: Connection, name: str) -> None:
+    """Refuse to hide a built-in function that the schema uses, which would corrupt its indexes."""
+    if name.lower() not in _built_in_functions():
+        return
+    query = "SELECT sql FROM sqlite_master WHERE type IN ('table', 'index') AND sql IS NOT NULL"
+    cursor = sqlite3.Cursor(connection)
+    is_used = re.compile(rf"\b{re.escape(name)}\b", re.IGNORECASE).search
+    if any(is_used(str(sql)) for (sql,) in cursor.execute(query).fetchall()):
+        raise sqlite3.NotSupportedError(
+            f"a command cannot replace SQLite's function {name}, because the schema uses it. Give"
+            " your function another name"
+        )
+
+
 def _until_command_ends(name: str) -> Callable[..., Any]:
     def call(self: Connection, *arguments: Any, **options: Any) -> Any:
+        if name != "set_trace_callback":
+            _check_function_name(self, str(arguments[0] if arguments else options.get("name")))
         self.trace.changed_connection = True
         # SQLite accepts a deterministic function in an index, which would outlive the function.
         options.pop("deterministic", None)
@@ -205,11 +238,12 @@ class Connection(sqlite3.Connection):
     def start_command(self) -> Trace:
         """Guard the connection until `end_command`, and return the record of what happens."""
         trace = self.__dict__["trace"] = Trace()
+        this_thread.is_in_command = True
         return trace
 
     def end_command(self) -> None:
         """Close the cursors that the command left open, which would keep their tables locked."""
-        self.trace.is_running = False
+        self.trace.is_running = this_thread.is_in_command = False
         if self.open_cursors:
             for cursor in list(self.open_cursors):
                 cursor.close()

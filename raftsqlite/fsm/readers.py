@@ -12,6 +12,7 @@ from weakref import WeakSet
 
 from raft.errors import StoreError
 from raftsqlite.fsm import schema
+from raftsqlite.fsm.connection import this_thread
 from raftsqlite.fsm.database import StateDatabase
 from raftsqlite.fsm.datetimes import adapt_row
 from raftsqlite.fsm.folder import MOVE_ADVICE, StateFolder
@@ -64,6 +65,11 @@ def reading(folder: str | os.PathLike[str]) -> Iterator[StateDatabase]:
     Raises:
         StoreError: The folder has no state yet, or the state cannot be read.
     """
+    if this_thread.is_in_command:
+        raise sqlite3.NotSupportedError(
+            "a command or migration cannot call reading(), whose view lacks the latest commands."
+            " Use the `db` that it was given"
+        )
     handle, version = _open_current(StateFolder(folder))
     with closing(handle):
         connection = cast(_ReadConnection, handle.connection)

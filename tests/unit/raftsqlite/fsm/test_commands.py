@@ -333,3 +333,17 @@ def test_results_survive_a_restart_until_they_are_discarded(machine):
     for log in (logs[0], logs[3]):
         with pytest.raises(KeyError):
             machine.fsm.load_result(log)
+
+
+def test_a_command_cannot_replace_a_built_in_function_that_an_index_uses(start):
+    def lower(text):
+        return text.lower()
+
+    def upper(text):
+        return text.upper()
+
+    machine = start("create table users (name); create index by_name on users (LOWER(name))")
+
+    with pytest.raises(sqlite3.NotSupportedError, match="another name"):
+        machine.run(lambda db: db.register_function(lower, deterministic=True) and None)
+    assert machine.run(lambda db: db.register_function(upper) and None) is None

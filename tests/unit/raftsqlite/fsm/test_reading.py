@@ -139,3 +139,13 @@ def test_overlapping_readers_do_not_make_the_write_ahead_log_grow_forever(machin
         machine.run("replace into t values (1, randomblob(500000))")
         assert (machine.folder / "state/state-1.db-wal").stat().st_size < 8 << 20
     stacks.pop().close()
+
+
+def test_a_command_cannot_open_a_view_which_would_lack_the_rest_of_its_batch(machine):
+    def count(_db):
+        with machine.fsm.reading() as view:
+            return len(view.table_names())
+
+    with pytest.raises(sqlite3.NotSupportedError, match="Use the `db`"):
+        machine.run(count)
+    assert count(None) > 0
