@@ -15,7 +15,10 @@ from typing import Any, NamedTuple
 
 from raft.encoding.results import Raised
 from raft.errors import FSMHaltError, StateMismatchError
-from raft.types import NO_INDEX, NO_TERM, Configuration, Log
+from raft.logs import get_logger
+from raft.types import NO_INDEX, NO_TERM, Configuration, Log, LogType
+
+_log = get_logger(__name__)
 
 OPERATION_PREFIX = b"once/"
 """The prefix of `Log.extensions` in entries that open a session or belong to one."""
@@ -60,6 +63,8 @@ class NodeLink:
     is_machine_fault: Callable[[BaseException], bool]
     # The machine had applied the entries up to this index before the node started.
     skip_upto: int = NO_INDEX
+    # Set when `position_after` is first called, or when its absence has been logged.
+    is_position_checked: bool = False
 
 
 class PersistentFSM(ABC):
@@ -96,6 +101,8 @@ class PersistentFSM(ABC):
                 f" {type(self).__name__} is a PersistentFSM. Pass it to the node directly, or"
                 " wrapped only in ExactlyOnce or SharedMachine"
             )
+        if link is not None:
+            link.is_position_checked = True
         cluster_id = link and link.cluster_id()
         return Position(log.index, log.term, log.checksum, cluster_id or "").encode()
 
@@ -153,7 +160,9 @@ class _ReplayFilter:
 
     def apply(self, log: Log) -> Any:
         if log.index > self._skip_upto():
-            return self._fsm.apply(log)
+            result = self._fsm.apply(log)
+            self._check_position_use()
+            return result
         result = self._earlier_result(log)
         if isinstance(result, Raised):
             raise result.error
@@ -163,11 +172,25 @@ class _ReplayFilter:
         upto = self._skip_upto()
         results = [self._earlier_result(log) for log in logs if log.index <= upto]
         new = logs[len(results) :]
-        return [*results, *self._fsm.apply_batch(new)] if new else results
+        if new:
+            results += self._fsm.apply_batch(new)
+            if any(log.type is LogType.COMMAND for log in new):
+                self._check_position_use()
+        return results
 
     def store_configuration(self, index: int, configuration: Configuration) -> None:
         if not NO_INDEX < index <= self._skip_upto():
             self._fsm.store_configuration(index, configuration)
+
+    def _check_position_use(self) -> None:
+        link: NodeLink | None = self._fsm._node_link
+        if link is not None and not link.is_position_checked:
+            link.is_position_checked = True
+            _log.error(
+                "the state machine applied a command without calling position_after(), so a restart"
+                " will apply it again (store the position with each command) class=%s",
+                type(self._fsm).__name__,
+            )
 
     def _skip_upto(self) -> int:
         link: NodeLink | None = self._fsm._node_link

@@ -383,6 +383,18 @@ def test_a_digest_that_finishes_later_does_not_stall_commands(wrap):
         assert comparison.result(0)[1:] == ((), ())
 
 
+def test_a_machine_that_stores_no_position_is_warned_once(kind, caplog):
+    class Forgetful(kind):
+        def apply(self, log):
+            self.file.balance += int(log.data)
+
+    Host(ExactlyOnce, kind).deposit(1, 1)
+    assert "position_after" not in caplog.text
+
+    Host(ExactlyOnce, Forgetful).deposit(1, 1)
+    assert caplog.text.count("position_after") == 1
+
+
 def test_a_wrapper_of_the_application_is_refused():
     class Logging(WrappingFSM, raft.testing.fsm.RecordingFSM):
         def __init__(self, fsm):
