@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import cache
+from threading import get_ident
 from typing import Any, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
@@ -42,6 +43,7 @@ class Trace:
     """What one command has done on the connection. The class attributes are the initial values."""
 
     is_running = True
+    thread = 0  # the identifier of the thread that runs the command
     refusal: str | None = None  # why the running statement was refused
     fault: BaseException | None = None  # the first error that this server may have caused
     rollback: BaseException | None = None  # the error that rolled the whole transaction back
@@ -62,8 +64,21 @@ class _Writes(NamedTuple):
     is_plain_insert: bool = True  # True if it neither updates rows nor writes through a trigger
 
 
+def _check_thread(trace: Trace) -> None:
+    """Refuse other threads, whose order would vary between servers.
+
+    They could also deadlock the process: one holds SQLite's mutex and needs the GIL for the
+    authorizer, while another holds the GIL and needs the mutex.
+    """
+    if trace.thread != get_ident() and trace.is_running:
+        raise sqlite3.ProgrammingError(
+            "db and its cursors work only on the thread that runs the command. Let other threads"
+            " return their values, and run all SQL on that thread"
+        )
+
+
 class Cursor(sqlite3.Cursor):
-    """A cursor that works only during the command that created it."""
+    """A cursor that works only during the command that created it, and on its thread."""
 
     __slots__ = ("_trace",)
     connection: Connection
@@ -71,7 +86,7 @@ class Cursor(sqlite3.Cursor):
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
         connection, trace = self.connection, self._trace
-        if not (trace.is_running and connection.in_transaction):
+        if not (trace.is_running and trace.thread == get_ident() and connection.in_transaction):
             self._refuse()
         trace.statement = sql
         try:
@@ -89,6 +104,7 @@ class Cursor(sqlite3.Cursor):
         return self
 
     def executemany(self, sql: str, parameters: Any, /) -> Self:
+        _check_thread(self._trace)
         if not (self._trace.is_running and self.connection.in_transaction):
             self._refuse()
         self._trace.statement = sql
@@ -120,13 +136,18 @@ class Cursor(sqlite3.Cursor):
     def __next__(self) -> Any:
         return self._call(super().__next__)
 
+    def close(self) -> None:
+        self._call(super().close)
+
     def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        _check_thread(self._trace)
         try:
             return method(*arguments)
         except (sqlite3.Error, MemoryError) as error:
             self._fail(error)
 
     def _refuse(self) -> NoReturn:
+        _check_thread(self._trace)
         if self._trace.is_running:
             # Without a transaction, the statement would commit by itself.
             raise self._trace.rollback or sqlite3.ProgrammingError("the command was rolled back")
@@ -212,6 +233,7 @@ def _check_function_name(connection: Connection, name: str) -> None:
 
 def _until_command_ends(name: str) -> Callable[..., Any]:
     def call(self: Connection, *arguments: Any, **options: Any) -> Any:
+        _check_thread(self.trace)
         if name != "set_trace_callback":
             _check_function_name(self, str(arguments[0] if arguments else options.get("name")))
         self.trace.changed_connection = True
@@ -238,6 +260,7 @@ class Connection(sqlite3.Connection):
     def start_command(self) -> Trace:
         """Guard the connection until `end_command`, and return the record of what happens."""
         trace = self.__dict__["trace"] = Trace()
+        trace.thread = get_ident()
         this_thread.is_in_command = True
         return trace
 
@@ -246,7 +269,7 @@ class Connection(sqlite3.Connection):
         self.trace.is_running = this_thread.is_in_command = False
         if self.open_cursors:
             for cursor in list(self.open_cursors):
-                cursor.close()
+                sqlite3.Cursor.close(cursor)
             self.open_cursors.clear()
 
     def _authorize(
@@ -316,6 +339,7 @@ class Connection(sqlite3.Connection):
             self.execute("RELEASE raft_block")
 
     def __setattr__(self, name: str, value: object) -> None:
+        _check_thread(self.trace)
         if name in ("autocommit", "isolation_level"):
             self.commit()
         self.trace.changed_connection = True

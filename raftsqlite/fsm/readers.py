@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from threading import get_ident
 from typing import Any, Self, cast
 from weakref import WeakSet
 
@@ -25,6 +26,7 @@ class _ReadCursor(sqlite3.Cursor):
     """Binds datetimes in the form in which commands store them."""
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        _check_thread(self)
         return super().execute(sql, adapt_row(parameters))
 
 
@@ -33,9 +35,11 @@ class _ReadConnection(sqlite3.Connection):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
+        self.thread = get_ident()
         self.cursors: WeakSet[sqlite3.Cursor] = WeakSet()
 
     def cursor(self, factory: Any = _ReadCursor) -> Any:
+        _check_thread(self)
         cursor = super().cursor(factory)
         self.cursors.add(cursor)
         return cursor
@@ -45,9 +49,43 @@ class _ReadConnection(sqlite3.Connection):
 
     def close(self) -> None:
         """Close only the cursors. The end of the `reading` block closes the connection."""
+        _check_thread(self)
+        self.close_cursors()
+
+    def close_cursors(self) -> None:
+        """Close the cursors. Works on any thread, because any thread may end the block."""
         for cursor in list(self.cursors):
-            cursor.close()
+            sqlite3.Cursor.close(cursor)
         self.cursors.clear()
+
+
+def _check_thread(used: Any) -> None:
+    """Refuse other threads, which could deadlock on SQLite's mutex and the GIL in `_authorize`."""
+    connection = used if isinstance(used, _ReadConnection) else used.connection
+    if connection.thread != get_ident():
+        raise sqlite3.ProgrammingError(
+            "db and its cursors work only on the thread that called reading(). Open one reading()"
+            " block per thread"
+        )
+
+
+def _on_own_thread(method: Callable[..., Any]) -> Callable[..., Any]:
+    def call(self: object, /, *arguments: Any, **options: Any) -> Any:
+        _check_thread(self)
+        return method(self, *arguments, **options)
+
+    return call
+
+
+for _class, _names in {
+    _ReadCursor: "__next__ close executemany executescript fetchall fetchmany fetchone",
+    _ReadConnection: "__enter__ backup blobopen commit create_aggregate create_collation"
+    " create_function create_window_function executemany executescript rollback serialize"
+    " set_authorizer set_progress_handler set_trace_callback",
+}.items():
+    for _name in _names.split():
+        if hasattr(_class, _name):  # some depend on how SQLite was built
+            setattr(_class, _name, _on_own_thread(getattr(_class, _name)))
 
 
 @contextmanager
@@ -57,7 +95,7 @@ def reading(folder: str | os.PathLike[str]) -> Iterator[StateDatabase]:
     `folder` is the node's data directory. The block sees one unchanging state, while commands
     continue. Call `read_barrier()` first to see all acknowledged commands. This works in any thread
     or process of the node's user, and also while the node is down. Keep the block short, because
-    the write-ahead log grows until it ends.
+    the write-ahead log grows until it ends. Only the thread that opens the block can use its `db`.
 
         with reading("data/n1") as db:
             print(db["orders"].count)
@@ -80,7 +118,7 @@ def reading(folder: str | os.PathLike[str]) -> Iterator[StateDatabase]:
             yield db
         finally:
             if not handle.is_closed:
-                connection.close()
+                connection.close_cursors()
 
 
 def _open_current(folder: StateFolder) -> tuple[Handle, int]:
