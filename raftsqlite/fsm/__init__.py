@@ -4,7 +4,7 @@
 |---|---|
 | the files | `folder`, `handles`, `schema`, `wal` |
 | applying commands | `batches`, `writer`, `results`, `checks`, `migrations` |
-| what a command can use | `database`, `connection`, `authorizer`, `functions` |
+| what a command can use | `database`, `connection`, `authorizer`, `functions`, `callbacks` |
 | additions to sqlite-utils | `tables`, `records`, `datetimes` |
 | reading the state | `readers`, `snapshots`, `digest` |
 """

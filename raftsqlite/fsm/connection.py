@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
 from raftsqlite.fsm import authorizer
+from raftsqlite.fsm.callbacks import Callbacks
 from raftsqlite.fsm.datetimes import adapt_row
 from raftsqlite.fsm.schema import OWN_TABLES
 
@@ -157,18 +158,21 @@ class Cursor(sqlite3.Cursor):
         )
 
     def _fail(self, error: BaseException) -> NoReturn:
-        """Record an error of SQLite, and raise it, or the reason for which SQL was refused."""
+        """Record an error of SQLite, and raise it, a function's exception, or a refusal."""
         trace = self._trace
         trace.undid_changes = True
+        original = self.connection.callbacks.take_original(error)
         if _is_fault(error):
             trace.fault = trace.fault or error
+        elif original is not None:
+            error = original
         elif trace.refusal is not None:
             error, trace.refusal = sqlite3.NotSupportedError(trace.refusal), None
         else:
             mark_as_command_error(error)
         if trace.is_running and not self.connection.in_transaction:
             trace.rollback = trace.rollback or error
-        raise error from None
+        raise error from error.__cause__
 
 
 def mark_as_command_error(error: BaseException) -> None:
@@ -236,6 +240,10 @@ def _until_command_ends(name: str) -> Callable[..., Any]:
         _check_thread(self.trace)
         if name != "set_trace_callback":
             _check_function_name(self, str(arguments[0] if arguments else options.get("name")))
+            is_scalar = name == "create_function"
+            wrap = self.callbacks.wrap_function if is_scalar else self.callbacks.wrap_aggregate
+            arguments = tuple(wrap(each) if callable(each) else each for each in arguments)
+            options = {key: wrap(each) if callable(each) else each for key, each in options.items()}
         self.trace.changed_connection = True
         # SQLite accepts a deterministic function in an index, which would outlive the function.
         options.pop("deterministic", None)
@@ -248,12 +256,13 @@ class Connection(sqlite3.Connection):
     """`db.conn` of a command. The writer replaces a connection whose settings a command changed."""
 
     trace: Trace
+    callbacks: Callbacks
     open_cursors: WeakSet[Cursor]
     writes: dict[str, _Writes]  # by SQL text, because a cached statement is not authorized again
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        vars(self).update(trace=Trace(), open_cursors=WeakSet(), writes={})
+        vars(self).update(trace=Trace(), callbacks=Callbacks(), open_cursors=WeakSet(), writes={})
         self.trace.is_running = False
         super().set_authorizer(self._authorize)
 

@@ -29,23 +29,12 @@ class StateTable(Table):
         call = signature(super().convert).bind(columns, fn, *arguments, **options)
         if call.arguments.get("multi"):  # `fn` returns records, which are passed to `update`
             return super().convert(columns, fn, *arguments, **options)
-        refusals: list[TypeError] = []
 
         @wraps(fn)
         def adapted(value: object) -> object:
-            result = fn(value)
-            try:
-                return adapt_field(result)
-            except TypeError as error:
-                refusals.append(error)
-                raise
+            return adapt_field(fn(value))
 
-        try:
-            return super().convert(columns, adapted, *arguments, **options)
-        except sqlite3.OperationalError:
-            if refusals:  # SQLite reports only that a function raised
-                raise refusals[0] from None
-            raise
+        return super().convert(columns, adapted, *arguments, **options)
 
     def transform(self, **options: Any) -> Table:
         """Rebuild the table, and create its triggers again, which sqlite-utils would lose."""
