@@ -2,6 +2,7 @@
 
 import sqlite3
 from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
 
 import pytest
 
@@ -118,3 +119,21 @@ def test_a_transform_that_would_cascade_is_referred_to_a_migration(start):
     machine = start(SCHEMA, "create table child (t references t (id) on delete cascade)")
     with pytest.raises(sqlite3.NotSupportedError, match="in a migration"):
         machine.run(lambda db: db["t"].transform(rename={"v": "w"}))
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda table, value: table.insert({"v": value}),
+        lambda table, value: table.insert_all([["v"], [value]]),
+        lambda table, value: table.upsert({"id": 1, "v": value}, pk="id"),
+        lambda table, value: table.update(1, {"v": value}),
+        lambda table, value: table.convert("v", lambda _: value),
+        lambda table, value: table.convert("v", lambda _: {"v": value}, multi=True),
+    ],
+)
+def test_a_decimal_is_refused_instead_of_rounded(machine, write):
+    machine.run(insert("a"))
+    with pytest.raises(TypeError, match="cents"):
+        machine.run(lambda db: write(db["t"], Decimal("12345678901234567.89")) and None)
+    assert machine.values() == ["a"]
