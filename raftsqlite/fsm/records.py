@@ -36,6 +36,8 @@ def adapt_field(value: object) -> object:
             "cannot store a Decimal, because it would become a float and could lose digits. Store"
             " str(value) in a TEXT column, or an integer such as a number of cents"
         )
+    if isinstance(value, memoryview):
+        return bytes(value)  # `hash_id` would hash its repr, which is a memory address
     if not isinstance(value, dict | list | tuple):
         return adapt_value(value)
     has_datetime = False

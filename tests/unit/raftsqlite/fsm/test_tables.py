@@ -137,3 +137,10 @@ def test_a_decimal_is_refused_instead_of_rounded(machine, write):
     with pytest.raises(TypeError, match="cents"):
         machine.run(lambda db: write(db["t"], Decimal("12345678901234567.89")) and None)
     assert machine.values() == ["a"]
+
+
+def test_the_hash_id_of_a_memoryview_is_that_of_its_bytes(machine):
+    def add(table, value):
+        return machine.run(lambda db: db[table].insert({"v": value}, hash_id="id").last_pk)
+
+    assert add("views", memoryview(b"abc")[1:]) == add("copies", b"bc")
