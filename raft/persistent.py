@@ -57,7 +57,7 @@ class Position(NamedTuple):
 
 @dataclass(slots=True)
 class NodeLink:
-    """What a `PersistentFSM` and its wrappers need to know about the node that runs them."""
+    """Information that a node shares with its `PersistentFSM` and the wrappers around it."""
 
     cluster_id: Callable[[], str | None]
     is_machine_fault: Callable[[BaseException], bool]
@@ -126,17 +126,17 @@ class PersistentFSM(ABC):
         """
         raise KeyError(log.index)
 
-    def discard_results(self, index: int) -> None:  # noqa: B027 - optional
+    def discard_results(self, index: int) -> None:  # noqa: B027 - subclasses may omit it
         """Delete the stored results of the commands up to `index`. Called before `snapshot`."""
 
-    def migrate(self, log: Log, version: int) -> None:  # noqa: B027 - optional
+    def migrate(self, log: Log, version: int) -> None:  # noqa: B027 - subclasses may omit it
         """Convert the state to a new `VersionedFSM.version`, at the entry that activates it.
 
         Unlike `use_version`, this is called once for a state. Store `position_after(log)` with the
         changes. If this method raises, the node halts, and calls it again after a restart.
         """
 
-    def close(self) -> None:  # noqa: B027 - optional
+    def close(self) -> None:  # noqa: B027 - subclasses may omit it
         """Release the machine's files. The node calls this when it has stopped using them."""
 
 

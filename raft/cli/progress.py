@@ -17,7 +17,7 @@ _ERASE_LINE = "\r\x1b[K"
 
 
 class StatusLine:
-    """What a command is doing. The command's thread sets it, and another thread displays it."""
+    """A status line. The command's thread sets its text, and another thread displays it."""
 
     def __init__(self) -> None:
         self.text = "starting"

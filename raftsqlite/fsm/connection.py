@@ -41,7 +41,7 @@ _execute = sqlite3.Cursor.execute
 
 
 class Trace:
-    """What one command has done on the connection. The class attributes are the initial values."""
+    """A record of one command's use of the connection. Class attributes are the defaults."""
 
     is_running = True
     thread = 0  # the identifier of the thread that runs the command

@@ -81,7 +81,7 @@ class Machine:
 
 
 class ModelMachine:
-    """What `Machine` must show after the same steps."""
+    """The expected state of `Machine` after the same steps."""
 
     def __init__(self) -> None:
         self._position = 0

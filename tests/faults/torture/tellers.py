@@ -21,7 +21,7 @@ LOST_RESULT = "was not kept"  # in the error for a repeated operation id that ha
 
 
 class Book:
-    """What all tellers were told. Safe from any thread."""
+    """The responses that all tellers have received. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

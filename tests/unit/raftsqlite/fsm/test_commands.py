@@ -1,4 +1,4 @@
-"""What a command of `SQLiteFSM` can do, and what remains of one that fails."""
+"""Test the SQL that a `SQLiteFSM` command may use, and the rollback of a failed command."""
 
 import random
 import resource
