@@ -216,6 +216,11 @@ class StepArguments:
             forms.append(describe_step(function, caller))
         self.digest = _digest(forms)
 
+    @property
+    def has_objects(self) -> bool:
+        """True if the arguments include an object that is not data, such as an iterator."""
+        return bool(self._others)
+
     def _examine_argument(self, value: Any, key: int | str) -> Any:
         if type(value) in SCALAR_TYPES:
             return value

@@ -298,6 +298,10 @@ class Attempt(ExecutionContext):
         key = self.next_step_key(name)
         self._raise_if_cancelled()
         arguments = StepArguments(function, args, named or {}, self._code)
+        if not arguments.has_objects and (
+            plain := self._history.take_plain(name, arguments.digest)
+        ):
+            return self.decode(plain)
         call = function, args, named
         if (record := self._take_record(name, arguments.digest, call)) is not None:
             return self._replay(name, record, arguments, (*args, *(named or {}).values()))
@@ -572,6 +576,8 @@ class Attempt(ExecutionContext):
         """
         self._proceed()
         self._answer_reads.waits += 1
+        if not self._history.has_cancel_request and self._history.take_plain(alarm) is not None:
+            return None
         self._history.forget_finished_loops()
         while True:
             self._raise_if_cancelled(awaits)

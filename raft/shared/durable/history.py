@@ -15,12 +15,13 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 
 from raft.encoding.values import dump_value
 from raft.shared.durable import source
 from raft.shared.durable.arguments import hides_item, is_plain_call
-from raft.shared.durable.records import read_mark, without_mark
+from raft.shared.durable.records import is_marked_result, read_mark, without_mark
 from raft.shared.durable.results import unpack_result
 from raft.shared.fsm.run_commands import CANCEL_STEP
 
@@ -44,6 +45,18 @@ class Record(NamedTuple):
 def mark_call(digest: bytes) -> dict[str, Any]:
     """Return the mark by which a replay recognizes the call with this digest."""
     return {"call": digest, "seed": _HASH_SEED}
+
+
+@cache
+def _bytes_around_digest(seed: int) -> list[bytes]:
+    return dump_value(mark_call(bytes(8)) | {"seed": seed}).split(bytes(8))
+
+
+def _has_plain_mark(packed: bytes, digest: bytes) -> bool:
+    """Return True for a result with just the mark that this process would give the call."""
+    return is_marked_result(packed) and packed.endswith(
+        digest.join(_bytes_around_digest(_HASH_SEED))
+    )
 
 
 def is_from_other_seed(mark: Mapping[str, Any]) -> bool:
@@ -96,7 +109,8 @@ class History:
 
     def has_argument_changes(self) -> bool:
         """Return True if a recorded step has changed an argument."""
-        return any("changes" in self._mark(position) for position in range(len(self.steps)))
+        candidates = (at for at, step in enumerate(self.steps) if b"changes" in step[2])
+        return any("changes" in self._mark(position) for position in candidates)
 
     def mark_bytes(self) -> int:
         """Return the size of all marks."""
@@ -112,6 +126,8 @@ class History:
         return self.steps[self._next_position()][0] if self._unused else ""
 
     def _next_position(self) -> int:
+        if not self.by_digest:
+            return self._unused[0]
         return self._unused[bisect(self._unused, self._latest) % len(self._unused)]
 
     def _mark(self, position: int) -> dict[str, Any]:
@@ -120,6 +136,19 @@ class History:
         return self._marks[position]
 
     # ---- matching calls ----
+
+    def take_plain(self, name: str, digest: bytes | None = None) -> bytes | None:
+        """Take the next record if it is this very call's, and its mark asks nothing of a replay.
+
+        Otherwise return None, and let `take` decide. This shortcut serves most replayed calls.
+        """
+        if not self._unused or self.by_digest or self._reordered_loops:
+            return None
+        recorded_name, _, packed = self.steps[self._unused[0]]
+        if recorded_name != name or (digest is not None and not _has_plain_mark(packed, digest)):
+            return None
+        self._latest = self._unused.pop(0)
+        return packed
 
     def take(
         self, name: str, digest: bytes | None = None, call: Sequence[Any] = ()

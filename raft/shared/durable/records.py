@@ -53,6 +53,11 @@ def read_mark(packed: bytes) -> dict[str, Any]:
     return mark if isinstance(mark, dict) else {}
 
 
+def is_marked_result(packed: bytes) -> bool:
+    """Return True for an encoded result that has a mark, and False for an error."""
+    return packed.startswith(_MARKED_RESULT)
+
+
 def without_mark(packed: bytes) -> bytes:
     """Return an encoded result without its mark. An encoded error is returned unchanged."""
     return dump_value(load_value(packed)[:-1]) if packed.startswith(_MARKED_RESULT) else packed
