@@ -9,7 +9,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from raftsqlite.fsm.connection import MAX_ROWID
-from raftsqlite.fsm.functions import DATE_FUNCTIONS
+from raftsqlite.fsm.datetimes import DATE_FUNCTIONS
 from raftsqlite.fsm.schema import OWN_TABLES, TAG, quote
 
 _STRINGS_AND_COMMENTS = re.compile(r"""("[^"]*")|'[^']*'|--[^\n]*|/\*.*?\*/""", re.DOTALL)
@@ -26,6 +26,10 @@ class SchemaFacts(NamedTuple):
     has_virtual_tables: bool
     # For each table, those without AUTOINCREMENT that hold its rows. A virtual table has several.
     plain_tables: dict[str, list[str]]
+    views: frozenset[str]
+    # The tables in which an INSERT adds one row with a rowid or changes nothing, each with its
+    # INTEGER PRIMARY KEY or None. They have no trigger, ON CONFLICT clause or WITHOUT ROWID.
+    plain_inserts: dict[str, str | None]
 
     @classmethod
     def read(cls, cursor: sqlite3.Cursor) -> SchemaFacts:
@@ -45,6 +49,8 @@ class SchemaFacts(NamedTuple):
         query = f"SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage = 0 -- {TAG}"
         virtual = [name for (name,) in cursor.execute(query).fetchall()]
         plain = [n for n in tables if "autoincrement" not in tables[n] and n not in OWN_TABLES]
+        query = f"SELECT name FROM sqlite_master WHERE type = 'view' -- {TAG}"
+        views = frozenset(name for (name,) in cursor.execute(query).fetchall())
         return cls(
             any("deferred" in text.lower() for _, _, text in rows),
             "sqlite_sequence" in tables,
@@ -52,7 +58,27 @@ class SchemaFacts(NamedTuple):
             bool(virtual),
             {name: [name] for name in plain}
             | {name: [n for n in plain if n.startswith(f"{name}_")] for name in virtual},
+            views,
+            _find_plain_inserts(cursor, tables),
         )
+
+
+def _find_plain_inserts(cursor: sqlite3.Cursor, tables: dict[str, str]) -> dict[str, str | None]:
+    query = f"SELECT tbl_name FROM sqlite_master WHERE type = 'trigger' -- {TAG}"
+    excluded = {name.lower() for (name,) in cursor.execute(query).fetchall()}.union(OWN_TABLES)
+    return {
+        name: _find_rowid_column(cursor, name)
+        for name, sql in tables.items()
+        if name.lower() not in excluded and "without" not in sql and "conflict" not in sql
+    }
+
+
+def _find_rowid_column(cursor: sqlite3.Cursor, table: str) -> str | None:
+    """Return the column that is an alias of the rowid: a primary key that needs no index."""
+    columns = cursor.execute(f"PRAGMA table_info({quote(table)}) -- {TAG}").fetchall()
+    indexes = cursor.execute(f"PRAGMA index_list({quote(table)}) -- {TAG}").fetchall()
+    keys = [name for _, name, *_, is_key in columns if is_key]
+    return keys[0] if keys and all(origin != "pk" for _, _, _, origin, _ in indexes) else None
 
 
 def _first_group(sql: str) -> str:

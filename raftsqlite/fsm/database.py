@@ -8,11 +8,13 @@ from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from random import Random
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import sqlite_utils
 
 from raft.types import Log
+from raftsqlite.fsm.checks import SchemaFacts
+from raftsqlite.fsm.connection import Connection, Trace
 from raftsqlite.fsm.schema import OWN_TABLES
 from raftsqlite.fsm.tables import StateTable
 
@@ -28,7 +30,12 @@ class StateDatabase(sqlite_utils.Database):
     def table(self, table_name: str, **options: Any) -> sqlite_utils.db.Table:
         table = super().table(table_name, **options)
         table.__class__ = StateTable  # sqlite-utils has no setting for the class
+        cast(StateTable, table).known_schema = None if options else self._known_schema
         return table
+
+    def _known_schema(self) -> SchemaFacts | None:
+        """Return the facts of the schema, if they are certainly current."""
+        return None
 
     def table_names(self, fts4: bool = False, fts5: bool = False) -> list[str]:
         return [name for name in super().table_names(fts4, fts5) if name not in OWN_TABLES]
@@ -47,6 +54,8 @@ class Database(StateDatabase):
 
     log: Log
     """The log entry that is being applied."""
+    _facts: SchemaFacts  # as of the start of the command
+    _trace: Trace
 
     # sqlite-utils would find these out by writing to the database, or with refused SQL.
     supports_strict = sqlite3.sqlite_version_info >= (3, 37)
@@ -57,15 +66,27 @@ class Database(StateDatabase):
             super().__init__(placeholder, recursive_triggers=False, execute_plugins=False)
         self._initial = dict(vars(self))
 
-    def _start_command(self, connection: sqlite3.Connection, log: Log, version: int) -> None:
+    def _start_command(
+        self, connection: Connection, log: Log, version: int, facts: SchemaFacts
+    ) -> None:
         self.__dict__ = {
             **self._initial,
             "_initial": self._initial,
             "_registered_functions": set(),
+            "_facts": facts,
+            "_trace": connection.trace,
             "conn": connection,
             "log": log,
             "version": version,
         }
+
+    def view_names(self) -> list[str]:
+        # `db[name]` asks twice, and most databases have no view.
+        facts = self._known_schema()
+        return [] if facts is not None and not facts.views else super().view_names()
+
+    def _known_schema(self) -> SchemaFacts | None:
+        return None if self._trace.changed_schema or self._trace.changed_connection else self._facts
 
     @property
     def now(self) -> datetime:

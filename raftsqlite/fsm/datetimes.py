@@ -9,6 +9,16 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+# For each date function: the positions of its time values, and the SQLite version that added it.
+DATE_FUNCTIONS = {
+    "date": ((0,), (3,)),
+    "datetime": ((0,), (3,)),
+    "julianday": ((0,), (3,)),
+    "strftime": ((1,), (3,)),
+    "time": ((0,), (3,)),
+    "timediff": ((0, 1), (3, 43)),
+    "unixepoch": ((0,), (3, 38)),
+}
 PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes})
 _SEQUENCE_TYPES = (list, tuple)
 

@@ -11,17 +11,8 @@ from typing import Any
 
 from raftsqlite.fsm.connection import Connection
 from raftsqlite.fsm.database import Database
+from raftsqlite.fsm.datetimes import DATE_FUNCTIONS
 
-# For each date function: the positions of its time values, and the SQLite version that added it.
-DATE_FUNCTIONS = {
-    "date": ((0,), (3,)),
-    "datetime": ((0,), (3,)),
-    "julianday": ((0,), (3,)),
-    "strftime": ((1,), (3,)),
-    "time": ((0,), (3,)),
-    "timediff": ((0, 1), (3, 43)),
-    "unixepoch": ((0,), (3, 38)),
-}
 _KEYWORDS = {"current_date": "%Y-%m-%d", "current_time": "%H:%M:%S"}
 _KEYWORDS["current_timestamp"] = " ".join(_KEYWORDS.values())
 _HAS_SUBSEC = sqlite3.sqlite_version_info >= (3, 42)

@@ -4,19 +4,47 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Iterable
-from functools import wraps
+from collections.abc import Callable, Iterable
+from functools import lru_cache, wraps
 from inspect import signature
 from typing import Any
 
-from sqlite_utils.db import Table, TransactionError
+from sqlite_utils.db import Table, TransactionError, jsonify_if_needed
 
+from raftsqlite.fsm.checks import SchemaFacts
+from raftsqlite.fsm.datetimes import PLAIN_TYPES
 from raftsqlite.fsm.records import adapt_field, adapt_record
 from raftsqlite.fsm.schema import quote
+
+_MAX_COLUMNS = 999  # sqlite-utils refuses more
+_ONLY_STR = frozenset({str})
 
 
 class StateTable(Table):
     """Stores values alike on all servers, and keeps its triggers when it is rebuilt."""
+
+    known_schema: Callable[[], SchemaFacts | None] | None = None  # None if it has default options
+
+    def insert(self, record: Any, *arguments: Any, **options: Any) -> Table:
+        """Insert one row. In the usual case, this skips the queries that inspect the schema."""
+        if arguments or not self._is_plain_insert(record, options):
+            return super().insert(record, *arguments, **options)
+        columns, row = tuple(sorted(record)), adapt_record(record)
+        values = [row[name] for name in columns]
+        if not PLAIN_TYPES.issuperset(map(type, values)):
+            values = list(map(jsonify_if_needed, values))
+        self.last_rowid = self.last_pk = None
+        cursor = self.db.execute(_insert_statement(self.name, columns), values)
+        self.last_rowid = self.last_pk = cursor.lastrowid
+        return self
+
+    def _is_plain_insert(self, record: object, options: dict[str, Any]) -> bool:
+        """Return True if one INSERT does all that sqlite-utils would do."""
+        facts = self.known_schema() if self.known_schema else None
+        if facts is None or type(record) is not dict or self.name not in facts.plain_inserts:
+            return False
+        has_columns = 0 < len(record) <= _MAX_COLUMNS and _ONLY_STR.issuperset(map(type, record))
+        return has_columns and (not options or options == {"pk": facts.plain_inserts[self.name]})
 
     def insert_all(self, records: Iterable[Any], *arguments: Any, **options: Any) -> Table:
         # `insert`, `upsert` and `upsert_all` also call this method.
@@ -59,6 +87,12 @@ class StateTable(Table):
                 " DELETE actions of the tables that refer to it. Call transform() in a migration"
             ) from None
         return self
+
+
+@lru_cache(maxsize=256)
+def _insert_statement(table: str, columns: tuple[str, ...]) -> str:
+    names, places = ", ".join(map(quote, columns)), ", ".join("?" * len(columns))
+    return f"INSERT INTO {quote(table)} ({names}) VALUES ({places})"
 
 
 def _check_trigger(name: str, sql: str, lost_columns: list[str]) -> None:

@@ -129,8 +129,8 @@ class Writer:
         # Otherwise `last_insert_rowid()` and `changes()` would show the previous command.
         cursor.execute(_RESET_COUNTERS)
         cursor.execute(_SAVEPOINT)
-        self._db._start_command(connection, log, self.version)
         trace = connection.start_command()
+        self._db._start_command(connection, log, self.version, self.facts)
         result, error = None, None
         try:
             result = function(self._db)

@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
 import pytest
+import sqlite_utils
 
 from raft import FSMHaltError
 from tests.unit.raftsqlite.fsm.driver import SCHEMA, insert
@@ -144,3 +145,51 @@ def test_the_hash_id_of_a_memoryview_is_that_of_its_bytes(machine):
         return machine.run(lambda db: db[table].insert({"v": value}, hash_id="id").last_pk)
 
     assert add("views", memoryview(b"abc")[1:]) == add("copies", b"bc")
+
+
+SHAPES = [
+    "create table u (id integer primary key, v not null default 1)",
+    "create table u (ID integer primary key autoincrement, v unique)",
+    "create table u (id integer primary key desc, v)",
+    "create table u (id int primary key, v)",
+    "create table u (id text primary key, v) without rowid",
+    "create table u (id, v, primary key (id, v))",
+    "create table u (id integer primary key, v unique on conflict ignore)",
+    "create table u (id, v check (v != 2))",
+    "create table u (id integer primary key, v); create trigger g after insert on U when new.v = 2"
+    " begin insert into u (v) values (3); select raise(fail, 'no'); end",
+    "create table other (v); create view u as select v from other",
+    "create table other (v)",
+]
+ROWS = [{"v": 1}, {"v": 1}, {"v": 2}, {"id": 0, "v": [1]}, {"v": 5, "id": 9}, {"id": 9, "v": b""}]
+ROWS += [{"id": "7", "v": timedelta(1)}, {"V": None}, {"unknown": 1}, {}]
+
+
+@pytest.mark.parametrize("options", [{}, {"pk": "id"}, {"pk": "v"}, {"replace": True}])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_insert_does_what_it_does_in_plain_sqlite_utils(start, shape, options):
+    def outcome(db, row):
+        try:
+            table = db["u"].insert(row, **options)
+        except Exception as error:  # noqa: BLE001 - errors must be equal too
+            return type(error).__name__, repr(list(db["u"].rows))
+        return repr((table.last_pk, row.get("id") and table.last_rowid)), repr(list(table.rows))
+
+    machine, plain = start(shape), sqlite_utils.Database(memory=True)
+    plain.executescript(shape)
+    for row in ROWS:
+        found = machine.run(lambda db, row=row: outcome(db, row))
+        if "conflict" not in shape:  # there, plain SQLite reports the rowid of an earlier command
+            assert found == outcome(plain, row), row
+        else:
+            assert found[1] == outcome(plain, row)[1], row
+
+
+def test_a_command_sees_the_tables_and_views_that_it_has_just_changed(machine):
+    def command(db):
+        db["t"].drop()
+        db["t"].insert({"other": 1})
+        db.create_view("seen", "select other from t")
+        return type(db["seen"]).__name__, list(db["seen"].rows)
+
+    assert machine.run(command) == ("View", [{"other": 1}])
