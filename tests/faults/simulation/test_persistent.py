@@ -39,6 +39,10 @@ def test_a_run_with_lost_and_older_states_passes():
     assert result.acknowledged > 0
 
 
+def test_a_voter_that_is_promoted_just_after_its_wipe_is_rebuilt_again():
+    assert run_seed(231, 3, 36.0, about="persistent").acknowledged > 0
+
+
 @pytest.mark.parametrize(
     ("method", "broken", "message"),
     [
