@@ -1,7 +1,8 @@
 """Applies a batch of entries so that no outcome depends on where the batch begins or ends.
 
 A batch is normally one transaction. It is committed early, with the position so far, after a
-command that changed the connection, or whose foreign keys SQLite checks only at a commit. If a
+command that changed the connection, or whose foreign keys SQLite checks only at a commit. So it is
+after a change of the schema, because until then any ROLLBACK TO would abort open cursors. If a
 command rolls the whole transaction back, the commands before it run again. So they do if a command
 fails in a database with virtual tables, because those keep state that a savepoint does not restore.
 """
@@ -79,7 +80,8 @@ class Batch:
                     results.append(result)
                     if fsm.needs_result(log):
                         stored[log.index] = packed
-                    if writer.facts.may_defer or writer.connection.trace.changed_connection:
+                    trace = writer.connection.trace
+                    if writer.facts.may_defer or trace.changed_connection or trace.changed_schema:
                         break
                 writer.results.store(cursor, stored)
                 assert log is not None

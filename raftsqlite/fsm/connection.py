@@ -6,12 +6,13 @@ on its outcome and remove its traces before the next command.
 
 from __future__ import annotations
 
+import gc
 import re
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing
-from functools import cache
+from contextlib import closing, suppress
+from functools import cache, partial
 from threading import get_ident
 from typing import Any, NamedTuple, NoReturn, Self
 from weakref import WeakSet
@@ -37,6 +38,7 @@ _FAULT_CODES = {
     sqlite3.SQLITE_NOTADB,
     sqlite3.SQLITE_PROTOCOL,
 }
+_OPEN_CURSOR_CODES = sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED
 _execute = sqlite3.Cursor.execute
 
 
@@ -78,6 +80,11 @@ def _check_thread(trace: Trace) -> None:
         )
 
 
+def _close_unreachable_cursors() -> None:
+    """Collect garbage now, so that no outcome depends on when this server last did that."""
+    gc.collect()
+
+
 class Cursor(sqlite3.Cursor):
     """A cursor that works only during the command that created it, and on its thread."""
 
@@ -91,7 +98,13 @@ class Cursor(sqlite3.Cursor):
             self._refuse()
         trace.statement = sql
         try:
-            _execute(self, sql, adapt_row(parameters))
+            try:
+                _execute(self, sql, adapt_row(parameters))
+            except sqlite3.OperationalError as error:
+                if getattr(error, "sqlite_errorcode", 0) not in _OPEN_CURSOR_CODES:
+                    raise
+                _close_unreachable_cursors()
+                _execute(self, sql, adapt_row(parameters))
         except (sqlite3.Error, MemoryError) as error:
             self._note_writes(sql)
             self._fail(error)
@@ -247,7 +260,17 @@ def _until_command_ends(name: str) -> Callable[..., Any]:
         self.trace.changed_connection = True
         # SQLite accepts a deterministic function in an index, which would outlive the function.
         options.pop("deterministic", None)
-        return getattr(sqlite3.Connection, name)(self, *arguments, **options)
+        register = partial(getattr(sqlite3.Connection, name), self, *arguments, **options)
+        with suppress(sqlite3.OperationalError):
+            return register()
+        _close_unreachable_cursors()
+        try:
+            return register()
+        except sqlite3.OperationalError as error:
+            raise sqlite3.NotSupportedError(
+                f"{name} has failed. SQLite cannot replace a function while a cursor is open, so"
+                " fetch the rows first, as in list(db[table].rows)"
+            ) from error
 
     return call
 

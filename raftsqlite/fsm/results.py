@@ -23,12 +23,24 @@ def pack_value(value: Any) -> bytes:
             raise ValueError(f"it has more than {_MAX_RESULT_BYTES} bytes")
         if type(value) not in _SCALARS:
             decode_result(packed)
+            _reject_rows(value)
     except (ValueError, ProtocolError) as error:
         raise TypeError(
             f"the command was rolled back, because its result, a {type(value).__name__}, cannot be"
-            " stored. Return plain data, such as table.last_pk, cursor.fetchall() or list(rows)"
+            " stored. Return plain data, such as table.last_pk, list(rows) or dict(row)"
         ) from error
     return packed
+
+
+def _reject_rows(value: Any) -> None:
+    """Raise `ValueError` for a `sqlite3.Row`, which a retry would get without its column names."""
+    if isinstance(value, sqlite3.Row):
+        raise ValueError("it contains a sqlite3.Row")
+    if isinstance(value, dict | list | tuple):
+        items = value.values() if isinstance(value, dict) else value
+        if not _SCALARS.issuperset(map(type, items)):
+            for item in items:
+                _reject_rows(item)
 
 
 def pack_failure(error: BaseException) -> tuple[Raised, bytes]:

@@ -347,3 +347,59 @@ def test_a_command_cannot_replace_a_built_in_function_that_an_index_uses(start):
     with pytest.raises(sqlite3.NotSupportedError, match="another name"):
         machine.run(lambda db: db.register_function(lower, deterministic=True) and None)
     assert machine.run(lambda db: db.register_function(upper) and None) is None
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_a_change_of_the_schema_does_not_affect_later_commands_of_its_batch(machine, is_undone):
+    def create(db):
+        db["events"].insert({"v": 1})
+        if is_undone:
+            raise ValueError
+
+    def skip_duplicates(db):
+        skipped = []
+        for row in db["t"].rows_where(order_by="id"):
+            try:
+                with db.atomic():
+                    db["t"].insert({"v": row["v"]})
+            except sqlite3.IntegrityError:
+                skipped.append(row["v"])
+        return skipped
+
+    machine.batch(insert(1), insert(2), insert(3))
+
+    assert machine.batch(create, skip_duplicates)[1] == [1, 2, 3]
+
+
+def test_a_cursor_that_awaits_the_garbage_collector_locks_no_table(machine):
+    def drop(db):
+        cycle = [db.execute("select * from t")]
+        cycle.append(cycle)
+        del cycle
+        db["t"].drop()
+        return db.table_names()
+
+    machine.batch(insert(1), insert(2), insert(3))
+
+    assert machine.run(drop) == []
+
+
+def test_replacing_a_function_beside_an_open_cursor_fails_only_the_command(machine):
+    def convert(db):
+        for _ in db["t"].rows:
+            db["t"].convert("v", str)
+
+    machine.batch(insert(1), insert(2), insert(3))
+    failure, result = machine.batch(convert, insert(4))
+
+    assert "fetch the rows first" in str(failure.error)
+    assert result == 4
+
+
+def test_a_result_with_a_row_object_is_refused(machine):
+    def read(db):
+        db.conn.row_factory = sqlite3.Row
+        return {"rows": db.execute("select 1 as one").fetchall()}
+
+    with pytest.raises(TypeError, match=r"dict\(row\)"):
+        machine.run(read)
