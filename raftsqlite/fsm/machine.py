@@ -23,7 +23,7 @@ from raftsqlite.fsm.database import Database, StateDatabase
 from raftsqlite.fsm.digest import DigestJob
 from raftsqlite.fsm.folder import MOVE_ADVICE, StateFolder
 from raftsqlite.fsm.handles import open_view
-from raftsqlite.fsm.migrations import Migration, call_migration, check_migrations
+from raftsqlite.fsm.migrations import Migration, call_migration, check_migrations, fingerprint
 from raftsqlite.fsm.readers import reading
 from raftsqlite.fsm.snapshots import StateSnapshot, receive_snapshot
 from raftsqlite.fsm.wal import checkpoint
@@ -65,6 +65,7 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
         self._folder = StateFolder(folder)
         self._apply = apply
         self._migrations = tuple(migrations)
+        self._fingerprints = tuple(map(fingerprint, migrations))
         self._db = Database()
         self._writer: Writer | None = None
         self._digests: list[DigestJob] = []
@@ -110,7 +111,7 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
                 )
             if cursor.execute("PRAGMA journal_mode").fetchall() != [("wal",)]:
                 raise StoreError(f"{path} is no longer in WAL mode. {self._advice()}")
-            schema.check_version(cursor, self.version, str(path))
+            schema.check_history(cursor, self._fingerprints, str(path))
 
     def _advice(self) -> str:
         return MOVE_ADVICE.format(folder=self._folder.path)
@@ -136,6 +137,7 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
             StoreError: The file is corrupt.
             StateMismatchError: The file has tables, but no position.
             TooOldError: The file has had more migrations than this machine has.
+            InvalidConfigError: A migration was inserted before one that has run.
         """
         writer = self._open()
         with writer.handle.lock:
@@ -198,6 +200,8 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
             for migration in self._migrations[writer.version : version]:
                 self._run_migration(writer, log, migration)
                 writer.version += 1
+                row = schema.FINGERPRINTS + writer.version
+                schema.write_value(cursor, row, fingerprint(migration))
             schema.write_value(cursor, schema.MIGRATIONS, writer.version)
             schema.write_value(cursor, schema.POSITION, position)
 
@@ -229,7 +233,7 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
         old = self._open()
         try:
             with self._folder.next_generation() as incoming:
-                receive_snapshot(reader, incoming, self.version)
+                receive_snapshot(reader, incoming, self._fingerprints)
         finally:
             if self._folder.current() != old.path:
                 self._writer = None

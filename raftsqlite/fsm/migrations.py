@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import re
 from collections.abc import Callable, Sequence
@@ -46,6 +47,14 @@ def _check_script(number: int, script: str) -> None:
                 f"migration {number} contains {found[1]!r}. Remove that statement: a migration"
                 " already runs in a transaction, and its foreign keys are checked at its end"
             )
+
+
+def fingerprint(migration: Migration) -> str:
+    """Identify a script by its text without comments and layout, and a function by its name."""
+    if isinstance(migration, str):
+        text = "".join(_COMMENTS.sub(" ", migration).split()).rstrip(";")
+        return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:16]
+    return str(getattr(migration, "__name__", type(migration).__name__))
 
 
 def call_migration(function: Callable[[Database], object], db: Database) -> None:

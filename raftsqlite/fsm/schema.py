@@ -5,16 +5,21 @@ from __future__ import annotations
 import os
 import secrets
 import sqlite3
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from raft.errors import too_old_error
+from raft.errors import InvalidConfigError, too_old_error
+from raft.logs import get_logger
 from raft.util.files import open_file
 from raftsqlite.fsm.handles import Handle
 
+_log = get_logger(__name__)
+
 # The rows of `_raft_state`. Row 0 holds nothing: writing it resets `last_insert_rowid()`.
 POSITION, MIGRATIONS = 1, 2
+FINGERPRINTS = 100  # row 100 + n identifies migration n
 OWN_TABLES = {
     "_raft_state": "CREATE TABLE _raft_state (id INTEGER PRIMARY KEY, value)",
     # One row for each transaction, under the index of its last stored result.
@@ -66,11 +71,28 @@ def is_state(cursor: sqlite3.Cursor) -> bool:
     return isinstance(read_value(cursor, MIGRATIONS), int | None)
 
 
-def check_version(cursor: sqlite3.Cursor, supported: int, what: str) -> None:
-    """Raise `TooOldError` if the database has had more than `supported` migrations."""
-    applied = read_value(cursor, MIGRATIONS) or 0
+def check_history(cursor: sqlite3.Cursor, fingerprints: Sequence[str], what: str) -> None:
+    """Compare the migrations that the database has had with those of this program.
+
+    Raise `TooOldError` if it has had more, and `InvalidConfigError` if one has moved in the list.
+    """
+    applied, supported = read_value(cursor, MIGRATIONS) or 0, len(fingerprints)
     if applied > supported:
         raise too_old_error(what, f"{applied} migrations, but SQLiteFSM was given {supported}")
+    for number, given in enumerate(fingerprints[:applied], 1):
+        stored = read_value(cursor, FINGERPRINTS + number) or given
+        if stored != given and stored in fingerprints[number:]:
+            raise InvalidConfigError(
+                f"migration {number} of {what} is now migration"
+                f" {fingerprints.index(stored, number) + 1} in the list, so it would run twice."
+                " Restore the order, and add new migrations at the end"
+            )
+        if stored != given:
+            _log.warning(
+                "migration %d was edited or renamed after it had run, and will not run again."
+                " Add new migrations at the end of the list",
+                number,
+            )
 
 
 def is_damage(error: BaseException) -> bool:

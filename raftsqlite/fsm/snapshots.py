@@ -11,6 +11,7 @@ import os
 import sqlite3
 import struct
 from array import array
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import BinaryIO
@@ -98,7 +99,7 @@ class StateSnapshot:
         raise SnapshotError(f"another program has changed {self._path}-wal during the snapshot")
 
 
-def receive_snapshot(reader: BinaryIO, path: Path, supported_version: int) -> None:
+def receive_snapshot(reader: BinaryIO, path: Path, fingerprints: Sequence[str]) -> None:
     """Durably write a snapshot to `path`. Raise `SnapshotError` unless it is an intact state."""
     if reader.read(len(_MAGIC)) != _MAGIC:
         raise _not_a_state("it is not a SQLite database")
@@ -113,7 +114,7 @@ def receive_snapshot(reader: BinaryIO, path: Path, supported_version: int) -> No
         sync(file.fileno())
     with closing(Handle(path, writable=True)) as handle, handle.lock:
         try:
-            _check(handle, supported_version)
+            _check(handle, fingerprints)
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
             if _is_unusable(error):
                 raise _not_a_state(f"it is damaged ({error})") from error
@@ -126,11 +127,11 @@ def receive_snapshot(reader: BinaryIO, path: Path, supported_version: int) -> No
         )
 
 
-def _check(handle: Handle, supported_version: int) -> None:
+def _check(handle: Handle, fingerprints: Sequence[str]) -> None:
     cursor = handle.cursor
     if not schema.is_state(cursor):
         raise _not_a_state("it is a SQLite database that SQLiteFSM did not write")
-    schema.check_version(cursor, supported_version, "the snapshot")
+    schema.check_history(cursor, fingerprints, "the snapshot")
     query = "SELECT page_size * page_count FROM pragma_page_size, pragma_page_count"
     ((expected,),) = cursor.execute(query).fetchall()
     if (size := handle.path.stat().st_size) != expected:

@@ -4,6 +4,7 @@ import pytest
 
 from raft.errors import FSMHaltError, InvalidConfigError
 from raftsqlite import SQLiteFSM
+from tests.unit.raftsqlite.fsm.driver import SCHEMA
 
 
 async def coroutine(db):
@@ -44,3 +45,22 @@ def test_a_script_may_have_triggers_and_savepoints(start):
 def test_a_migration_that_returns_its_sql_instead_of_running_it_fails(start):
     with pytest.raises(FSMHaltError, match="executescript"):
         start(lambda db: "create table users (name)")
+
+
+def test_a_migration_that_was_inserted_before_an_applied_one_is_refused(start):
+    to_cents = "update t set v = v * 100"
+    machine = start(SCHEMA, to_cents)
+    machine.fsm.close()
+    machine.create([SCHEMA, "create table other (v)", to_cents])
+
+    with pytest.raises(InvalidConfigError, match="is now migration 3"):
+        machine.fsm.load_position()
+
+
+@pytest.mark.parametrize(("ending", "is_edited"), [(";\n-- a comment", False), ("; drop t", True)])
+def test_an_edited_migration_causes_a_warning(machine, caplog, ending, is_edited):
+    machine.fsm.close()
+    machine.create([SCHEMA + ending])
+    machine.fsm.load_position()
+
+    assert ("was edited" in caplog.text) == is_edited
