@@ -31,6 +31,7 @@ from raft.shared.durable.data_objects import (
     hidden_fields,
     is_data_class,
     read_attributes,
+    row_identity,
     write_attributes,
 )
 from raft.shared.durable.describing import Describer, is_unrecorded
@@ -50,6 +51,7 @@ _DICT_VIEW_TYPES: tuple[type, ...] = type({}.values()), type({}.items())
 _ITERATOR_TYPES = frozenset(
     {GeneratorType, map, filter, zip, enumerate, chain, islice}
     | {type(iter(each)) for each in ([0], (), range(0), {0}, {0: 0})}
+    | {type(reversed([0])), type(iter({}.values())), type(iter({}.items()))}
 )
 
 _ALL_CHANGES_LOST = Describer().pack([False, []])
@@ -107,6 +109,25 @@ def _form_of_leaf(value: Any) -> Any:
         return str(value)
     base = built_in_base(cls)
     return base.__getnewargs__(value)[0] if base in (str, bytes, int, float) else None
+
+
+def _held_objects(value: Any) -> list[Any]:
+    """Return the objects that a step can change through a view, an iterator or a callback."""
+    cls = type(value)
+    if cls is partial:
+        return [value.func, *value.args, *value.keywords.values()]
+    if cls in (MethodType, BuiltinMethodType):
+        return [] if _read_content(value.__self__) is None else [value.__self__]
+    if issubclass(cls, _DICT_VIEW_TYPES):
+        # `value.mapping` is only a proxy, and `changes` must recognize a dict that is global.
+        return gc.get_referents(value)[:1]
+    if cls not in _ITERATOR_TYPES or (cls is GeneratorType and value.__name__ != "<genexpr>"):
+        return []
+    held = gc.get_referents(value)
+    if cls in (map, zip):  # they keep their iterators in a tuple
+        held = list(next(each for each in held if type(each) is tuple))
+    sources = [each for each in held if type(each) in _ITERATOR_TYPES]
+    return sources or [each for each in held if type(each) in (list, tuple, dict)][:1]
 
 
 def _public_data(value: object) -> dict[str, Any]:
@@ -240,13 +261,12 @@ class StepArguments:
         content = _read_content(value)
         if content is not None and _has_attributes_beside_items(value):
             self._others.append((value, path, _public_data(value)))
-        if content is None and issubclass(type(value), _DICT_VIEW_TYPES):
-            # `value.mapping` is only a proxy, and `changes` must recognize a dict that is global.
-            self._examine(gc.get_referents(value)[0], (*path, 0))
-            form = None
-        elif content is None:
+        if content is None:
             if (form := _form_of_leaf(value)) is None:
                 self._others.append((value, path, _public_data(value)))
+                for at, held in enumerate(_held_objects(value)):
+                    self._examine(held, (*path, at))
+                form = row_identity(value)
         elif (form := _form_of_flat_content(content)) is None:
             self._snapshots[id(value)] = _Snapshot(value, path, content, None)  # breaks cycles
             form = self._examine_content(content, path)

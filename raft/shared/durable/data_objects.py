@@ -85,3 +85,16 @@ def delete_attribute(instance: object, name: str) -> None:
         descriptor.__delete__(instance)
     else:
         del object.__getattribute__(instance, "__dict__")[name]
+
+
+def row_identity(value: object) -> list[str] | None:
+    """Return the class name and primary key of a Django or SQLAlchemy object, without a query."""
+    cls: Any = type(value)
+    if "_meta" not in vars(cls) and "__mapper__" not in vars(cls):
+        return None
+    attributes = object.__getattribute__(value, "__dict__")
+    if "_sa_instance_state" in attributes:
+        key = attributes["_sa_instance_state"].identity
+    else:
+        key = attributes.get(cls._meta.pk.attname) if "_state" in attributes else None
+    return None if key is None else [cls.__name__, str(key)]

@@ -179,3 +179,46 @@ def test_a_set_that_a_step_fills_keeps_its_order_or_the_replay_warns(members):
 
     is_in_order, is_equal = driver.execute(function).result
     assert (is_equal, driver.kinds()) == (True, [] if is_in_order else ["record"])
+
+
+@pytest.mark.parametrize(
+    "hand_over",
+    [
+        lambda rows: (row for row in rows if row),
+        lambda rows: filter(None, rows),
+        lambda rows: map(lambda row: row, reversed(rows)),  # noqa: C417 - the case under test
+        lambda rows: (row for _, row in enumerate(rows)),
+        lambda rows: (row for row, _ in zip(rows, "ab", strict=True)),
+    ],
+)
+def test_a_change_through_an_iterator_is_repeated(hand_over):
+    def mark(rows):
+        for row in rows:
+            row["seen"] = True
+
+    def function():
+        rows = [{"id": 1}, {"id": 2}]
+        step(mark, hand_over(rows))
+        sleep(1)
+        return rows
+
+    driver = Driver()
+
+    assert driver.execute(function).result == [{"id": 1, "seen": True}, {"id": 2, "seen": True}]
+    assert driver.findings == []
+
+
+@pytest.mark.parametrize(
+    "callback", [lambda e: e.append, lambda e: functools.partial(list.append, e)]
+)
+def test_a_change_through_a_callback_is_repeated(callback):
+    def import_rows(on_error):
+        on_error("row 2")
+
+    def function():
+        errors = []
+        step(import_rows, on_error=callback(errors))
+        sleep(1)
+        return errors
+
+    assert Driver().execute(function).result == ["row 2"]
