@@ -24,6 +24,11 @@ class ExecutionContext:
     Workers use the subclass `Attempt`, which records steps in the log.
     """
 
+    is_retry = False
+    """True in a step that has been tried before."""
+    has_counted_key = False
+    """True in a step inside such a step, whose key may have belonged to another call before."""
+
     def __init__(self, prefix: str = "", *, is_step: bool = False) -> None:
         # The prefix of the idempotency keys of steps called here. In a step, it is the step's own
         # key.
@@ -68,6 +73,7 @@ class ExecutionContext:
     def _call_step(self, key: str, work: Callable[[], Any]) -> Any:
         context = ExecutionContext(key, is_step=True)
         context.refusals = self.refusals
+        context.is_retry = context.has_counted_key = self.is_retry
         with use_context(context):
             return work()
 

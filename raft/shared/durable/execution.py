@@ -41,6 +41,7 @@ from raft.shared.durable.history import (
     mark_call,
 )
 from raft.shared.durable.ownership import Ownership
+from raft.shared.durable.rebuilding import ClassSearch
 from raft.shared.durable.records import (
     add_mark,
     began_without_marks,
@@ -112,6 +113,13 @@ def _step_key_prefix(run: RunRecord) -> str:
     return hashlib.sha256(dump_value([run.function, run.id])).hexdigest()[:32]
 
 
+def _class_advice(search: ClassSearch) -> str:
+    return (
+        f"several classes are called {search.recorded.name}, so a replay may enter another `except`"
+        " block than the first execution. Catch that error inside the step, and return plain data"
+    )
+
+
 def _raise_crash(name: str) -> NoReturn:
     """Take the place of a step whose last try has lost its worker."""
     raise StepError(
@@ -157,6 +165,7 @@ class Attempt(ExecutionContext):
         self._record_lock = threading.Lock()  # `asyncio.to_thread` lets other threads call steps
         self._running_steps: list[str] = []  # a list, because `append` and `remove` are atomic
         self._has_begun_step = self._has_overlapped = False
+        self._awaited_classes: set[str] = set()  # each has caused one more replay
         self._real_errors: dict[int, BaseException] = {}  # of steps recorded here, by position
         self._code: Callable[..., Any] | None = None  # the user's function
         self._report: ReportRun | None = None
@@ -173,6 +182,7 @@ class Attempt(ExecutionContext):
         self._changes: dict[str, bool] = {}
         self._rewound_iterators: dict[int, object] = {}  # arguments of replayed steps, by id
         self._ownership: Ownership | None = None  # set if there are changes to repeat
+        self._class_searches: list[ClassSearch] = []  # since the last step or wait
         self._failed_step: _FailedStep | None = None
         self._recorded_errors: list[tuple[BaseException, str]] = []  # each with its step
         self._verdict: StepError | None = None
@@ -226,7 +236,7 @@ class Attempt(ExecutionContext):
             self._end(self._claim.done(pack_step(self.run.function, value), self._function.keep))
         except BaseException as error:  # noqa: BLE001 - user code, which may call sys.exit
             reraise_if_thread_exit(error)
-            if self._has_ended:
+            if self._has_ended or self._plan_replay_with_new_class():
                 return
             # The error may come from a result that belongs to another call.
             if not (self._history.is_replaying and self._plan_replay_by_digest()):
@@ -309,6 +319,7 @@ class Attempt(ExecutionContext):
         if options is not None and self._has_crashed_in_last_try(options):
             work = partial(_raise_crash, name)
         work, context = self._transactions.watch(name, work), ExecutionContext(key, is_step=True)
+        context.is_retry = self.tries > 1
         self._has_begun_step = True
         token = current_context.set(context)  # `use_context` is measurably slower
         try:
@@ -346,7 +357,32 @@ class Attempt(ExecutionContext):
 
     def decode(self, packed: bytes) -> Any:
         """Return a recorded value as the function gets it, or raise a recorded error."""
-        return unpack_record(packed, sort_sets=not self.is_legacy, on_verdict=self.refuse)
+        return unpack_record(
+            packed,
+            sort_sets=not self.is_legacy,
+            on_verdict=self.refuse,
+            on_search=self._note_class_search,
+        )
+
+    def _note_class_search(self, search: ClassSearch) -> None:
+        owner = search.recorded.qualname.rpartition(".<locals>.")[0]
+        if any(code.co_qualname == owner for code, _ in source.executing_code()):
+            return  # each execution defines the class again, and the newest one was found
+        self._class_searches.append(search)
+        if len(search.found) > 1:
+            self._warn("class", _class_advice(search))
+
+    def _plan_replay_with_new_class(self) -> bool:
+        """Arrange to call the function again if an `except` has missed a class that it created."""
+        searches, self._class_searches = self._class_searches, []
+        for search in filter(ClassSearch.has_new_result, searches):
+            has_acted = self._has_begun_step or self._claim.has_recorded
+            if not has_acted and search.recorded.qualname not in self._awaited_classes:
+                self._awaited_classes.add(search.recorded.qualname)
+                self._next_replay = History(self.run.steps, by_digest=self._history.by_digest)
+                return True
+            self._warn("class", _class_advice(search))
+        return False
 
     def _label(self, name: str) -> str:
         """Return a new step's position and name, as `Run.look` would list it."""
@@ -500,6 +536,8 @@ class Attempt(ExecutionContext):
         if self._verdict is not None:
             self._fail(self._verdict)
             self._end(self._report)
+        if self._class_searches and self._plan_replay_with_new_class():
+            self._end(None)
         if (failed := self._failed_step) is None:
             return
         passing = None if self.is_final(failed.error) else source.find_passing_error(failed.error)

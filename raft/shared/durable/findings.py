@@ -16,6 +16,7 @@ FindingKind = Literal[
     "conversion",
     "overlap",
     "swapped",
+    "class",
 ]
 
 _FAILING_STEP = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")
@@ -34,6 +35,8 @@ class Finding(NamedTuple):
     - `cleanup`: an `except` block may act at each wait.
     - `conversion`: a mapping reads differently after it is stored.
     - `overlap`: two steps execute at the same time.
+    - `swapped`: the items of a loop over a set may have got each other's results.
+    - `class`: a replayed error may match another `except` clause than the real one.
     """
 
     kind: FindingKind

@@ -73,6 +73,18 @@ class _RecordedClass(NamedTuple):
         return [cls for cls in found if class_members(cls)[0] == self.constants] or found
 
 
+class ClassSearch(NamedTuple):
+    """The search for an error's class that its module does not have under its name."""
+
+    recorded: _RecordedClass
+    base: type
+    found: list[type]
+
+    def has_new_result(self) -> bool:
+        """Return True if such a class has been created since, as boto3 does in `except`."""
+        return any(cls not in self.found for cls in self.recorded.search(self.base))
+
+
 def _all_subclasses(base: type) -> Iterator[type]:
     subclasses: list[type] = type.__subclasses__(base)
     for cls in subclasses:
@@ -101,6 +113,7 @@ class Rebuilder:
         # Set this after rebuilding, which itself tries out `str` on objects with stand-ins.
         self.on_verdict: VerdictHook | None = None
         self.objects: dict[int | bytes, Any] = {}  # by their numbers or addresses
+        self.searches: list[ClassSearch] = []
 
     def rebuild(self, description: Any) -> Any:
         """Return the described value, with stand-ins for the parts that were not recorded."""
@@ -256,6 +269,7 @@ class Rebuilder:
             nearest = Exception
         elif recorded[0].look_up() is nearest:
             return nearest
+        self.searches.append(ClassSearch(recorded[0], nearest, recorded[0].search(nearest)))
         bases: list[type] = []
         members: dict[str, Any] = {}
         for each in recorded:

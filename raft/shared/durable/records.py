@@ -7,7 +7,7 @@ of an encoded error. Workers of 0.1.0 ignore it in both places.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, cast
 
@@ -15,7 +15,7 @@ from raft.encoding.results import MARK_ATTRIBUTE, decode_result
 from raft.encoding.values import dump_value, load_value
 from raft.logs import get_logger
 from raft.shared.durable.describing import MAX_MESSAGE_CHARS, Describer, is_unrecorded, safe_text
-from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
+from raft.shared.durable.rebuilding import ClassSearch, Rebuilder, VerdictHook
 from raft.shared.durable.results import MAX_PAYLOAD_BYTES, pack_error, unpack_result
 from raft.shared.durable.sorted_sets import with_sorted_sets
 from raft.shared.durable.stand_ins import KnownFacts
@@ -103,28 +103,38 @@ def unpack_failure(packed: bytes) -> BaseException:
 
 
 def unpack_record(
-    packed: bytes, *, sort_sets: bool = True, on_verdict: VerdictHook | None = None
+    packed: bytes,
+    *,
+    sort_sets: bool = True,
+    on_verdict: VerdictHook | None = None,
+    on_search: Callable[[ClassSearch], object] | None = None,
 ) -> Any:
     """Return the recorded result of a step, or raise its recorded error.
 
     If the function later uses a part of the error that could not be recorded, that use calls
-    `on_verdict` and raises `StepError`.
+    `on_verdict` and raises `StepError`. `on_search` is called for each class that may be wrong.
     """
     is_error = not packed.startswith((_UNMARKED_RESULT, _MARKED_RESULT))
     if is_error and (description := read_mark(packed).get("error")) is not None:
-        raise _rebuild_error(packed, description, on_verdict)
+        raise _rebuild_error(packed, description, on_verdict, on_search)
     value = unpack_result(packed)
     return with_sorted_sets(value, packed) if sort_sets else value
 
 
 def _rebuild_error(
-    packed: bytes, description: bytes, on_verdict: VerdictHook | None
+    packed: bytes,
+    description: bytes,
+    on_verdict: VerdictHook | None,
+    on_search: Callable[[ClassSearch], object] | None = None,
 ) -> BaseException:
     try:
         rebuilder = Rebuilder(description, _ERROR_ADVICE)
         error: BaseException = rebuilder.rebuild(rebuilder.descriptions)
         if issubclass(type(error), BaseException):
             rebuilder.on_verdict = on_verdict
+            if on_search is not None:
+                for search in rebuilder.searches:
+                    on_search(search)
             return error
     except Exception as cause:  # noqa: BLE001 - new code may have changed a class in any way
         _log.warning("failed to rebuild a step's error exactly cause=%r", cause)

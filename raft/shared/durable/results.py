@@ -39,10 +39,13 @@ def pack_data(what: str, value: Value) -> bytes:
     try:
         data = pack(value)
     except ValueError as error:
-        raise ValueError(
-            f"{what} cannot be recorded: {error}. Use numbers, strings, lists and dicts, such as"
-            " the id of an object in place of the object"
-        ) from None
+        advice = (
+            "Convert a file name that is not valid Unicode with os.fsencode"
+            if "surrogate" in str(error)
+            else "Use numbers, strings, lists and dicts, such as the id of an object in place of"
+            " the object"
+        )
+        raise ValueError(f"{what} cannot be recorded: {error}. {advice}") from None
     if len(data) > MAX_PAYLOAD_BYTES:
         raise ValueError(
             f"{what} cannot be recorded: the size is {len(data):,} bytes, and the limit is"

@@ -9,6 +9,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
+from raft.logs import get_logger
 from raft.shared.client.validation import Value, check_count, check_delay, check_seconds
 from raft.shared.durable.async_steps import run_async_step
 from raft.shared.durable.context import ExecutionContext, current_context
@@ -17,6 +18,8 @@ from raft.shared.durable.results import StepError
 from raft.shared.durable.retries import FinalErrors, StepOptions
 from raft.shared.durable.stray_calls import report_stray_call
 from raft.types import check_name
+
+_log = get_logger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -188,7 +191,15 @@ def step_key() -> str:
     if context is None or not context.is_step:
         raise StepError(
             "step_key() was called outside a step. Call it inside the function that you give to"
-            " step(), as in step(charge, order)"
+            " step(), as in step(charge, order). A thread that the step starts has no key, so read"
+            " the key first, and pass it to the thread"
+        )
+    if context.has_counted_key and context.key_prefix.endswith("-1"):
+        _log.warning(
+            "a retried step has inner steps, whose keys count the calls. If this try skips finished"
+            " items, the others get their keys. Add the item's id to the outer step's key instead"
+            " key=%s",
+            context.key_prefix,
         )
     return context.key_prefix
 

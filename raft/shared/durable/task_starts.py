@@ -39,6 +39,7 @@ class TaskStarts:
         self._lock = threading.Lock()
         self._counts: Counter[tuple[str, bytes]] = Counter()
         self._unrecorded: list[_Start] = []
+        self._has_warned = False
         attempt.before_first_step = self._record_all
 
     def start(self, name: str, digest: bytes, id: str, send: Callable[[str], int]) -> int:
@@ -59,7 +60,19 @@ class TaskStarts:
             self._unrecorded.append(_Start(name, digest, id, error))
             raise
         self._unrecorded.append(_Start(name, digest, id, number))
+        # A run's number is the version of its start. A message has no number.
+        if not id and type(number) is int and number < self._attempt.run.taken:
+            self._warn_of_earlier_child(name, number)
         return number
+
+    def _warn_of_earlier_child(self, name: str, number: int) -> None:
+        has_warned, self._has_warned = self._has_warned, True
+        if not has_warned:
+            _log.warning(
+                "'%s' has returned run %d of an earlier try, which has the same arguments. If this"
+                " was meant as new work, add its id to the arguments function=%s run=%d",
+                *(name, number, self._attempt.run.function, self._attempt.run.number),
+            )
 
     def note_result_wait(self) -> None:
         """Warn if `Run.result` is the task's first wait, because it looks like a blocking call."""

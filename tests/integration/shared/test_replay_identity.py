@@ -1,0 +1,126 @@
+"""A replay does not silently take one class, row or inner step for another."""
+
+import itertools
+from contextvars import copy_context
+from functools import cache
+from types import SimpleNamespace
+
+import pytest
+
+from raft.shared import sleep, step, step_key
+from raft.shared.durable.context import current_context
+from raft.shared.durable.task_starts import TaskStarts, task_starts
+from tests.integration.shared.replay_driver import Driver
+
+_numbers = itertools.count()
+
+
+class ClientError(Exception):
+    pass
+
+
+def error_factory(name):
+    """Return a function that creates its class at the first call, as boto3 does."""
+    return cache(lambda: type(name, (ClientError,), {"__module__": "errorfactory"}))
+
+
+def raise_error(get_class):
+    raise get_class()
+
+
+@pytest.mark.parametrize("fallback", [ClientError, KeyError])
+def test_a_class_that_the_except_clause_creates_matches_in_a_new_process(fallback):
+    name = f"NoSuchKey{next(_numbers)}"
+    process = SimpleNamespace(get_class=error_factory(name))
+
+    def function():
+        try:
+            step(raise_error, process.get_class)
+        except process.get_class():
+            outcome = "missing"
+        except fallback:
+            outcome = "outage"
+        sleep(1)
+        return outcome
+
+    driver = Driver()
+    driver.start(function)
+    driver.attempt()
+    process.get_class().__name__ = "OfAnEndedProcess"
+    process.get_class = error_factory(name)
+
+    assert driver.finish().result == "missing"
+    assert driver.findings == []
+
+
+def test_two_classes_with_the_name_of_an_error_cause_a_warning():
+    name = f"NotFound{next(_numbers)}"
+    no_secret, no_table = error_factory(name), error_factory(name)
+
+    def function():
+        try:
+            step(raise_error, no_table)
+        except (no_secret(), no_table()):
+            sleep(1)
+
+    driver = Driver()
+    driver.execute(function)
+
+    assert driver.kinds() == ["class"]
+
+
+class User:
+    """Has what the library reads of a Django model."""
+
+    _meta = SimpleNamespace(pk=SimpleNamespace(attname="id"))
+
+    def __init__(self, number):
+        self._state, self.id = None, number
+
+
+def test_a_replay_notices_that_a_query_has_returned_other_rows():
+    active = [1, 2]
+
+    def deactivate(user):
+        active.remove(user.id)
+
+    def function():
+        for user in [User(number) for number in active]:
+            step(deactivate, user)
+            sleep(1)
+
+    driver = Driver()
+    driver.execute(function)
+
+    assert "arguments" in driver.kinds()
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+def test_the_key_of_an_inner_step_causes_a_warning_only_in_a_retry(caplog, failures):
+    keys = []
+
+    def charge():
+        keys.append(step_key())
+
+    def charge_all():
+        step(charge)
+        if len(keys) <= failures:
+            raise ConnectionError
+
+    assert Driver().execute(lambda: step(charge_all)).state == "done"
+    assert caplog.text.count("has inner steps") == failures
+
+
+def test_a_task_that_gets_the_child_of_an_earlier_try_logs_a_warning(caplog):
+    driver, children = Driver(), []
+    charge = driver.shared.durable(lambda customer: None, name="charge")
+
+    def task():
+        task_starts.set(TaskStarts(current_context.get()))
+        children.append(charge.start("ann").number)
+        assert ("of an earlier try" in caplog.text) == (len(children) == 2)
+        if len(children) == 1:
+            raise ConnectionError
+
+    assert copy_context().run(driver.execute, task).state == "done"
+    assert children == children[:1] * 2
