@@ -1,10 +1,11 @@
 """Applies a batch of entries so that no outcome depends on where the batch begins or ends.
 
 A batch is normally one transaction. It is committed early, with the position so far, after a
-command that changed the connection, or whose foreign keys SQLite checks only at a commit. So it is
-after a change of the schema, because until then any ROLLBACK TO would abort open cursors. If a
-command rolls the whole transaction back, the commands before it run again. So they do if a command
-fails in a database with virtual tables, because those keep state that a savepoint does not restore.
+command that changed the connection, or whose foreign keys SQLite checks only at a commit. A change
+of the schema is also committed at once, because until then a ROLLBACK TO would abort open cursors.
+
+If a command rolls the whole transaction back, the commands before it run again. So they do if a
+command fails in a database with virtual tables, whose state a savepoint does not restore.
 """
 
 from __future__ import annotations

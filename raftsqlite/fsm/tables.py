@@ -23,7 +23,8 @@ _ONLY_STR = frozenset({str})
 class StateTable(Table):
     """Stores values alike on all servers, and keeps its triggers when it is rebuilt."""
 
-    known_schema: Callable[[], SchemaFacts | None] | None = None  # None if it has default options
+    # None if `db.table` was given options, which the shortcut of `insert` would ignore.
+    known_schema: Callable[[], SchemaFacts | None] | None = None
 
     def insert(self, record: Any, *arguments: Any, **options: Any) -> Table:
         """Insert one row. In the usual case, this skips the queries that inspect the schema."""
