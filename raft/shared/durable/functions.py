@@ -1,4 +1,4 @@
-"""Defines durable functions and starts their runs.
+"""Defines durable functions.
 
 If the process that executes a durable function dies, another process resumes the function after its
 last recorded step. `Shared.durable` wraps a Python function in the `Function` class of this module.
@@ -7,22 +7,16 @@ last recorded step. `Shared.durable` wraps a Python function in the `Function` c
 from __future__ import annotations
 
 import inspect
-import threading
 import weakref
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass
 from datetime import datetime, timedelta, tzinfo
 from functools import partial, update_wrapper
 from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
 
-from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import digest_value, dump_value, load_value
-from raft.errors import InvalidConfigError, OperationIDError, RaftError
-from raft.logs import get_logger
-from raft.runtime import calendar_time, frozen_time_ns
+from raft.errors import InvalidConfigError
 from raft.shared.client.connection import SharedConnection
-from raft.shared.client.validation import check_count, check_delay, check_seconds, nanoseconds
+from raft.shared.client.validation import check_count, check_delay, check_seconds
 from raft.shared.durable.context import ExecutionContext, current_context, use_context
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import Run
@@ -30,13 +24,11 @@ from raft.shared.durable.identity import is_same_definition, origin_of
 from raft.shared.durable.results import RunNotFoundError, pack_data
 from raft.shared.durable.schedules import Schedule, find_zone, takes_due_time
 from raft.shared.durable.source import check_definition
-from raft.shared.durable.steps import recorded_name, step_key
-from raft.shared.durable.task_starts import task_starts
-from raft.shared.fsm.commands import ReportRun, StartRun
+from raft.shared.durable.starting import Starter, check_id
+from raft.shared.durable.steps import recorded_name
+from raft.shared.fsm.commands import ReportRun
 from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
 from raft.types import check_name
-
-_log = get_logger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -169,12 +161,12 @@ class Function(Generic[P, T]):
 
         Each id starts only one run. Runs with a higher priority go first.
         """
-        key = "" if id == "" else _check_id(id)
+        key = "" if id == "" else check_id(id)
         return Starter(self, key, check_delay("delay", delay), check_count("priority", priority))
 
     def run(self, id: str | int) -> Run[T]:
         """Return the run that was started with `id`, or raise `RunNotFoundError`."""
-        key = _check_id(id)
+        key = check_id(id)
         entries = self._parts.query("get", RUN_IDS_PREFIX + self.name, [key])
         if not entries:
             raise RunNotFoundError(f"{self.name} has no run with the id {key!r}")
@@ -225,79 +217,6 @@ class Function(Generic[P, T]):
             args = [datetime.fromtimestamp(due[0], zone)]
         self._signature.bind(*args, **named)
         return partial(self._function, *args, **named)
-
-
-@dataclass(frozen=True, slots=True)
-class Starter(Generic[P, T]):
-    """A durable function together with options for starting it. Returned by `Function.using`."""
-
-    _function: Function[P, T]
-    _id: str
-    _delay: float
-    _priority: int
-    _extra: Mapping[str, Any] | None = None  # stored beside the arguments, for an integration
-
-    def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
-        """Start a run, or return the existing run if the id has already been used.
-
-        Inside a durable function, the start is recorded as a step. Logs a warning if the existing
-        run has failed or was cancelled, because nothing will execute it.
-
-        Raises:
-            OperationIDError: the existing run has different arguments.
-            InvalidConfigError: another function with the same name has replaced this one.
-        """
-        function, context = self._function, current_context.get()
-        function._check_not_replaced()
-        data, digest = function._pack_arguments(args, named, self._extra)
-        if isinstance(context, Attempt):
-            number = self._start_child(context, digest, data)
-        else:
-            number = self._send(digest, data, 0, self._id)
-        run: Run[T] = Run(function._parts, number, function=function.name, id=self._id)
-        if context is None and not self._id:
-            run._is_unrecorded = threading.current_thread() is not threading.main_thread()
-        return run
-
-    def _start_child(self, attempt: Attempt, digest: bytes, data: bytes) -> int:
-        name = f"start {self._function.name}"
-        send = partial(self._send, digest, data, attempt.run.number)
-        if (starts := task_starts.get()) is not None and starts.is_active:
-            return starts.start(name, digest, self._id, send)
-        return int(attempt.step(name, lambda: send(self._id or step_key()), (digest, self._id)))
-
-    def _send(self, digest: bytes, data: bytes, parent: int, key: str) -> int:
-        function, sent_at = self._function, calendar_time()
-        options = nanoseconds(self._delay), self._priority, nanoseconds(function._remember), parent
-        number = function._parts.apply_run_command(
-            StartRun(function.name, key, digest, data, *options)
-        )
-        if not number:
-            raise OperationIDError(
-                f"{function.name} was already started with the id {key!r} and other arguments:"
-                " use a different id for each call"
-            )
-        # A run's number is the time of its start, so a new run needs no query.
-        if self._id and (number / 1e6 < sent_at or frozen_time_ns() is not None):
-            self._warn_if_failed(number)
-        return number
-
-    def _warn_if_failed(self, number: int) -> None:
-        function = self._function
-        with suppress(RaftError, TimeoutError):  # the start itself has succeeded
-            packed = function._parts.query_runs("result", number, is_consistent=False)
-            if packed and isinstance(decode_result(packed), Raised):
-                _log.warning(
-                    "start() executes nothing, because the run with this id was cancelled or has"
-                    " failed. Resume it with repeat(), or use another id function=%s id=%r run=%d",
-                    *(function.name, self._id, number),
-                )
-
-
-def _check_id(id: object) -> str:
-    key = str(id) if type(id) is int else id
-    check_name("the id of a run", key)
-    return str(key)
 
 
 def _check_plain_function(function: object) -> None:

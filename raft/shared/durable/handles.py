@@ -254,6 +254,10 @@ class Run(Generic[T]):
         else:
             seconds = inf if timeout is None else check_delay("timeout", timeout)
             packed = self._poll_result(THREADS.elapsed() + seconds)
+        return self._unpack_outcome(packed, attempt)
+
+    def _unpack_outcome(self, packed: bytes | None, attempt: object = None) -> T:
+        """Return or raise what a wait for the result has found. `packed` is None for a timeout."""
         if packed is None:
             raise ResultTimeoutError(
                 f"timed out: run {self.number} has not ended yet. Check that a worker is running,"
