@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test coverage simulate bugs mutants oracle torture fuzz stalls races interrupts interop wan crash-images released suites lint format demo bench bench-quick bench-stores bench-parts docs release clean
+.PHONY: help venv test coverage simulate bugs mutants oracle torture fuzz stalls races interrupts interop wan crash-images released suites lint format demo bench bench-quick bench-tasks bench-stores bench-parts docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -116,6 +116,9 @@ bench: $(VENV)/.installed-demo  ## measure apply() on three durable processes
 
 bench-quick: $(VENV)/.installed-demo  ## see in two minutes whether anything has become slower (needs Go)
 	$(RUN) -m benchmarks.bench_quick $(ARGS)
+
+bench-tasks: $(VENV)/.installed-demo  ## compare durable functions with Celery, DBOS, Procrastinate and Temporal
+	$(RUN) -m benchmarks.tasks $(ARGS)
 
 bench-stores: $(VENV)/.installed-demo  ## measure single operations of the stores
 	$(RUN) -m benchmarks.bench_stores $(ARGS)

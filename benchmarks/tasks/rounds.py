@@ -1,0 +1,83 @@
+"""Plan the turns of a round, and run the rounds."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import time
+from argparse import Namespace
+from dataclasses import replace
+from pathlib import Path
+
+from benchmarks.tasks.settings import BenchmarkError, Round, Settings
+from benchmarks.tasks.summary import describe
+from benchmarks.tasks.systems import SYSTEMS, Installation, NotInstalledError
+from benchmarks.tasks.turn import Turn
+
+_THIS_CHECKOUT = Path(__file__).resolve().parents[2]
+
+
+def run_rounds(options: Namespace) -> tuple[list[Round], bool]:
+    """Return the figures of all rounds, and True if every turn succeeded."""
+    installation = Installation(options.peers and options.peers.resolve())
+    versions = _installed_versions(options.systems, installation)
+    turns = [turn for system in versions for turn in _plan_turns(system, options)]
+    if not turns:
+        raise SystemExit("Nothing to measure: no installed system supports these workloads.")
+    rounds: list[Round] = []
+    is_complete = True
+    for number in range(options.rounds):
+        began = time.monotonic()
+        rounds.append({})
+        # The order alternates, so that a drift in the machine's speed favors no system.
+        for name, settings in reversed(turns) if number % 2 else turns:
+            turn = Turn(settings, installation)
+            try:
+                measured = turn.measure()
+            except (BenchmarkError, OSError, subprocess.TimeoutExpired) as error:
+                print(f"{name} FAILED: {error}; the logs are in {turn.folder}", flush=True)
+                is_complete = False
+                continue
+            rounds[-1].setdefault(name, {}).update(measured)
+            for workload in settings.workloads:
+                text = describe(measured[workload]) if workload in measured else "not supported"
+                print(f"{name:23} {workload:11}{text}", flush=True)
+        print(f"round {number + 1} took {time.monotonic() - began:.0f} s", flush=True)
+        if options.json:
+            report = {"options": vars(options), "versions": versions, "rounds": rounds}
+            options.json.write_text(json.dumps(report, indent=1, default=str))
+    return rounds, is_complete
+
+
+def _installed_versions(systems: list[str], installation: Installation) -> dict[str, list[str]]:
+    versions = {}
+    for system in systems:
+        try:
+            versions[system] = installation.versions(SYSTEMS[system])
+        except NotInstalledError as error:
+            print(f"{system} is skipped: {error}")
+        else:
+            print(f"{system}: {', '.join(versions[system])}")
+    return versions
+
+
+def _plan_turns(system: str, options: Namespace) -> list[tuple[str, Settings]]:
+    """Return the turns of a system, each with the name under which its figures are reported."""
+    workloads = [each for each in SYSTEMS[system].workloads if each in options.workloads]
+    settings = Settings(system, workloads, options.seconds, options.workers, options.threads)
+    if SYSTEMS[system].adapter != "ours":
+        return [(system, settings)] if workloads else []
+    variants = [settings]
+    if "start_many" in workloads:  # its workers have another number of threads
+        variants = [
+            replace(settings, workloads=[each for each in workloads if each != "start_many"]),
+            replace(settings, workloads=["start_many"], threads=options.start_many_threads),
+        ]
+    checkouts = {system: _THIS_CHECKOUT}
+    checkouts |= {f"{system} {path}": path.resolve() for path in options.checkout}
+    return [
+        (name, replace(variant, checkout=str(checkout)))
+        for variant in variants
+        for name, checkout in checkouts.items()
+        if variant.workloads
+    ]

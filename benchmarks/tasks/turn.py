@@ -1,0 +1,186 @@
+"""One turn of one system: start its servers, workers and producer, and stop them afterwards."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from benchmarks.tasks.settings import (
+    EXECUTIONS_FILE,
+    FIGURES_FILE,
+    MAX_TASKS,
+    TIMEOUT,
+    BenchmarkError,
+    Figures,
+    Settings,
+    wait_for,
+)
+from benchmarks.tasks.systems import SYSTEMS, Installation
+from examples.kv.tour import free_address
+
+Process = subprocess.Popen[bytes]
+
+_TEMPORAL_SETTINGS = (
+    "frontend.enableServerVersionCheck=false",  # the check would contact the internet
+    "activity.enableStandalone=true",
+    "history.enableChasm=true",  # standalone activities need it
+    "system.enableActivityEagerExecution=true",
+    "matching.numTaskqueueReadPartitions=1",
+    "matching.numTaskqueueWritePartitions=1",
+)
+
+
+class Turn:
+    """Owns the processes of one system and their temporary folder."""
+
+    def __init__(self, settings: Settings, installation: Installation) -> None:
+        self._settings = dataclasses.replace(settings, addresses=[], pids={})
+        self._program = installation.program
+        self._python = installation.python(SYSTEMS[settings.system])
+        self._processes: list[tuple[Process, signal.Signals]] = []
+        self.folder = Path(tempfile.mkdtemp(prefix="bench-tasks-"))
+        # Nothing is inherited, because the environment may name a proxy or a real cluster.
+        self._environment = {"PATH": os.defpath, "HOME": str(self.folder), "LANG": "C.UTF-8"}
+        if settings.checkout:
+            self._environment["PYTHONPATH"] = settings.checkout
+
+    def measure(self) -> dict[str, Figures]:
+        """Return the figures of each workload. The folder remains only after an error."""
+        try:
+            with open(self.folder / EXECUTIONS_FILE, "wb") as file:
+                file.truncate(MAX_TASKS)
+            # The working directory precedes PYTHONPATH, so other checkouts run this benchmark too.
+            (self.folder / "benchmarks").symlink_to(Path(__file__).resolve().parents[1])
+            self._start_servers()
+            for number in range(self._settings.workers):
+                self._start_worker(number)
+            limit = (TIMEOUT + 5 * self._settings.seconds) * len(self._settings.workloads)
+            if self._start_child("producer").wait(limit):
+                lines = (self.folder / "producer.log").read_text().splitlines()
+                raise BenchmarkError(lines[-1] if lines else "the producer was killed")
+            figures: dict[str, Figures] = json.loads((self.folder / FIGURES_FILE).read_text())
+        finally:
+            self._stop()
+        shutil.rmtree(self.folder, ignore_errors=True)
+        return figures
+
+    def _start_servers(self) -> None:
+        starters: dict[str, Callable[[], None]] = {
+            "raft3": lambda: self._start_nodes(3),
+            "raft1": lambda: self._start_nodes(1),
+            "celery": self._start_redis,
+            "dbos": self._start_postgres,
+            "procrastinate": self._start_postgres,
+            "temporal": self._start_temporal,
+            "temporal-local": self._start_temporal,
+        }
+        starters[self._settings.system]()
+
+    def _start_nodes(self, count: int) -> None:
+        names = [f"n{number + 1}" for number in range(count)]
+        members = ",".join(f"{name}={free_address()}" for name in names)
+        command = [self._python, "-m", "raft", "serve", "raft.shared:make_node"]
+        for name in names:
+            address = f"unix://{self.folder}/{name}.sock"
+            self._settings.addresses.append(address)
+            self._spawn(
+                "servers", command, {"HOST": name, "MEMBERS": members, "RAFT_SOCKET": address}
+            )
+
+    def _start_redis(self) -> None:
+        socket = self.folder / "redis.sock"
+        self._settings.addresses.append(str(socket))
+        command = [self._program("redis-server"), "--port", "0", "--unixsocket", str(socket)]
+        command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
+        _wait_until_ready(self._spawn("servers", command), socket.exists, "Redis")
+
+    def _start_postgres(self) -> None:
+        data = str(self.folder / "postgres")
+        self._settings.addresses.append(data)
+        os.mkdir(data, 0o700)
+        user = "nobody" if os.geteuid() == 0 else None  # Postgres refuses to run as root
+        if user:
+            self.folder.chmod(0o711)
+            shutil.chown(data, user)
+        command = [self._program("initdb"), "--no-sync", "--auth=trust", "--username=bench", data]
+        if self._spawn("initdb", command, user=user).wait(TIMEOUT):
+            raise BenchmarkError("initdb failed")
+        command = [self._program("postgres"), "-D", data, "-k", data, "--listen_addresses="]
+        command += ["--max_connections=200", "--shared_buffers=512MB"]
+        # Its children have their own process groups. On SIGQUIT, Postgres stops them itself.
+        server = self._spawn("servers", command, user=user, stop_signal=signal.SIGQUIT)
+        probe = [self._program("pg_isready"), "--quiet", "--host", data]
+
+        def is_ready() -> bool:
+            return subprocess.run(probe, env=self._environment, timeout=TIMEOUT).returncode == 0
+
+        _wait_until_ready(server, is_ready, "Postgres")
+
+    def _start_temporal(self) -> None:
+        address = free_address()
+        self._settings.addresses.append(address)
+        host, port = address.split(":")
+        command = [self._program("temporal"), "server", "start-dev", "--headless"]
+        command += ["--ip", host, "--port", port, "--db-filename", "temporal.db"]
+        command += ["--sqlite-pragma", "journal_mode=WAL", "--sqlite-pragma", "synchronous=FULL"]
+        for setting in _TEMPORAL_SETTINGS:
+            command += ["--dynamic-config-value", setting]
+        server = self._spawn("servers", command, {"TEMPORAL_VERSION_CHECK_DISABLED": "1"})
+        log = self.folder / "servers.log"
+        _wait_until_ready(server, lambda: f":{port}" in log.read_text(), "Temporal")
+
+    def _start_worker(self, number: int) -> None:
+        """Start a worker and wait for it, because a peer's first worker creates the tables."""
+        addresses = self._settings.addresses
+        variables = {"RAFT_SOCKET": addresses[number % len(addresses)]}
+        worker = self._start_child("workers", variables if self._settings.checkout else None)
+        _wait_until_ready(worker, (self.folder / f"ready-{worker.pid}").exists, "a worker")
+
+    def _start_child(self, role: str, variables: dict[str, str] | None = None) -> Process:
+        settings = json.dumps(dataclasses.asdict(self._settings))
+        command = [self._python, "-m", "benchmarks.tasks.child", role, settings]
+        return self._spawn(role, command, variables)
+
+    def _spawn(
+        self,
+        role: str,
+        command: Sequence[str],
+        variables: dict[str, str] | None = None,
+        user: str | None = None,
+        stop_signal: signal.Signals = signal.SIGKILL,
+    ) -> Process:
+        with open(self.folder / f"{role}.log", "ab") as log:
+            process = subprocess.Popen(
+                command,
+                cwd=self.folder,
+                env=self._environment | (variables or {}),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                user=user,
+                start_new_session=True,
+            )
+        self._processes.append((process, stop_signal))
+        if role in ("servers", "workers"):
+            self._settings.pids.setdefault(role, []).append(process.pid)
+        return process
+
+    def _stop(self) -> None:
+        for process, stop_signal in reversed(self._processes):
+            if process.poll() is None:
+                os.killpg(process.pid, stop_signal)
+        for process, _ in self._processes:
+            process.wait(TIMEOUT)
+
+
+def _wait_until_ready(process: Process, is_ready: Callable[[], bool], name: str) -> None:
+    wait_for(lambda: process.poll() is not None or is_ready(), name)
+    if process.returncode is not None:
+        raise BenchmarkError(f"{name} exited with status {process.returncode}")
