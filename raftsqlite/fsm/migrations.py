@@ -29,6 +29,7 @@ def check_migrations(migrations: Sequence[Migration]) -> None:
         raise InvalidConfigError(
             f"migrations must be a list of SQL scripts and functions, not {migrations!r:.80}"
         )
+    _check_names(migrations)
     for number, migration in enumerate(migrations, 1):
         if isinstance(migration, str):
             _check_script(number, migration)
@@ -38,6 +39,17 @@ def check_migrations(migrations: Sequence[Migration]) -> None:
             or inspect.isasyncgenfunction(migration)
         ):
             raise InvalidConfigError(f"migration {number} is async or a generator, {_NOT_RUN}")
+
+
+def _check_names(migrations: Sequence[Migration]) -> None:
+    first_numbers: dict[str, int] = {}
+    for number, migration in enumerate(migrations, 1):
+        first = first_numbers.setdefault(name := fingerprint(migration), number)
+        if not isinstance(migration, str) and migrations[first - 1] != migration:
+            raise InvalidConfigError(
+                f"migrations {first} and {number} are both called {name!r}, so a change of their"
+                " order would go unnoticed. Define each with `def` under a name of its own"
+            )
 
 
 def _check_script(number: int, script: str) -> None:

@@ -73,7 +73,11 @@ def persist(view):
 
 
 def insert(value):
-    return lambda db: db.execute("insert into t (v) values (?)", [value]).lastrowid
+    def command(db):
+        return db.execute("insert into t (v) values (?)", [value]).lastrowid
+
+    command.__name__ = f"insert {value!r:.40}"  # migrations need different names
+    return command
 
 
 def comparable(result):

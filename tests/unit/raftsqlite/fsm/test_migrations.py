@@ -64,3 +64,10 @@ def test_an_edited_migration_causes_a_warning(machine, caplog, ending, is_edited
     machine.fsm.load_position()
 
     assert ("was edited" in caplog.text) == is_edited
+
+
+def test_two_functions_of_one_name_are_refused(tmp_path):
+    first, second = (lambda db: None), (lambda db: None)
+    SQLiteFSM(tmp_path, print, migrations=[first, SCHEMA, first, SCHEMA])
+    with pytest.raises(InvalidConfigError, match="migrations 1 and 3 are both called '<lambda>'"):
+        SQLiteFSM(tmp_path, print, migrations=[first, SCHEMA, second])
