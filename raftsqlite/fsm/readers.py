@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import get_ident
-from typing import Any, Self, cast
+from typing import Any, Literal, Self, cast
 from weakref import WeakSet
 
 from raft.errors import StoreError
@@ -46,6 +46,14 @@ class _ReadConnection(sqlite3.Connection):
 
     def execute(self, sql: str, parameters: Any = (), /) -> Any:
         return self.cursor().execute(sql, parameters)
+
+    def commit(self) -> None:
+        """Do nothing, because a view has no changes, and lasts as long as its `reading` block."""
+
+    rollback = commit
+
+    def __exit__(self, *_: object) -> Literal[False]:
+        return False
 
     def close(self) -> None:
         """Close only the cursors. The end of the `reading` block closes the connection."""

@@ -149,3 +149,13 @@ def test_a_command_cannot_open_a_view_which_would_lack_the_rest_of_its_batch(mac
     with pytest.raises(sqlite3.NotSupportedError, match="Use the `db`"):
         machine.run(count)
     assert count(None) > 0
+
+
+def test_commit_and_rollback_keep_the_view(machine):
+    machine.run(insert("a"))
+    with machine.fsm.reading() as db:
+        with db.conn:
+            machine.run(insert("b"))
+        db.conn.commit()
+        db.conn.rollback()
+        assert db["t"].count == 1
