@@ -40,6 +40,7 @@ from raft.shared.durable.handles import describe_run
 from raft.shared.durable.results import pack_result, unpack_result
 from raft.shared.durable.task_starts import TaskStarts, task_starts
 from raft.shared.fsm.commands import ReportRun, SignalRun
+from raft.shared.fsm.run_commands import REWIND_SIGNAL
 from raft.shared.fsm.run_store import DONE, FAILED, RUNNING, WAITING, RunRecord
 
 _TASK_STATUS_BY_RUN_STATE = {
@@ -240,7 +241,9 @@ def _is_first_signal(attempt: Attempt, number: int) -> bool:
 
 def _is_resuming(run: RunRecord) -> bool:
     """Return True if a try continues after a wait or a deployment, and so has already started."""
-    has_progress = bool(run.steps or run.answers) and run.began != run.taken
+    has_progress = (
+        bool(run.steps or run.answers.keys() - {REWIND_SIGNAL}) and run.began != run.taken
+    )
     return has_progress and run.tries == 1 and not run.error
 
 

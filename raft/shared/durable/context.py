@@ -28,6 +28,8 @@ class ExecutionContext:
     """True in a step that has been tried before."""
     has_counted_key = False
     """True in a step inside such a step, whose key may have belonged to another call before."""
+    has_reused_key = False
+    """True in a step whose key belonged to a call with other arguments before a rewind."""
 
     def __init__(self, prefix: str = "", *, is_step: bool = False) -> None:
         # The prefix of the idempotency keys of steps called here. In a step, it is the step's own
@@ -74,6 +76,7 @@ class ExecutionContext:
         context = ExecutionContext(key, is_step=True)
         context.refusals = self.refusals
         context.is_retry = context.has_counted_key = self.is_retry
+        context.has_reused_key = self.has_reused_key
         with use_context(context):
             return work()
 

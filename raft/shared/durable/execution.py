@@ -50,6 +50,7 @@ from raft.shared.durable.records import (
 )
 from raft.shared.durable.results import StepError
 from raft.shared.durable.retries import StepOptions, retry_delay
+from raft.shared.durable.rewinds import earlier_calls
 from raft.shared.durable.sorted_sets import has_seeded_order, with_sorted_sets
 from raft.shared.durable.transactions import TransactionGuard
 from raft.shared.fsm.commands import ReportRun
@@ -160,6 +161,7 @@ class Attempt(ExecutionContext):
         self.before_first_step: Callable[[], object] | None = None
         """Called once, before the next step or wait. It may call `step` itself."""
         self._function = function
+        self._earlier_calls = earlier_calls(run)
         self._claim = Claim(run, claimed_at, parts, on_error)
         self._is_stopping = is_stopping
         self._record_lock = threading.Lock()  # `asyncio.to_thread` lets other threads call steps
@@ -318,9 +320,7 @@ class Attempt(ExecutionContext):
         self._check_new_step(name, arguments, call)
         if options is not None and self._has_crashed_in_last_try(options):
             work = partial(_raise_crash, name)
-        work, context = self._transactions.watch(name, work), ExecutionContext(key, is_step=True)
-        context.is_retry = self.tries > 1
-        self._has_begun_step = True
+        work, context = self._transactions.watch(name, work), self._begin_step(key, arguments)
         token = current_context.set(context)  # `use_context` is measurably slower
         try:
             try:
@@ -344,6 +344,15 @@ class Attempt(ExecutionContext):
             raise
         self._record(name, self._add_mark(packed, arguments))
         return value if survives_encoding(value) else self.decode(packed)
+
+    def _begin_step(self, key: str, arguments: StepArguments) -> ExecutionContext:
+        self._has_begun_step = True
+        context = ExecutionContext(key, is_step=True)
+        context.is_retry = self.tries > 1
+        if self._earlier_calls:
+            earlier = self._earlier_calls.get(key.removeprefix(f"{self.key_prefix}-"))
+            context.has_reused_key = earlier not in (None, arguments.digest)
+        return context
 
     def _warn_of_overlap(self, name: str) -> None:
         with self._record_lock:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from math import inf
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Generic, NamedTuple, TypeVar, cast
 
 from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import digest_value, dump_value, load_value
@@ -28,7 +28,8 @@ from raft.shared.durable.results import (
     pack_error,
     pack_result,
 )
-from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX, step_key
+from raft.shared.durable.rewinds import pack_calls
+from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX, refuse_reused_key, step_key
 from raft.shared.durable.task_starts import task_starts
 from raft.shared.fsm.commands import (
     CancelRun,
@@ -36,6 +37,7 @@ from raft.shared.fsm.commands import (
     DeleteRun,
     InterruptRun,
     RetryRun,
+    RewindRun,
     SendMessage,
     SignalRun,
     SignalWaitingRun,
@@ -347,6 +349,8 @@ class Run(Generic[T]):
                 return bool(starts.start(f"send {name}", digest, str(key), work))
 
             def send() -> bool:
+                if not key:
+                    refuse_reused_key("sent another message", "Pass send() an id for each message")
                 return self._send(name, packed, key or step_key())
 
             return bool(attempt.step(f"send {name}", send, (self.number, value, key)))
@@ -407,19 +411,22 @@ class Run(Generic[T]):
 
         Returns False if the run is executing, sleeping, waiting for an answer, or done.
         """
-        is_repeated = self._parts.apply_run_command(
-            RetryRun(self.number, steps_to_keep=self._resolve_step_position(after))
-        )
+        command: RetryRun | RewindRun = RetryRun(self.number, steps_to_keep=None)
+        if after is not None:
+            run = self._read_record()
+            command = RetryRun(self.number, position := _resolve_step_position(run, after))
+            if position < len(run.steps) and self._parts.has_version_4():
+                command = RewindRun(self.number, position, pack_calls(run))
+        is_repeated = self._parts.apply_run_command(command)
         if is_repeated and current_context.get() is not None:
             self._is_repeated_by_run = True
         return is_repeated
 
-    def _resolve_step_position(self, after: Any) -> int | None:
-        if after is None:
-            return None
-        names = ["0", *(each.name for each in self.look().steps)]
-        for position, name in enumerate(names):
-            if str(after) in (name, str(position)):
-                return position
-        steps = ", ".join(map(repr, names[1:][-20:])) or "none"
-        raise InvalidConfigError(f"run {self.number} has no step {after!r:.100}: it has {steps}")
+
+def _resolve_step_position(run: RunRecord, after: int | str) -> int:
+    names = ["0", *(each.name for each in describe_run(run).steps)]
+    for position, name in enumerate(names):
+        if str(after) in (name, str(position)):
+            return position
+    steps = ", ".join(map(repr, names[1:][-20:])) or "none"
+    raise InvalidConfigError(f"run {run.number} has no step {after!r:.100}: it has {steps}")

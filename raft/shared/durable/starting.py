@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast
 
 from raft.encoding.results import Raised, decode_result
 from raft.errors import OperationIDError, RaftError
@@ -15,10 +15,9 @@ from raft.logs import get_logger
 from raft.runtime import calendar_time, frozen_time_ns
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import nanoseconds
-from raft.shared.durable.context import current_context
+from raft.shared.durable.context import ExecutionContext, current_context
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import Run
-from raft.shared.durable.steps import step_key
 from raft.shared.durable.task_starts import task_starts
 from raft.shared.fsm.commands import StartRun
 from raft.types import check_name
@@ -79,7 +78,8 @@ class Starter(Generic[P, T]):
         send = partial(self._send, digest, data, attempt.run.number)
         if (starts := task_starts.get()) is not None and starts.is_active:
             return starts.start(name, digest, self._id, send)
-        return int(attempt.step(name, lambda: send(self._id or step_key()), (digest, self._id)))
+        work = partial(send, self._id) if self._id else partial(_send_with_step_key, send)
+        return int(attempt.step(name, work, (digest, self._id)))
 
     def _send(self, digest: bytes, data: bytes, parent: int, key: str) -> int:
         function, sent_at = self._function, calendar_time()
@@ -107,6 +107,18 @@ class Starter(Generic[P, T]):
                     " failed. Resume it with repeat(), or use another id function=%s id=%r run=%d",
                     *(function.name, self._id, number),
                 )
+
+
+def _send_with_step_key(send: Callable[[str], int]) -> int:
+    context = cast(ExecutionContext, current_context.get())
+    try:
+        return send(context.key_prefix)
+    except OperationIDError as error:
+        error.add_note(
+            "The id is the key of the step that starts this child. If the parent was rewound or"
+            " started again, delete its earlier child with free_id=True, and repeat the parent"
+        )
+        raise
 
 
 def check_id(id: object) -> str:

@@ -201,7 +201,20 @@ def step_key() -> str:
             " key=%s",
             context.key_prefix,
         )
+    if context.has_reused_key:
+        _log.warning(
+            "before the run was rewound, this step key belonged to a call with other arguments, so"
+            " a service may drop this call. Use the item's id as its idempotency key key=%s",
+            context.key_prefix,
+        )
     return context.key_prefix
+
+
+def refuse_reused_key(deed: str, advice: str) -> None:
+    """Raise `StepError` if the current step's key belonged to another call before a rewind."""
+    if (context := current_context.get()) is not None and context.has_reused_key:
+        message = f"before the run was rewound, it {deed} at this place. {advice}"
+        raise context.refuse(StepError(message))
 
 
 def sleep(seconds: float | timedelta) -> None:

@@ -38,6 +38,7 @@ MAX_RUN_BYTES = 8 << 20  # size limit of one run, including its steps and signal
 RUN_IDS_PREFIX = "runs/"
 RESULT_SIGNAL_PREFIX = "run "  # prefix of the signal name that delivers another run's result
 MESSAGE_SIGNAL_PREFIX = "message "
+REWIND_SIGNAL = "rewound"  # holds the note of `RewindRun`
 # Passed as the namespace of `ReleaseLeases` to mean that the owner's workers may have died.
 UNREACHABLE_MARKER = RUN_IDS_PREFIX
 CANCEL_STEP = "cancel requested"
@@ -228,6 +229,14 @@ class RunCommandHandler:
             steps=run.steps[:steps_to_keep],
             answers=answers,
         )
+        return True
+
+    def rewind_run(self, number: int, steps_to_keep: int, note: bytes) -> bool:
+        """Like `retry_run`, but also replace the run's `REWIND_SIGNAL` with `note`."""
+        if not self.retry_run(number, steps_to_keep):
+            return False
+        run = self.store.runs[number]
+        self.store.put(run._replace(answers={**run.answers, REWIND_SIGNAL: note}))
         return True
 
     def _is_stale_result(self, name: str, value: bytes) -> bool:

@@ -341,6 +341,7 @@ def draw_command(chance, runs, now):
         *[c.StopRun(pick([number, owned.number]), b"c", "c", delay)] * 2,
         *[c.InterruptRun(pick([number, owned.number]), b"c", "c", delay)] * 2,
         c.RetryRun(number, pick([None, 0])),
+        c.RewindRun(number, pick([0, 1]), b"n"),
         c.DeleteRun(number, pick([False, True])),
         c.RemoveWorker(worker),
         c.StartScheduledRun(*due),
