@@ -231,8 +231,15 @@ class PartsFSM(ABC):
         """Return the highest fencing token that `entries` more entries could issue.
 
         Tokens also rise with the log's timestamps. The result covers the case that they are already
-        ahead of those timestamps.
+        ahead of those timestamps. It allows for one token per entry: see `extra_tokens`.
         """
+
+    def extra_tokens(self, command: bytes | None) -> int:
+        """Return the most tokens that a command could issue beyond its first. Thread-safe.
+
+        `command` is None for an entry that is not in memory, which could be any command.
+        """
+        return 0
 
     @abstractmethod
     def behind_restore(self, token: int, now: int) -> bytes:

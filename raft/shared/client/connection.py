@@ -89,6 +89,7 @@ _MAX_SUMMARY_NAMESPACES = 8  # maximum number of namespaces named in the one-lin
 # as a voter objects, so this limits the delay if the node's records of the voters are out of date.
 _ACTIVATION_TIMEOUT = 2.0
 _ACTIVATION_RETRY_INTERVAL = 10.0  # seconds for which a failed activation is not tried again
+_VERSION_4_TTL = 0.25  # seconds for which `recently_had_version_4` trusts the node's answer
 
 _clients: dict[str, RaftClient] = {}
 _nodes_with_shared_state: weakref.WeakSet[Raft | RaftClient] = weakref.WeakSet()
@@ -194,10 +195,12 @@ class SharedConnection:
         # Maps a legacy namespace to whether it is empty, and to when that cached result expires.
         self._legacy_empty_cache: dict[str, tuple[bool, float]] = {}
         self._next_activation_at = 0.0  # a `THREADS.elapsed` time
+        self._version_4_until = 0.0  # likewise
 
     def forget_node(self) -> None:
         """Drop the cached node and the state learned from it, so that the next call reconnects."""
         self._node, self._wait_queues, self._legacy_empty_cache = None, {}, {}
+        self._version_4_until = 0.0
 
     @property
     def node(self) -> Raft | RaftClient:
@@ -359,6 +362,14 @@ class SharedConnection:
             return False
         return True
 
+    def recently_had_version_4(self) -> bool:
+        """Return True if version 4 was in use a moment ago, so that a frequent call need not ask.
+
+        Only a restore deactivates the version, and the leader then activates it again for the next
+        command that needs it. A rollback also takes a restart, which outlasts the cached answer.
+        """
+        return THREADS.elapsed() < self._version_4_until
+
     def try_version_4(self) -> None:
         """Activate version 4 if all voters support it, and ignore any failure."""
         with suppress(RaftError, TimeoutError):
@@ -384,6 +395,7 @@ class SharedConnection:
 
     def _is_v4_enabled(self) -> bool | None:
         """Return whether version 4 is in use, or None if the node is too old to know of it."""
+        asked_at = THREADS.elapsed()
         try:
             # The second query waits for a leader, from which the node learns the voters' versions.
             is_enabled: bool = self.query_runs("v4", is_consistent=False) or self.query_runs("v4")
@@ -393,6 +405,7 @@ class SharedConnection:
             return None
         except ResultTimeoutError as error:
             raise EnqueueTimeoutError(f"timed out before the request was sent: {error}") from None
+        self._version_4_until = asked_at + _VERSION_4_TTL if is_enabled else 0.0
         return is_enabled
 
     def _voter_versions(self) -> Mapping[ServerID, int | None]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta, tzinfo
 from functools import partial, update_wrapper
 from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
@@ -17,6 +17,7 @@ from raft.encoding.values import digest_value, dump_value, load_value
 from raft.errors import InvalidConfigError
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, check_delay, check_seconds
+from raft.shared.durable.call_lists import check_id
 from raft.shared.durable.context import ExecutionContext, current_context, use_context
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import Run
@@ -24,7 +25,7 @@ from raft.shared.durable.identity import is_same_definition, origin_of
 from raft.shared.durable.results import RunNotFoundError, pack_data
 from raft.shared.durable.schedules import Schedule, find_zone, takes_due_time
 from raft.shared.durable.source import check_definition
-from raft.shared.durable.starting import Starter, check_id
+from raft.shared.durable.starting import Starter
 from raft.shared.durable.steps import recorded_name
 from raft.shared.fsm.commands import ReportRun
 from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
@@ -155,6 +156,16 @@ class Function(Generic[P, T]):
     def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
         """Start a run that any worker can execute. Blocks until a majority has stored the run."""
         return self.using().start(*args, **named)
+
+    def start_many(
+        self, calls: Iterable[tuple[Any, ...]], ids: Iterable[str | int] | None = None
+    ) -> list[Run[T]]:
+        """Start a run for each tuple of arguments, and return the runs in the same order.
+
+        Up to 1,000 calls share a write. With an id for each call, it is safe to retry after any
+        error. Blocks until a majority has stored the runs.
+        """
+        return self.using().start_many(calls, ids)
 
     def using(self, *, id: str | int = "", delay: float = 0.0, priority: int = 0) -> Starter[P, T]:
         """Return an object whose `start` uses an `id`, a `delay` in seconds, or a `priority`.

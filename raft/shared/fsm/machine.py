@@ -48,7 +48,12 @@ from raft.shared.fsm.commands import (
 )
 from raft.shared.fsm.keyspace import Item, Keyspace, LogClock
 from raft.shared.fsm.queries import KEY_QUERIES, RUN_QUERIES, KeyQueries, RunQueries
-from raft.shared.fsm.run_commands import MIN_OWNERSHIP_NS, UNREACHABLE_MARKER, RunCommandHandler
+from raft.shared.fsm.run_commands import (
+    MAX_STARTS,
+    MIN_OWNERSHIP_NS,
+    UNREACHABLE_MARKER,
+    RunCommandHandler,
+)
 from raft.shared.fsm.schedules import SCHEDULE_ROW
 from raft.types import Log, LogType
 
@@ -58,6 +63,7 @@ _MAX_STATE_BYTES = 1 << 30
 # prefix and the one-byte array header.
 _ENCODED_NAMES = {mark: tuple(map(dump_value, names)) for mark, names in COMMANDS.items()}
 _ENCODED_HIT_NAME = dump_value("hit")
+_ENCODED_STARTS_NAME = dump_value("starts")
 _MAX_HITS = 1_000_000  # limit per rate-limit command, because every server stores each hit
 _MAX_TICK_INTERVAL = 10 * 10**9  # maximum nanoseconds between log entries while a timer is pending
 
@@ -120,7 +126,10 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             command_type = COMMANDS[prefix].get(name) if isinstance(name, str) else None
             if command_type is None:
                 raise ValueError(f"the shared parts have no command {name!r:.100}")
-            if command_type.needs_space and self._total_bytes() + len(log.data) > _MAX_STATE_BYTES:
+            size = len(log.data)
+            if command_type.overhead is not None:
+                size += command_type.overhead(command_type.decode(arguments))
+            if command_type.needs_space and self._total_bytes() + size > _MAX_STATE_BYTES:
                 self._reject_unless_exempt(command_type, arguments)
             command = command_type.decode(arguments)
             on_runs = command_type.on_runs or prefix == RUNS_PREFIX
@@ -207,6 +216,12 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def highest_token(self, entries: int) -> int:
         return self.keyspace.version and self.keyspace.version + entries
+
+    def extra_tokens(self, command: bytes | None) -> int:
+        if command is None:
+            return MAX_STARTS if self.is_used() else 0
+        is_bulk = command.startswith(_ENCODED_STARTS_NAME, len(V1_PREFIX) + 1)
+        return MAX_STARTS if is_bulk and command[: len(V1_PREFIX)] in COMMANDS else 0
 
     def behind_restore(self, token: int, now: int) -> bytes:
         """Return the command that keeps fencing tokens above `token` after a restore.

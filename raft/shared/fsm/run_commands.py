@@ -33,6 +33,7 @@ from raft.shared.fsm.schedules import ScheduleHandler
 MIN_OWNERSHIP_NS = 2 * 10**9
 """Nanoseconds for which a live worker is sure to keep a run after `ClaimRun` or `RecordStep`."""
 MAX_STEPS = 1000  # limit on the steps of one run, and separately on its signals
+MAX_STARTS = 1000  # limit on the calls in one `StartRuns` command
 MAX_RUN_BYTES = 8 << 20  # size limit of one run, including its steps and signals
 # Prefix of the namespaces that store run ids as keys. A key's version is its run's number.
 RUN_IDS_PREFIX = "runs/"
@@ -111,6 +112,63 @@ class RunCommandHandler:
         self._transition(run, state, seconds, listeners=(parent,) if parent else ())
         self._count_event(run, "started")
         return run.number
+
+    def start_runs(
+        self,
+        function: str,
+        calls: Sequence[Sequence[Any]],
+        delay: int,
+        priority: int,
+        remember: int,
+        parent: int,
+    ) -> tuple[list[int], list[int]]:
+        """Create a run for each call, or none. See `StartRuns` for the result.
+
+        Each new run takes a version of its own as its number.
+        """
+        if (conflict := self._find_id_conflict(function, calls)) is not None:
+            return [], [conflict]
+        keyspace, ids = self.keyspace, RUN_IDS_PREFIX + function
+        state, due = (WAITING, keyspace.clock.now + delay) if delay > 0 else (READY, 0)
+        listeners, number = (parent,) if parent else (), keyspace.version
+        numbers: list[int] = []
+        failed: list[int] = []
+        for id, digest, data in calls:
+            if id and (existing := keyspace.find(ids, id)) is not MISSING_ITEM:
+                if (old := self.store.runs.get(existing.version)) and old.state == FAILED:
+                    failed.append(len(numbers))
+                numbers.append(existing.version)
+                continue
+            keyspace.version = number
+            if id:
+                keyspace.store(ids, id, Item(digest, number))
+            fields = number, function, id, data, priority, remember, state, number, due
+            self.store.put(run := RunRecord(*fields, listeners=listeners))
+            self.pending_wakeups += state == READY
+            self._count_event(run, "started")
+            numbers.append(number)
+            number += 1
+        return numbers, failed
+
+    def _find_id_conflict(self, function: str, calls: Sequence[Sequence[Any]]) -> int | None:
+        """Return the position of the first call whose id was used with other arguments, or None.
+
+        Raise `ValueError` if the list is malformed.
+        """
+        if len(calls) > MAX_STARTS or any(
+            type(call) is not list or tuple(map(type, call)) != (str, bytes, bytes)
+            for call in calls
+        ):
+            raise ValueError("the arguments are not those of this command")
+        stored = self.keyspace.namespaces.get(RUN_IDS_PREFIX + function, {})
+        digests: dict[str, bytes] = {}
+        for position, (id, digest, _) in enumerate(calls):
+            if (
+                id
+                and digests.setdefault(id, stored[id].value if id in stored else digest) != digest
+            ):
+                return position
+        return None
 
     def wait_for_run(self, number: int, other: int) -> None:
         """Keep a run that has just been started waiting until the run `other` has finished."""

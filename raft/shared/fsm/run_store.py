@@ -17,7 +17,7 @@ PUBLIC_FIELD_COUNT = 23
 """The number of `RunRecord` fields that clients receive. Clients of 0.1.0 accept no other."""
 
 _V4_ROW = 0  # the number of the snapshot row that says that version 4 is in use
-_RUN_OVERHEAD_BYTES = 1000  # estimated bytes of memory per run, in addition to its data
+RUN_OVERHEAD_BYTES = 1000  # estimated bytes of memory per run, in addition to its data
 _STEP_OVERHEAD_BYTES = 200  # estimated bytes of memory per step or signal, in addition to its data
 _HEAP_SLACK = 100  # stale entries tolerated in a heap before it is rebuilt
 
@@ -69,7 +69,7 @@ class RunRecord(NamedTuple):
         for name, value in self.answers.items():
             size += len(name) + len(value)
         count = len(self.steps) + len(self.answers)
-        return _RUN_OVERHEAD_BYTES + size + _STEP_OVERHEAD_BYTES * count
+        return RUN_OVERHEAD_BYTES + size + _STEP_OVERHEAD_BYTES * count
 
 
 class WorkerRecord(NamedTuple):

@@ -31,7 +31,7 @@ def test_a_round_measures_this_library_and_skips_a_missing_peer(tmp_path):
     assert done.returncode == 0, done.stdout + done.stderr
     assert "celery is skipped" in done.stdout
     (results,) = json.loads(report.read_text())["rounds"]
-    assert results["raft3"].keys() >= {"tasks", "steps", "latency", "wakeups"}
+    assert results["raft3"].keys() >= {"tasks", "steps", "start_many", "latency", "wakeups"}
     assert done.stdout.endswith(bench("--load", report).stdout)
 
 

@@ -21,6 +21,7 @@ from raft.engine.roles.leadership.consent import Consent
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.futures import IndexFuture
+from raft.interfaces import PartsFSM
 from raft.messages import RPCHeader
 from raft.sessions import OPERATION_PREFIX
 from raft.types import LogType
@@ -153,7 +154,7 @@ class Upgrades:
         # Count the unapplied entries before reading the highest fencing token. That count can only
         # shrink, so the computed token remains an upper bound.
         unapplied = core.raft_log.last_index() - core.state.applied_index
-        token = 0 if parts is None else parts.highest_token(max(0, unapplied))
+        token = 0 if parts is None else self._highest_token(parts, max(0, unapplied))
 
         def append_followup_entries() -> None:
             self._appended_versions = Versions()
@@ -167,3 +168,18 @@ class Upgrades:
                 self._dispatch(Apply(LogType.COMMAND, command, b"", IndexFuture()))
 
         return find_unsupported_voter, append_followup_entries
+
+    def _highest_token(self, parts: PartsFSM, unapplied: int) -> int:
+        """Return the highest fencing token after the last `unapplied` entries have been applied.
+
+        An entry may issue many tokens, counting up from its timestamp. The active versions cannot
+        tell whether one does, because the entry that activates a version may be unapplied too. So
+        this examines the entries, but only those in memory.
+        """
+        raft_log, token = self._core.raft_log, parts.highest_token(unapplied)
+        last = raft_log.last_index()
+        first = max(last - unapplied, raft_log.snapshot_boundary().index) + 1
+        logs = map(raft_log.cached, range(first, last + 1))
+        if extra := sum(parts.extra_tokens(None if log is None else log.data) for log in logs):
+            return max(token, self._timers.now() // 1000 + unapplied) + extra
+        return token

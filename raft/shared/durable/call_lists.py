@@ -1,0 +1,112 @@
+"""Checks and encodes the calls of `start_many`, and splits them into writes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set, Sized
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError, OutcomeUnknownError
+from raft.shared.fsm.run_commands import MAX_STARTS
+from raft.types import check_name
+
+_MAX_WRITE_BYTES = 512 << 10  # of the ids and arguments in one write
+
+
+class Call(NamedTuple):
+    """An encoded call of a durable function."""
+
+    id: str  # empty for none
+    digest: bytes
+    data: bytes
+
+
+def check_id(id: object, what: str = "the id of a run") -> str:
+    """Return the id of a run as text. Raise `ValueError` if it cannot be one."""
+    key = str(id) if type(id) is int else id
+    check_name(what, key)
+    return str(key)
+
+
+def id_conflict(function: str, id: str) -> OperationIDError:
+    """Return the error for an id that belongs to a call with other arguments."""
+    return OperationIDError(
+        f"{function} was already started with the id {id!r} and other arguments:"
+        " use a different id for each call"
+    )
+
+
+def pack_calls(
+    function: str, calls: object, ids: object, pack: Callable[[Any], tuple[bytes, bytes]]
+) -> list[Call]:
+    """Encode all calls with `pack`, which returns data and a digest. Raise if any is invalid."""
+    arguments = _as_list(calls, "calls", "a list of tuples, such as [(1, 'a'), (2, 'b')]")
+    names = [""] * len(arguments)
+    if ids is not None:
+        if isinstance(ids, Set) or isinstance(calls, Set):
+            raise TypeError("ids are paired with calls in order, so pass lists instead of sets")
+        names = [check_id(each) for each in _as_list(ids, "ids", "a list with an id for each call")]
+        if len(names) != len(arguments):
+            raise InvalidConfigError(
+                f"start_many() needs one id for each call, but got {len(names)} ids for"
+                f" {len(arguments)} calls"
+            )
+    packed: list[Call] = []
+    digests: dict[str, bytes] = {}
+    for id, args in zip(names, arguments, strict=True):
+        if not isinstance(args, tuple):
+            raise TypeError(
+                f"each call must be a tuple of arguments, but calls[{len(packed)}] is"
+                f" {args!r:.100}. For one argument, write [(each,) for each in values]"
+            )
+        try:
+            data, digest = pack(tuple(args))
+        except (TypeError, ValueError) as error:
+            error.add_note(f"This is calls[{len(packed)}] of start_many(). No run was started.")
+            raise
+        if id and digests.setdefault(id, digest) != digest:
+            raise OperationIDError(
+                f"two calls of {function} have the id {id!r} and different arguments:"
+                " use a different id for each call"
+            )
+        packed.append(Call(id, digest, data))
+    return packed
+
+
+def _as_list(values: object, name: str, expected: str) -> list[Any]:
+    if not isinstance(values, Iterable) or isinstance(values, str | bytes | Mapping):
+        raise TypeError(f"{name} must be {expected}, not {values!r:.100}")
+    return list(values)
+
+
+def split_calls(calls: Iterable[Call]) -> Iterator[list[Call]]:
+    """Yield the calls in order, in lists that each fit into one write."""
+    batch: list[Call] = []
+    size = 0
+    for call in calls:
+        call_size = len(call.id) + len(call.data)
+        if batch and (len(batch) == MAX_STARTS or size + call_size > _MAX_WRITE_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(call)
+        size += call_size
+    if batch:
+        yield batch
+
+
+@contextmanager
+def reporting_progress(calls: list[Call], started: Sized) -> Iterator[None]:
+    """Make an error in the block say how many of the calls had been started before it."""
+    try:
+        yield
+    except Exception as error:
+        if not len(started):
+            raise
+        progress = f"start_many() had started the first {len(started):,} of {len(calls):,} calls"
+        if isinstance(error, NotAppliedError) and not calls[0].id:
+            # `NotAppliedError` would tell the caller that a retry is safe.
+            raise OutcomeUnknownError(
+                f"{progress}, and a retry would start those again unless you pass ids: {error}"
+            ) from error
+        error.add_note(f"{progress}.")
+        raise
