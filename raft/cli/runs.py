@@ -31,7 +31,7 @@ from raft.shared.durable.functions import connections_with_functions
 from raft.shared.durable.handles import Run, describe_run, describe_signals, list_runs
 from raft.shared.fsm.run_commands import MESSAGE_SIGNAL_PREFIX, RUN_IDS_PREFIX
 from raft.shared.fsm.run_store import DONE, FAILED, FINAL_STATES, STATES, WAITING
-from raft.shared.inspection import format_zoned_time, list_schedules, remove_schedule
+from raft.shared.inspection import format_zoned_time, list_keys, list_schedules, remove_schedule
 from raft.types import one_line, sanitize_for_log
 from raft.util.process_one import exit_immediately
 
@@ -171,6 +171,10 @@ def _list_functions(parts: SharedConnection) -> CommandResult:
         ]
         text += "\n\n" + _format_table(("function", "schedule", "zone", "next due", "status"), rows)
         data["schedules"] = [each._asdict() for each in schedules]
+    if keys := list_keys(parts):
+        lines = [(it.function, it.key, it.run, it.queued, _format_age(it.since)) for it in keys]
+        text += "\n\n" + _format_table(("function", "key", "held by", "queued", "for"), lines)
+        data["keys"] = [each._asdict() for each in keys]
     return CommandResult(text if counts else "No runs and no workers.", data)
 
 

@@ -21,6 +21,7 @@ LOCK_PREFIXES = ("lock/", "semaphore/")
 JOBS_NAMESPACE = "dict/raft jobs"
 
 _OVERDUE_SECONDS = 60.0  # a schedule is overdue if no worker has reported a due time for this long
+_KEY_HELD_SECONDS = 3600.0  # a run that has waited for its key for this long is a finding
 
 
 class Holder(NamedTuple):
@@ -50,6 +51,25 @@ class ScheduleInfo(NamedTuple):
     def is_stopped(self) -> bool:
         """Return True if no worker starts the schedule's runs."""
         return self.status in ("no worker", "overdue")
+
+
+class KeyInfo(NamedTuple):
+    """A key of a durable function for which runs are waiting."""
+
+    function: str
+    key: str
+    run: int
+    """The run that has the key."""
+    is_stuck: bool
+    """True if that run waits for other code."""
+    queued: int
+    since: float
+    """The Unix time since which the next run has been waiting."""
+
+
+def list_keys(parts: SharedConnection) -> list[KeyInfo]:
+    """Return up to 20 keys for which runs wait: stuck ones first, then the longest waits."""
+    return [KeyInfo(**row) for row in _query_if_supported(parts, "lines") or ()]
 
 
 def list_holders(parts: SharedConnection, after: Sequence[str], limit: int) -> list[Holder]:
@@ -139,7 +159,7 @@ def remove_schedule(parts: SharedConnection, function: str) -> None:
 
 
 def diagnose_functions(parts: SharedConnection, now: float) -> Iterator[str]:
-    """Yield a finding for each stopped schedule, and each function whose runs need other code."""
+    """Yield a finding for each stopped schedule, blocked key, and wait for other code."""
     for each in list_schedules(parts, now):
         if each.is_stopped():
             name = sanitize_for_log(each.function)
@@ -156,6 +176,19 @@ def diagnose_functions(parts: SharedConnection, now: float) -> Iterator[str]:
             f"{subject} for other code: `raft run {number}` says why. Deploy the code that the run"
             " began with, or end the wait with `--cancel` or `--repeat --after STEP`."
         )
+    for key in list_keys(parts):
+        if key.is_stuck or now - key.since > _KEY_HELD_SECONDS:
+            yield _describe_blocked_key(key)
+
+
+def _describe_blocked_key(key: KeyInfo) -> str:
+    name = sanitize_for_log(key.function)
+    subject = f"1 run of {name} waits" if key.queued == 1 else f"{key.queued:,} runs of {name} wait"
+    cause = "That run waits for other code" if key.is_stuck else "The wait has lasted over an hour"
+    return (
+        f"{subject} for the key {sanitize_for_log(repr(key.key))}, which run {key.run} has."
+        f" {cause}. `raft run {key.run}` shows the run, and `--cancel` frees the key."
+    )
 
 
 def _describe_due(at: datetime, now: float) -> str:

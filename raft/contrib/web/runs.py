@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ from raft.shared.fsm.run_store import (
     READY,
     RUNNING,
     STATES,
+    TURN_SIGNAL,
     WAITING,
     RunRecord,
 )
@@ -39,7 +41,7 @@ class RunView(NamedTuple):
     status_text: str
     """A sentence or two that explain what the run is doing or waiting for."""
     awaited_run: int
-    """The number of the child run whose result this run is waiting for, or 0 if none."""
+    """The number of the run for whose result or key this run is waiting, or 0 if none."""
     seconds_left: float | None
     """Seconds until the run resumes or, if it has ended, is deleted. None if unknown or never."""
     awaited_message: str
@@ -127,12 +129,11 @@ def _build_run_views(
             status_text = "There is no leader, so no step can start. " + (
                 "" if run.state == READY else status_text
             )
-        child = run.awaits.removeprefix(RESULT_SIGNAL_PREFIX)
         views.append(
             RunView(
                 describe_run(run),
                 status_text.strip(),
-                int(child) if child.isdecimal() else 0,
+                _awaited_run(run),
                 seconds,
                 _awaited_message(run),
                 can_cancel=bool(cluster.leader) and run.state not in FINAL_STATES,
@@ -186,6 +187,11 @@ def _describe_status(run: RunRecord, seconds: float | None) -> str:
     return f"Waiting for a worker with matching code: {error}."
 
 
+def _awaited_run(run: RunRecord) -> int:
+    match = re.match(f"(?:{TURN_SIGNAL} after )?{RESULT_SIGNAL_PREFIX}([0-9]+)", run.awaits)
+    return int(match[1]) if match else 0
+
+
 def _awaited_message(run: RunRecord) -> str:
     if not run.awaits.startswith(MESSAGE_SIGNAL_PREFIX):
         return ""
@@ -198,6 +204,8 @@ def _describe_signal(run: RunRecord) -> str:
         return f"the answer “{truncate_line(run.awaits.removeprefix(ANSWER_SIGNAL_PREFIX))}”"
     if name := _awaited_message(run):
         return f"a message “{truncate_line(name)}”"
+    if run.awaits.startswith(TURN_SIGNAL):
+        return truncate_line(run.awaits, 300)
     return f"the result of {run.awaits}" if run.began else "the end of the previous scheduled run"
 
 

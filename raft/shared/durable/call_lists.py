@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Set, Sized
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from raft.encoding.values import digest_value
 from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError, OutcomeUnknownError
 from raft.shared.fsm.run_commands import MAX_STARTS
 from raft.types import check_name
@@ -19,10 +20,15 @@ class Call(NamedTuple):
     id: str  # empty for none
     digest: bytes
     data: bytes
+    key: str  # empty for none
+
+    def identity(self) -> bytes:
+        """Return a digest that tells this call from a run's other calls, including by its key."""
+        return digest_value([self.digest, self.key]) if self.key else self.digest
 
 
 def check_id(id: object, what: str = "the id of a run") -> str:
-    """Return the id of a run as text. Raise `ValueError` if it cannot be one."""
+    """Return the id or key of a run as text. Raise `ValueError` if it cannot be one."""
     key = str(id) if type(id) is int else id
     check_name(what, key)
     return str(key)
@@ -37,23 +43,19 @@ def id_conflict(function: str, id: str) -> OperationIDError:
 
 
 def pack_calls(
-    function: str, calls: object, ids: object, pack: Callable[[Any], tuple[bytes, bytes]]
+    function: str,
+    calls: object,
+    ids: object,
+    keys: object,
+    pack: Callable[[Any], tuple[bytes, bytes]],
 ) -> list[Call]:
     """Encode all calls with `pack`, which returns data and a digest. Raise if any is invalid."""
     arguments = _as_list(calls, "calls", "a list of tuples, such as [(1, 'a'), (2, 'b')]")
-    names = [""] * len(arguments)
-    if ids is not None:
-        if isinstance(ids, Set) or isinstance(calls, Set):
-            raise TypeError("ids are paired with calls in order, so pass lists instead of sets")
-        names = [check_id(each) for each in _as_list(ids, "ids", "a list with an id for each call")]
-        if len(names) != len(arguments):
-            raise InvalidConfigError(
-                f"start_many() needs one id for each call, but got {len(names)} ids for"
-                f" {len(arguments)} calls"
-            )
+    all_ids = _one_for_each_call("id", ids, calls, len(arguments))
+    all_keys = _one_for_each_call("key", keys, calls, len(arguments))
     packed: list[Call] = []
     digests: dict[str, bytes] = {}
-    for id, args in zip(names, arguments, strict=True):
+    for id, key, args in zip(all_ids, all_keys, arguments, strict=True):
         if not isinstance(args, tuple):
             raise TypeError(
                 f"each call must be a tuple of arguments, but calls[{len(packed)}] is"
@@ -69,8 +71,23 @@ def pack_calls(
                 f"two calls of {function} have the id {id!r} and different arguments:"
                 " use a different id for each call"
             )
-        packed.append(Call(id, digest, data))
+        packed.append(Call(id, digest, data, key))
     return packed
+
+
+def _one_for_each_call(noun: str, values: object, calls: object, count: int) -> list[str]:
+    """Return the checked ids or keys. They are all empty if `values` is None."""
+    if values is None:
+        return [""] * count
+    if isinstance(values, Set) or isinstance(calls, Set):
+        raise TypeError(f"{noun}s are paired with calls in order, so pass lists instead of sets")
+    given = _as_list(values, f"{noun}s", f"a list with one {noun} for each call")
+    if len(given) != count:
+        raise InvalidConfigError(
+            f"start_many() needs one {noun} for each call, but got {len(given)} {noun}s for"
+            f" {count} calls"
+        )
+    return [check_id(each, f"the {noun} of a run") for each in given]
 
 
 def _as_list(values: object, name: str, expected: str) -> list[Any]:
@@ -84,7 +101,7 @@ def split_calls(calls: Iterable[Call]) -> Iterator[list[Call]]:
     batch: list[Call] = []
     size = 0
     for call in calls:
-        call_size = len(call.id) + len(call.data)
+        call_size = len(call.id) + len(call.data) + len(call.key)
         if batch and (len(batch) == MAX_STARTS or size + call_size > _MAX_WRITE_BYTES):
             yield batch
             batch, size = [], 0

@@ -27,7 +27,7 @@ from raft.shared.durable.schedules import Schedule, find_zone, takes_due_time
 from raft.shared.durable.source import check_definition
 from raft.shared.durable.starting import Starter
 from raft.shared.durable.steps import recorded_name
-from raft.shared.fsm.commands import ReportRun
+from raft.shared.fsm.commands import OMITTED, Omitted, ReportRun
 from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
 from raft.types import check_name
 
@@ -158,22 +158,44 @@ class Function(Generic[P, T]):
         return self.using().start(*args, **named)
 
     def start_many(
-        self, calls: Iterable[tuple[Any, ...]], ids: Iterable[str | int] | None = None
+        self,
+        calls: Iterable[tuple[Any, ...]],
+        ids: Iterable[str | int] | None = None,
+        *,
+        keys: Iterable[str | int] | None = None,
     ) -> list[Run[T]]:
         """Start a run for each tuple of arguments, and return the runs in the same order.
 
         Up to 1,000 calls share a write. With an id for each call, it is safe to retry after any
-        error. Blocks until a majority has stored the runs.
+        error. `keys` gives each call a key, as `using` does. Blocks until a majority has stored the
+        runs.
         """
-        return self.using().start_many(calls, ids)
+        return self.using().start_many(calls, ids, keys=keys)
 
-    def using(self, *, id: str | int = "", delay: float = 0.0, priority: int = 0) -> Starter[P, T]:
-        """Return an object whose `start` uses an `id`, a `delay` in seconds, or a `priority`.
+    def using(
+        self,
+        *,
+        id: str | int = "",
+        delay: float = 0.0,
+        priority: int = 0,
+        key: str | int | Omitted = OMITTED,
+        replace: bool = False,
+    ) -> Starter[P, T]:
+        """Return an object whose `start` and `start_many` use these options.
 
-        Each id starts only one run. Runs with a higher priority go first.
+        Each `id` starts only one run. A run begins after `delay` seconds, and those with a higher
+        `priority` go first. Runs with the same `key` execute one at a time, oldest first. With
+        `replace`, a run with that key that has not begun gets the new arguments, delay and
+        priority, and no further run starts.
         """
-        key = "" if id == "" else check_id(id)
-        return Starter(self, key, check_delay("delay", delay), check_count("priority", priority))
+        return Starter(
+            self,
+            "" if id == "" else check_id(id),
+            check_delay("delay", delay),
+            check_count("priority", priority),
+            _key="" if key is OMITTED else check_id(key, "the key of a run"),
+            _replaces=bool(replace),
+        )
 
     def run(self, id: str | int) -> Run[T]:
         """Return the run that was started with `id`, or raise `RunNotFoundError`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast
 
@@ -36,6 +36,8 @@ _log = get_logger(__name__)
 P = ParamSpec("P")
 T = TypeVar("T")
 
+_REPLACE_ADVICE = "replace=True needs a key, which says what to replace: write using(key=...)"
+
 
 class StartableFunction(Protocol):
     """The part of a durable function's interface that `Starter` uses."""
@@ -59,6 +61,8 @@ class Starter(Generic[P, T]):
     _delay: float
     _priority: int
     _extra: Mapping[str, Any] | None = None  # stored beside the arguments, for an integration
+    _key: str = ""
+    _replaces: bool = False
 
     def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
         """Start a run, or return the existing run if the id has already been used.
@@ -69,30 +73,39 @@ class Starter(Generic[P, T]):
         Raises:
             OperationIDError: the existing run has different arguments.
             InvalidConfigError: another function with the same name has replaced this one.
+            NotAppliedError: the run has a key, and a server is too old for keys.
         """
         function, context = self._function, current_context.get()
         function._check_not_replaced()
         data, digest = function._pack_arguments(args, named, self._extra)
+        if self._replaces and not self._key:
+            raise InvalidConfigError(_REPLACE_ADVICE)
+        call = Call(self._id, digest, data, self._key)
         if isinstance(context, Attempt):
-            number = self._start_child(context, digest, data)
+            number = self._start_child(context, call)
         else:
-            number = self._send(digest, data, 0, self._id)
+            number = self._send(call, 0, self._id)
         return self._handle(number, self._id)
 
     def start_many(
-        self, calls: Iterable[tuple[Any, ...]], ids: Iterable[str | int] | None = None
+        self,
+        calls: Iterable[tuple[Any, ...]],
+        ids: Iterable[str | int] | None = None,
+        *,
+        keys: Iterable[str | int] | None = None,
     ) -> list[Run[T]]:
         """Start a run for each tuple of arguments, and return the runs in the same order.
 
         All calls are checked before any is sent. Up to 1,000 calls share a write, and a write
         starts all of its runs or none. With an id for each call, it is safe to retry after any
-        error. Inside a durable function, each 1,000 calls are recorded as one step.
+        error. Inside a durable function, each 1,000 calls are recorded as one step. `keys` gives
+        each call a key of its own.
 
         Raises:
             OperationIDError: an id was already used with other arguments.
             OutcomeUnknownError: some of the runs may have started.
         """
-        packed, context = self._pack_calls(calls, ids), current_context.get()
+        packed, context = self._pack_calls(calls, ids, keys), current_context.get()
         if isinstance(context, Attempt):
             numbers = self._start_children(context, packed)
         else:
@@ -105,28 +118,30 @@ class Starter(Generic[P, T]):
             run._is_unrecorded = threading.current_thread() is not threading.main_thread()
         return run
 
-    def _pack_calls(self, calls: object, ids: object) -> list[Call]:
+    def _pack_calls(self, calls: object, ids: object, keys: object) -> list[Call]:
         if self._id:
             raise InvalidConfigError(
                 "using(id=...) names one run: pass start_many(calls, ids=[...]) an id for each call"
             )
+        if self._key and keys is not None:
+            raise InvalidConfigError("pass either using(key=...) for all calls, or keys=[...]")
+        if self._replaces and not self._key and keys is None:
+            raise InvalidConfigError(_REPLACE_ADVICE)
         function = self._function
         function._check_not_replaced()
         pack = partial(function._pack_arguments, named={}, extra=self._extra)
-        return pack_calls(function.name, calls, ids, pack)
+        packed = pack_calls(function.name, calls, ids, keys, pack)
+        return [call._replace(key=self._key) for call in packed] if self._key else packed
 
     def _start_children(self, attempt: Attempt, calls: list[Call]) -> list[int]:
         if (starts := task_starts.get()) is not None and starts.is_active:
             # A task's retry may have other calls, so each child is identified by its arguments.
-            return [
-                replace(self, _id=id)._start_child(attempt, digest, data)
-                for id, digest, data in calls
-            ]
+            return [self._start_child(attempt, call) for call in calls]
         numbers: list[int] = []
         # Steps are cut by count alone, because the size of a call may differ in a replay.
         for first in range(0, len(calls), MAX_STARTS):
             group = calls[first : first + MAX_STARTS]
-            digest = digest_value([call[:2] for call in group])
+            digest = digest_value([(call.id, call.identity()) for call in group])
             send = partial(self._send_children, group, attempt.run.number)
             work = partial(_send_with_step_key, send)
             started = attempt.step(f"start_many {self._function.name}", work, (digest,))
@@ -148,22 +163,31 @@ class Starter(Generic[P, T]):
         parts = self._function._parts
         numbers: list[int] = []
         with reporting_progress(calls, numbers):
-            if calls and (parts.recently_had_version_4() or parts.has_version_4()):
+            if calls and self._may_send_list(needs_keys=bool(calls[0].key)):
                 for batch in split_calls(calls):
                     result = parts.apply_run_command(self._bulk_command(batch, parent))
                     numbers += self._read_bulk_result(batch, result)
             else:
-                for id, digest, data in calls:
-                    numbers.append(replace(self, _id=id)._send(digest, data, parent, id))
+                for call in calls:
+                    numbers.append(self._send(call, parent, call.id))
         return numbers
+
+    def _may_send_list(self, *, needs_keys: bool) -> bool:
+        """Return True if `StartRuns` may be sent. Keys have no fallback, so raise for those."""
+        parts = self._function._parts
+        if parts.recently_had_version_4():
+            return True
+        if needs_keys:
+            parts.require_version_4("a run with a key")
+        return needs_keys or parts.has_version_4()
 
     def _options(self, parent: int) -> tuple[int, int, int, int]:
         remember = nanoseconds(self._function._remember)
         return nanoseconds(self._delay), self._priority, remember, parent
 
     def _bulk_command(self, calls: list[Call], parent: int) -> StartRuns:
-        rows = [(id, digest if id else b"", data) for id, digest, data in calls]
-        return StartRuns(self._function.name, rows, *self._options(parent))
+        rows = [(id, digest if id else b"", data, key) for id, digest, data, key in calls]
+        return StartRuns(self._function.name, rows, *self._options(parent), self._replaces)
 
     def _read_bulk_result(self, calls: list[Call], result: Sequence[list[int]]) -> list[int]:
         numbers, positions = result
@@ -173,32 +197,35 @@ class Starter(Generic[P, T]):
             self._warn_of_failed_run(calls[positions[0]].id, numbers[positions[0]])
         return numbers
 
-    def _start_child(self, attempt: Attempt, digest: bytes, data: bytes) -> int:
-        name = f"start {self._function.name}"
-        send = partial(self._send, digest, data, attempt.run.number)
+    def _start_child(self, attempt: Attempt, call: Call) -> int:
+        name, digest = f"start {self._function.name}", call.identity()
+        send = partial(self._send, call, attempt.run.number)
         if (starts := task_starts.get()) is not None and starts.is_active:
-            return starts.start(name, digest, self._id, send)
-        work = partial(send, self._id) if self._id else partial(_send_with_step_key, send)
-        return int(attempt.step(name, work, (digest, self._id)))
+            return starts.start(name, digest, call.id, send, may_replace=self._replaces)
+        work = partial(send, call.id) if call.id else partial(_send_with_step_key, send)
+        return int(attempt.step(name, work, (digest, call.id)))
 
-    def _send(self, digest: bytes, data: bytes, parent: int, key: str) -> int:
+    def _send(self, call: Call, parent: int, id: str) -> int:
+        """Start one run. `id` is that of the call, or for a child one that the library has made."""
+        if call.key:
+            return self._send_many([call._replace(id=id)], parent)[0]
         function, sent_at = self._function, calendar_time()
         number = function._parts.apply_run_command(
-            StartRun(function.name, key, digest, data, *self._options(parent))
+            StartRun(function.name, id, call.digest, call.data, *self._options(parent))
         )
         if not number:
-            raise id_conflict(function.name, key)
+            raise id_conflict(function.name, id)
         # A run's number is the time of its start, so a new run needs no query.
-        if self._id and (number / 1e6 < sent_at or frozen_time_ns() is not None):
-            self._warn_if_failed(number)
+        if call.id and (number / 1e6 < sent_at or frozen_time_ns() is not None):
+            self._warn_if_failed(id, number)
         return number
 
-    def _warn_if_failed(self, number: int) -> None:
+    def _warn_if_failed(self, id: str, number: int) -> None:
         function = self._function
         with suppress(RaftError, TimeoutError):  # the start itself has succeeded
             packed = function._parts.query_runs("result", number, is_consistent=False)
             if packed and isinstance(decode_result(packed), Raised):
-                self._warn_of_failed_run(self._id, number)
+                self._warn_of_failed_run(id, number)
 
     def _warn_of_failed_run(self, id: str, number: int) -> None:
         _log.warning(

@@ -42,11 +42,20 @@ class TaskStarts:
         self._has_warned = False
         attempt.before_first_step = self._record_all
 
-    def start(self, name: str, digest: bytes, id: str, send: Callable[[str], int]) -> int:
+    def start(
+        self,
+        name: str,
+        digest: bytes,
+        id: str,
+        send: Callable[[str], int],
+        *,
+        may_replace: bool = False,
+    ) -> int:
         """Start a child by calling `send` with its id, and return its number.
 
         `name` is the name of the step, and `digest` identifies the child's arguments. For a
-        message, `send` stores the message and returns whether it has done so.
+        message, `send` stores the message and returns whether it has done so. With `may_replace`,
+        it is normal to get an earlier run.
         """
         with self._lock:
             self._counts[name, digest] += 1
@@ -61,7 +70,7 @@ class TaskStarts:
             raise
         self._unrecorded.append(_Start(name, digest, id, number))
         # A run's number is the version of its start. A message has no number.
-        if not id and type(number) is int and number < self._attempt.run.taken:
+        if not (id or may_replace) and type(number) is int and number < self._attempt.run.taken:
             self._warn_of_earlier_child(name, number)
         return number
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator, Sequence
 from itertools import groupby
+from math import inf
 from typing import Any, BinaryIO
 
 from raft.codec import decode_configuration
@@ -273,12 +274,16 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         """Return the statistics for the metrics, in which a due time counts as a ready run.
 
         Only workers start scheduled runs, so a schedule without workers has no ready run to show.
+        A run that waits for its key counts too.
         """
         stats = self.run_queries.function_stats()
         for schedule in self.runs.schedules.describe():
             if function := stats.get(schedule["function"]):
                 times = function["ready_since"], schedule["held_since"], schedule["next_due"]
                 function["ready_since"] = min(filter(None, times), default=None)
+        for name, index in dict(self.runs.store.by_function).items():
+            if (queued := index.queued.first()) and (function := stats.get(name)):
+                function["ready_since"] = min(function["ready_since"] or inf, queued[0] / 1e6)
         return stats
 
     def query(self, question: bytes) -> Any:

@@ -18,10 +18,12 @@ from raft.futures import Future
 from raft.runtime import THREADS
 from raft.shared.fsm.keyspace import Keyspace
 from raft.shared.fsm.run_commands import RunCommandHandler, copy_run_fields
+from raft.shared.fsm.run_keys import describe_lines, with_turn_described
 from raft.shared.fsm.run_store import FINAL_STATES, READY, STATES, WAITING, RunRecord, RunStore
 from raft.shared.fsm.watches import ChangeHistory
 
 _MAX_LISTED_RUNS = 10_000
+_MAX_LISTED_KEYS = 20
 
 
 class KeyQueries:
@@ -236,7 +238,7 @@ class RunQueries:
     def get_run(self, number: int) -> list[Any] | None:
         """Return the fields of a run's record, or None if the run is unknown."""
         run = self._store.runs.get(number)
-        return None if run is None else copy_run_fields(run)
+        return None if run is None else copy_run_fields(with_turn_described(self._store, run))
 
     def list_runs(self, function: str, state: str, limit: int) -> list[list[Any]]:
         """Return up to `limit` runs, latest state change first, without arguments or results.
@@ -252,12 +254,16 @@ class RunQueries:
             for number in islice(reversed(heap.ranks), limit)
         ]
         return [
-            _without_payloads(run)
+            _without_payloads(with_turn_described(self._store, run))
             for run in heapq.nlargest(limit, matches, lambda run: run.version)
         ]
 
     def list_schedules(self) -> list[dict[str, Any]]:
         return self._runs.schedules.describe()
+
+    def list_key_lines(self) -> list[dict[str, Any]]:
+        """Return the keys whose queued runs most need attention."""
+        return describe_lines(self._store, _MAX_LISTED_KEYS, _is_stuck)
 
     def list_mismatches(self) -> list[list[Any]]:
         """Return each function whose runs wait for other code, their count, and the oldest one."""
@@ -295,6 +301,10 @@ def _waits_for_other_code(run: RunRecord) -> bool:
     return bool(run.error) and not (run.result or run.awaits or run.alarm)
 
 
+def _is_stuck(run: RunRecord) -> bool:
+    return run.state == WAITING and _waits_for_other_code(run)
+
+
 def _without_payloads(run: RunRecord) -> list[Any]:
     steps = tuple((name, version, b"") for name, version, _ in run.steps)
     return copy_run_fields(
@@ -325,6 +335,7 @@ RUN_QUERIES: dict[str, Callable[..., Any]] = {
     "v4": RunQueries.is_v4_enabled,
     "late": RunQueries.has_stopped_waiting,
     "schedules": RunQueries.list_schedules,
+    "lines": RunQueries.list_key_lines,
     "mismatches": RunQueries.list_mismatches,
     "functions": RunQueries.function_stats,
 }

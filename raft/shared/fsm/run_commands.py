@@ -4,8 +4,8 @@ Times are integer nanoseconds on the log clock. Every constant in this module af
 commands. The constants are therefore part of the command set, and must never change.
 
 A version 3 command decides as it did in 0.1.0, except on state that only a version 4 command can
-create: a failed run that has a worker, `RunRecord.cancel_pending`, `RunStore.is_v4_enabled`, and
-a `ScheduleRecord`.
+create: a failed run that has a worker, `RunRecord.cancel_pending`, `RunStore.is_v4_enabled`, a
+`ScheduleRecord`, and a run with a key.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from itertools import count
 from typing import Any
 
 from raft.encoding.results import pack_answer
+from raft.shared.fsm import run_keys
 from raft.shared.fsm.keyspace import MISSING_ITEM, Item, Keyspace
 from raft.shared.fsm.run_store import (
     DONE,
@@ -121,6 +122,7 @@ class RunCommandHandler:
         priority: int,
         remember: int,
         parent: int,
+        replace: bool,
     ) -> tuple[list[int], list[int]]:
         """Create a run for each call, or none. See `StartRuns` for the result.
 
@@ -133,22 +135,33 @@ class RunCommandHandler:
         listeners, number = (parent,) if parent else (), keyspace.version
         numbers: list[int] = []
         failed: list[int] = []
-        for id, digest, data in calls:
+        for id, digest, data, key in calls:
             if id and (existing := keyspace.find(ids, id)) is not MISSING_ITEM:
                 if (old := self.store.runs.get(existing.version)) and old.state == FAILED:
                     failed.append(len(numbers))
                 numbers.append(existing.version)
-                continue
-            keyspace.version = number
-            if id:
-                keyspace.store(ids, id, Item(digest, number))
-            fields = number, function, id, data, priority, remember, state, number, due
-            self.store.put(run := RunRecord(*fields, listeners=listeners))
-            self.pending_wakeups += state == READY
-            self._count_event(run, "started")
-            numbers.append(number)
-            number += 1
+            elif replace and (old := run_keys.replaceable_run(self.store, function, key)):
+                if id:  # the run's end expires only its own id, so this one gets its TTL now
+                    expiry = keyspace.clock.now + max(0, delay) + max(1, remember)
+                    keyspace.store(ids, id, Item(digest, old.number, expiry))
+                self._transition(old, state, max(0, delay) or None, data=data, priority=priority)
+                numbers.append(old.number)
+            else:
+                keyspace.version = number
+                if id:
+                    keyspace.store(ids, id, Item(digest, number))
+                fields = number, function, id, data, priority, remember, state, number, due
+                self._add_run(RunRecord(*fields, listeners=listeners, key=key))
+                numbers.append(number)
+                number += 1
         return numbers, failed
+
+    def _add_run(self, run: RunRecord) -> None:
+        if run.key:
+            run = run_keys.settle_turn(self.store, run)
+        self.store.put(run)
+        self.pending_wakeups += run.state == READY
+        self._count_event(run, "started")
 
     def _find_id_conflict(self, function: str, calls: Sequence[Sequence[Any]]) -> int | None:
         """Return the position of the first call whose id was used with other arguments, or None.
@@ -156,13 +169,13 @@ class RunCommandHandler:
         Raise `ValueError` if the list is malformed.
         """
         if len(calls) > MAX_STARTS or any(
-            type(call) is not list or tuple(map(type, call)) != (str, bytes, bytes)
+            type(call) is not list or tuple(map(type, call)) != (str, bytes, bytes, str)
             for call in calls
         ):
             raise ValueError("the arguments are not those of this command")
         stored = self.keyspace.namespaces.get(RUN_IDS_PREFIX + function, {})
         digests: dict[str, bytes] = {}
-        for position, (id, digest, _) in enumerate(calls):
+        for position, (id, digest, _, _) in enumerate(calls):
             if (
                 id
                 and digests.setdefault(id, stored[id].value if id in stored else digest) != digest
@@ -197,7 +210,9 @@ class RunCommandHandler:
         run = self.store.runs.get(number)
         if run is None or run.state in FINAL_STATES:
             return False
-        self._transition(run, FAILED, keep, result=result, error=error)
+        # A run with a key keeps its turn, and so its worker, until the current step has ended.
+        worker = run.worker if run.key else 0
+        self._transition(run, FAILED, keep, result=result, error=error, worker=worker)
         return True
 
     def stop_run(self, number: int, result: bytes, error: str, keep: int) -> bool:
@@ -435,8 +450,14 @@ class RunCommandHandler:
         if other is not None and other.state not in FINAL_STATES:
             listeners = dict.fromkeys([*other.listeners, run.number])
             self.store.put(other._replace(listeners=tuple(listeners)))
+            self._fail_if_deadlocked(self.store.runs[run.number])
         elif _parse_result_signal(awaits):
             self.signal_run(run.number, awaits, other.result if other else b"")
+
+    def _fail_if_deadlocked(self, run: RunRecord) -> None:
+        if failure := run_keys.find_deadlock(self.store, run, _awaited_run):
+            keep = run_keys.DEADLOCK_RETENTION_NS
+            self._transition(run, FAILED, keep, result=failure[0], error=failure[1])
 
     def remove_worker(self, number: int) -> None:
         """Unregister a worker, and make its runs ready for other workers."""
@@ -477,7 +498,7 @@ class RunCommandHandler:
             if run is None:
                 self.remove_worker(first[1])
             elif run.state in FINAL_STATES:
-                store.delete(run.number)
+                self._delete(run)
             else:
                 slept = [(run.alarm, self.keyspace.version, b"")] if run.alarm else []
                 self._transition(run, READY, steps=(*run.steps, *slept))
@@ -496,6 +517,16 @@ class RunCommandHandler:
         else:
             self.store.put(run._replace(worker=0))
             self.pending_wakeups += 1
+            self._pass_turn(run)
+
+    def _delete(self, run: RunRecord) -> None:
+        self.store.delete(run.number)
+        self._pass_turn(run)  # a cancelled run may expire before its last step has ended
+
+    def _pass_turn(self, run: RunRecord) -> None:
+        """Make the next run with the key of `run` ready, if no run holds that key any longer."""
+        if run.key and (following := run_keys.next_in_line(self.store, run)):
+            self._transition(following, READY)
 
     def _renew_lease(self, worker: WorkerRecord) -> None:
         now = self.keyspace.clock.now
@@ -523,7 +554,12 @@ class RunCommandHandler:
         changes: Mapping[str, Any] = {"worker": 0, "awaits": "", "alarm": "", **fields}
         self.pending_wakeups += (state == READY) + (run.state == RUNNING)
         run = run._replace(state=state, version=keyspace.version, due=due, **changes)
-        self.store.put(run)
+        if run.key:
+            self.store.put(run := run_keys.settle_turn(self.store, run))
+            self.pending_wakeups -= run.is_queued
+            self._pass_turn(run)
+        else:
+            self.store.put(run)
         if state in FINAL_STATES:
             self._finish_run(run, delay or 0)
 
@@ -536,7 +572,7 @@ class RunCommandHandler:
         ended = self.store.by_function[run.function].by_state[run.state]
         is_limited = run.state == DONE or not self.store.is_v4_enabled
         if is_limited and len(ended) > _MAX_FINISHED_RUNS and (oldest := ended.first()):
-            self.store.delete(oldest[1])
+            self._delete(self.store.runs[oldest[1]])
 
     def _set_id_ttl(self, run: RunRecord, ttl: int | None) -> None:
         if run.id:
@@ -556,6 +592,10 @@ def copy_run_fields(run: RunRecord) -> list[Any]:
 def _next_message_signal(run: RunRecord, name: str) -> str:
     signals = (message_signal(name, number) for number in count(1))
     return next(signal for signal in signals if signal not in run.answers)
+
+
+def _awaited_run(run: RunRecord) -> int:
+    return _parse_result_signal(run.awaits)
 
 
 def _parse_result_signal(signal_name: str) -> int:

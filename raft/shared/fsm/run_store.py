@@ -12,12 +12,14 @@ from raft.encoding.values import dump_value, load_value
 
 READY, RUNNING, WAITING, DONE, FAILED = STATES = "ready", "running", "waiting", "done", "failed"
 FINAL_STATES = DONE, FAILED
+TURN_SIGNAL = "its turn"  # what a run awaits while another run has its key
 
 PUBLIC_FIELD_COUNT = 23
 """The number of `RunRecord` fields that clients receive. Clients of 0.1.0 accept no other."""
 
 _V4_ROW = 0  # the number of the snapshot row that says that version 4 is in use
 RUN_OVERHEAD_BYTES = 1000  # estimated bytes of memory per run, in addition to its data
+KEY_OVERHEAD_BYTES = 1000  # estimated further bytes per run with a key, for a `KeyLine`
 _STEP_OVERHEAD_BYTES = 200  # estimated bytes of memory per step or signal, in addition to its data
 _HEAP_SLACK = 100  # stale entries tolerated in a heap before it is rebuilt
 
@@ -55,6 +57,13 @@ class RunRecord(NamedTuple):
     # them while they are empty.
     cancel_pending: bool = False  # a cancel with cleanup is waiting for the current step to end
     message_keys: tuple[bytes, ...] = ()  # the idempotency keys of the received messages
+    key: str = ""  # runs of one function with the same key execute one at a time
+    has_turn: bool = False  # the run holds its key, unless it has ended
+
+    @property
+    def is_queued(self) -> bool:
+        """True if the run would be ready, but another run holds its key."""
+        return bool(self.key) and self.awaits == TURN_SIGNAL and not self.has_turn
 
     @property
     def has_ended(self) -> bool:
@@ -68,6 +77,8 @@ class RunRecord(NamedTuple):
             size += len(name) + len(value)
         for name, value in self.answers.items():
             size += len(name) + len(value)
+        if self.key:
+            size += KEY_OVERHEAD_BYTES + len(self.key)
         count = len(self.steps) + len(self.answers)
         return RUN_OVERHEAD_BYTES + size + _STEP_OVERHEAD_BYTES * count
 
@@ -129,6 +140,15 @@ class IndexedHeap:
             heapq.heappop(self._heap)
 
 
+class KeyLine:
+    """The runs of one function and key that have not ended. See `run_keys.py` for the rules."""
+
+    def __init__(self) -> None:
+        self.holder = 0  # the run that has the turn
+        self.queued = IndexedHeap()  # oldest first
+        self.not_begun = IndexedHeap()  # newest first; includes delayed runs
+
+
 class FunctionIndex:
     """The runs of one function, indexed by state.
 
@@ -139,6 +159,33 @@ class FunctionIndex:
         self.by_state = {state: IndexedHeap() for state in STATES}
         self.cancelling: set[int] = set()  # cancelled runs whose last step is still executing
         self.events: Counter[str] = Counter()  # for metrics; local to this server
+        self.lines: dict[str, KeyLine] = {}
+        self.queued = IndexedHeap()  # the queued runs of all keys, longest wait first
+
+    def add_to_line(self, run: RunRecord) -> None:
+        """Index a run that has a key."""
+        if run.has_ended:
+            return
+        line = self.lines.get(run.key) or self.lines.setdefault(run.key, KeyLine())
+        if run.has_turn:
+            line.holder = run.number
+        if run.is_queued:
+            line.queued.put(run.number, run.number)
+            self.queued.put(run.number, run.version)
+        if not run.began:
+            line.not_begun.put(run.number, -run.number)
+
+    def remove_from_line(self, run: RunRecord) -> None:
+        """Undo `add_to_line`."""
+        if run.has_ended:
+            return
+        line = self.lines[run.key]
+        if run.has_turn:
+            line.holder = 0
+        for heap in line.queued, line.not_begun, self.queued:
+            heap.discard(run.number)
+        if not (line.holder or line.queued or line.not_begun):
+            del self.lines[run.key]
 
 
 class RunStore:
@@ -162,7 +209,9 @@ class RunStore:
         self.runs[run.number] = run
         self.bytes += run.estimated_size() - (old.estimated_size() if old else 0)
         if old is not None:
-            if (old.state, old.version, old.worker) == (run.state, run.version, run.worker):
+            is_same = (old.state, old.version, old.worker) == (run.state, run.version, run.worker)
+            # One entry can move a run from its delay to its key's line, and back to a new delay.
+            if is_same and (not run.key or _scheduling(old) == _scheduling(run)):
                 return
             self._remove_from_indexes(old)
         index = self.by_function.get(run.function) or self.by_function.setdefault(
@@ -177,6 +226,8 @@ class RunStore:
             self.runs_by_worker[run.worker].add(run.number)
             if run.state != RUNNING:
                 index.cancelling.add(run.number)
+        if run.key:
+            index.add_to_line(run)
 
     def delete(self, number: int) -> None:
         """Delete a run and its index entries."""
@@ -194,6 +245,18 @@ class RunStore:
             self.runs_by_worker[run.worker].remove(run.number)
             if not self.runs_by_worker[run.worker]:
                 del self.runs_by_worker[run.worker]
+        if run.key:
+            self.by_function[run.function].remove_from_line(run)
+
+    def key_line(self, function: str, key: str) -> KeyLine | None:
+        """Return the line of a key, or None if all its runs have ended."""
+        index = self.by_function.get(function)
+        return None if index is None else index.lines.get(key)
+
+    def key_holder(self, run: RunRecord) -> int:
+        """Return the number of the run that has the turn for the key of `run`, or 0."""
+        line = self.key_line(run.function, run.key)
+        return 0 if line is None else line.holder
 
     def put_worker(self, worker: WorkerRecord) -> None:
         """Insert or replace a worker, and schedule the expiry of its lease."""
@@ -244,3 +307,7 @@ class RunStore:
             steps = tuple((name, version, value) for name, version, value in run.steps)
             listeners, message_keys = tuple(run.listeners), tuple(run.message_keys)
             self.put(run._replace(steps=steps, listeners=listeners, message_keys=message_keys))
+
+
+def _scheduling(run: RunRecord) -> tuple[int, int, str, bool]:
+    return run.due, run.priority, run.awaits, run.has_turn

@@ -4,8 +4,8 @@
 
 Each attempt of a step returns a different random string. The events therefore show which attempt
 was recorded, and whether all replays saw the same result. Besides plain orders, some runs receive
-messages and are deleted, and some are cancelled with a cleanup. With `--released`, the workers use
-only what release 0.1.0 has.
+messages and are deleted, and some are cancelled with a cleanup. Others share a key, and must
+execute one at a time and in order. With `--released`, the workers use only what release 0.1.0 has.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 STEPS = 4  # of each order; the last one is of its child
 MESSAGES = 3  # of each chat
+KEYS = 3  # that all processes share
 PATIENCE = 120.0  # seconds in which all runs end after the last repair
 LONG_PAUSE = 17.0  # seconds: more than the lease of a worker
 
@@ -48,6 +49,7 @@ class Shop:
         durable = self._shared.durable(tries=100, pause=0.1)
         self._pack = self._shared.durable(self.pack, tries=100, pause=0.1, most=3)
         self._sell, self._reserve, self._chat = map(durable, (self.sell, self.reserve, self.chat))
+        self._post = durable(self.post)
 
     def _say(self, kind: str, **note: Any) -> None:
         line = json.dumps({"kind": kind, "at": time.monotonic()} | note)
@@ -104,6 +106,15 @@ class Shop:
             messages.append(message)
         return messages
 
+    def note_turn(self, order: str, key: int) -> None:
+        self._say("turn", order=order, key=key, mark=step_key())
+
+    def post(self, order: str, key: int) -> str:
+        step(self.note_turn, order, key)
+        sleep(0.1)
+        step(self.note_turn, order, key)
+        return order
+
     # ---- clients ----
 
     def _start(self, function: Any, order: str) -> Any:
@@ -136,6 +147,13 @@ class Shop:
             run.delete()
             self._start(self._chat, order)  # the id outlives its run
 
+    def _queue(self, order: str) -> None:
+        key, orders = self._chance.randrange(KEYS), [f"{order}.{n}" for n in range(3)]
+        for _ in range(2):  # the second call is a retry
+            runs = self._post.using(key=key).start_many([(each, key) for each in orders], orders)
+            for each, run in zip(orders, runs, strict=True):
+                self._say("started", order=each, number=run.number, function="post")
+
     def _repeat(self, client: Callable[[str], None], longest_pause: float) -> None:
         for number in count():
             if (self._path.parent / "enough").exists():
@@ -147,7 +165,9 @@ class Shop:
     def run(self) -> None:
         """Start runs and work on them, until the process is killed."""
         self._shared.work(threads=3)
-        for client in [self._cancel] if self._has_release else [self._cancel, self._talk]:
+        for client in (
+            [self._cancel] if self._has_release else [self._cancel, self._talk, self._queue]
+        ):
             threading.Thread(target=self._repeat, args=(client, 8.0), daemon=True).start()
         self._repeat(self._buy, 2.0)
         threading.Event().wait()
@@ -201,6 +221,7 @@ def figures(notes: list[Note]) -> str:
         f"runs={len(results)} steps={len(steps)}"
         f" tries-of-steps={sum(note['kind'] == 'begun' for note in notes)}"
         f" messages={len(messages)} cancelled={sum(map(_is_cancelled, results.values()))}"
+        f" turns={len({note['order'] for note in notes if note['kind'] == 'turn'})}"
     )
 
 
@@ -225,7 +246,26 @@ def violations(notes: list[Note], _: object = None) -> list[str]:
             wrong.append(f"step {name} was recorded twice")
         if begun and recorded and max(e["at"] for e in begun) > min(e["at"] for e in recorded):
             wrong.append(f"step {name} began after it was recorded")
-    return wrong + _wrong_runs(notes, marks)
+    return wrong + _wrong_runs(notes, marks) + _wrong_turns(notes)
+
+
+def _wrong_turns(notes: list[Note]) -> list[str]:
+    """Check that the runs of each key have executed one at a time, in the order of their numbers.
+
+    Only the first try of a step counts, because a paused worker may execute a step late.
+    """
+    numbers = {note["order"]: note["number"] for note in notes if note["kind"] == "started"}
+    turns = [note for note in notes if note["kind"] == "turn" and note["order"] in numbers]
+    wrong, seen = [], set()
+    latest: dict[int, str] = {}
+    for note in sorted(turns, key=lambda note: note["at"]):
+        if note["mark"] not in seen:
+            seen.add(note["mark"])
+            order, previous = note["order"], latest.get(note["key"], note["order"])
+            if numbers[order] < numbers[previous]:
+                wrong.append(f"order {order} has executed after {previous}, which has its key")
+            latest[note["key"]] = order
+    return wrong
 
 
 def _wrong_runs(notes: list[Note], marks: dict[str, Any]) -> list[str]:
@@ -245,6 +285,8 @@ def _wrong_runs(notes: list[Note], marks: dict[str, Any]) -> list[str]:
         result = results[number]
         if function == "sell":
             is_right = result == [marks.get(f"{order}/{n}") for n in range(STEPS)]
+        elif function == "post":
+            is_right = result == order
         elif function == "chat":
             is_right = result == [n for n in range(MESSAGES) if marks.get(f"{order}/{n}")]
             is_right = is_right and result == list(range(len(result)))

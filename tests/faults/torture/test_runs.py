@@ -51,3 +51,25 @@ def test_messages_and_cleanups_are_checked(function, steps, result, wrong):
     ]
 
     assert violations(notes) == wrong
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_wrong"),
+    [
+        ("a1 a2 b1 b2", False),
+        ("a1 a2 b1 a2 b2", False),  # a paused worker executes a step late
+        ("a1 b1 a2 b2", True),
+        ("b1 b2 a1 a2", True),
+    ],
+)
+def test_the_runs_of_a_key_must_take_turns_in_order(steps, is_wrong):
+    notes = [
+        {"kind": "started", "function": "post", "order": "a", "number": 1},
+        {"kind": "started", "function": "post", "order": "b", "number": 2},
+        *(
+            {"kind": "turn", "order": mark[0], "key": 0, "mark": mark, "at": at}
+            for at, mark in enumerate(steps.split())
+        ),
+    ]
+
+    assert bool(violations(notes)) == is_wrong

@@ -147,7 +147,7 @@ def test_the_metrics_report_a_schedule_without_a_worker(worker, shared, node):
 
 def test_a_node_without_the_queries_shows_no_schedules(worker, shared, raft, visitor, monkeypatch):
     stop(worker, shared)
-    for name in ("schedules", "mismatches"):
+    for name in ("schedules", "mismatches", "lines"):
         monkeypatch.delitem(RUN_QUERIES, name)
 
     assert "@yearly" not in raft("runs")[1] + raft("doctor")[1] + read(visitor, "/")
@@ -164,6 +164,26 @@ def test_doctor_names_a_run_that_waits_for_other_code(shared, raft):
         until(lambda: finding in raft("doctor")[1], ANSWER)
         run.cancel()
         assert "sell" not in raft("doctor")[1]
+
+
+def test_a_run_that_waits_for_its_key_names_the_run_that_has_it(shared, node, raft, visitor):
+    sell = shared.durable(lambda order: 1, name="sell")
+    first, second = sell.using(key="ada").start_many([(1,), (2,)])
+    why = f"its turn after run {first.number}, which has the key"
+
+    assert why in raft("runs", "sell")[1]
+    assert why in page_of(visitor, second)
+    assert f'/runs/{first.number}"' in page_of(visitor, second)
+    assert ["sell", "ada", str(first.number), "1"] == raft("runs")[1].splitlines()[-1].split()[:4]
+    assert list(diagnose_functions(shared._parts, time.time())) == []
+    assert "over an hour" in next(diagnose_functions(shared._parts, time.time() + 4000))
+
+    shared.durable(lambda: 2, name="sell")
+    with shared.work(1):
+        finding = f"the key 'ada', which run {first.number} has. That run waits for other code"
+        until(lambda: finding in raft("doctor")[1], ANSWER)
+    ready_since = node._core.features.shared_fsm.functions()["sell"]["ready_since"]
+    assert ready_since == second.number / 1e6
 
 
 def test_doctor_does_not_name_runs_that_sleep_or_wait_for_a_retry(shared):

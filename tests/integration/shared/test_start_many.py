@@ -20,6 +20,8 @@ from tests.integration.shared.replay_driver import Driver
 from tests.integration.shared.test_v4_clients import TIMEOUT, active_version, version_3_machine
 from tests.integration.shared.test_v4_commands import MachineV4
 
+ROW = "", b"", b"", ""
+
 
 def double(value):
     return 2 * value
@@ -92,7 +94,7 @@ def test_the_id_of_a_cancelled_run_logs_a_warning(driver, caplog):
         (None, None, TypeError, "list of tuples"),
         ([(1,), (1, 2)], None, TypeError, r"calls\[1\]"),
         ([*calls(1000), (object(),)], None, ValueError, r"calls\[1000\]"),
-        (calls(2), "ab", TypeError, "an id for each call"),
+        (calls(2), "ab", TypeError, "one id for each call"),
         (calls(2), {"a", "b"}, TypeError, "instead of sets"),
         (calls(2), ["a"], InvalidConfigError, "1 ids for 2 calls"),
         (calls(2), ["a", ""], ValueError, "the id of a run"),
@@ -122,9 +124,7 @@ def test_a_write_that_does_not_fit_starts_none_of_its_runs(driver, monkeypatch, 
     assert len(driver.runs) == 1000
 
 
-@pytest.mark.parametrize(
-    "rows", [[("a", b"", b""), ("b", b"")], [("a", b"", b""), 5], [("", b"", b"")] * 1001]
-)
+@pytest.mark.parametrize("rows", [[ROW, ("b", b"")], [ROW, 5], [ROW] * 1001])
 def test_a_malformed_command_changes_nothing(rows):
     machine = MachineV4()
     with pytest.raises(ValueError, match="not those of this command"):
@@ -133,7 +133,7 @@ def test_a_malformed_command_changes_nothing(rows):
 
 
 def test_the_server_refuses_an_id_that_has_two_meanings_in_one_command():
-    machine, rows = MachineV4(), [("a", b"1", b""), ("a", b"2", b"")]
+    machine, rows = MachineV4(), [("a", b"1", b"", ""), ("a", b"2", b"", "")]
     assert machine.send(c.StartRuns("g", rows, 0, 0, 0, 0)) == ([], [1])
     assert not machine.table.runs.store.runs
 
@@ -225,7 +225,7 @@ def test_a_restore_allows_for_the_numbers_of_unapplied_runs(monkeypatch, is_in_m
         return tokens[0]
 
     def start_runs_and_copy(*arguments):
-        future = node.apply(c.encode(c.StartRuns("g", [("", b"", b"")] * 1000, 0, 0, 0, 0)))
+        future = node.apply(c.encode(c.StartRuns("g", [ROW] * 1000, 0, 0, 0, 0)))
         until(lambda: future.index() and raft_log.cached(future.index()))
         stamps.append(raft_log.cached(future.index()).appended_at)
         return copy_snapshot(*arguments)
