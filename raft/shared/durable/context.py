@@ -16,6 +16,11 @@ from raft.shared.client.validation import Value, check_delay
 from raft.shared.durable.records import unpack_record
 from raft.shared.durable.results import StepError, pack_result
 from raft.shared.durable.retries import StepOptions, retry_delay
+from raft.shared.durable.typed_values import (
+    pack_typed_result,
+    typed_result_owner,
+    unpack_typed_result,
+)
 
 
 class ExecutionContext:
@@ -70,7 +75,9 @@ class ExecutionContext:
         """
         key = self.next_step_key(name)
         value = self._call_step(key, work) if options is None else self._retry(key, work, options)
-        return value if self.is_step else self.decode(self.pack(name, value))
+        if self.is_step:
+            return value
+        return self.decode_result(self.pack(name, value, function), function)
 
     def _call_step(self, key: str, work: Callable[[], Any]) -> Any:
         context = ExecutionContext(key, is_step=True)
@@ -93,16 +100,25 @@ class ExecutionContext:
                 time.sleep(retry_delay(1.0 if options.pause is None else options.pause, failures))
         return self._call_step(key, work)
 
-    def pack(self, name: str, value: Value) -> bytes:
+    def pack(self, name: str, value: Value, function: Callable[..., Any] | None) -> bytes:
         """Encode the result of the step `name`, or refuse it."""
         try:
-            return pack_step(name, value)
+            return pack_step(name, value, function)
         except StepError as error:
             raise self.refuse(error) from None
 
     def decode(self, packed: bytes) -> Any:
         """Return a recorded value as the function gets it, or raise a recorded error."""
         return unpack_record(packed)
+
+    def decode_result(self, packed: bytes, function: Callable[..., Any] | None) -> Any:
+        """Like `decode`, but rebuild a typed value from the return annotation of `function`."""
+        if typed_result_owner(packed):
+            return self._rebuild_result(packed, function)
+        return self.decode(packed)
+
+    def _rebuild_result(self, packed: bytes, function: Callable[..., Any] | None) -> Any:
+        return unpack_typed_result(packed, function)
 
     def wait(self, alarm: str, timeout: object, awaits: str = "") -> bytes | None:
         """Wait for the signal `awaits`, or until `timeout` seconds have passed.
@@ -161,10 +177,15 @@ def check_wait_time(alarm: str, timeout: object) -> float | None:
     return None if timeout is None else check_delay("timeout", timeout)
 
 
-def pack_step(name: str, value: Value) -> bytes:
+def pack_step(name: str, value: Value, function: Callable[..., Any] | None) -> bytes:
     """Encode the result of a step or function for the log. Raise `StepError` if that fails."""
     try:
-        return pack_result(f"the result of {name}", value)
+        try:
+            return pack_result(f"the result of {name}", value)
+        except ValueError:
+            if (packed := pack_typed_result(name, value, function)) is None:
+                raise
+            return packed
     except ValueError as error:
         # Fail permanently: a retry would repeat the side effect and then fail in the same way.
         raise StepError(str(error)) from None

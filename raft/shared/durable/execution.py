@@ -40,6 +40,7 @@ from raft.shared.durable.history import (
     is_from_other_seed,
     mark_call,
 )
+from raft.shared.durable.models import MisfitError
 from raft.shared.durable.ownership import Ownership
 from raft.shared.durable.rebuilding import ClassSearch
 from raft.shared.durable.records import (
@@ -235,7 +236,8 @@ class Attempt(ExecutionContext):
             self._settle()
             self._take_record("the end of the function")
             self._check_finished_set_loops()
-            self._end(self._claim.done(pack_step(self.run.function, value), self._function.keep))
+            packed = pack_step(self.run.function, value, self._code)
+            self._end(self._claim.done(packed, self._function.keep))
         except BaseException as error:  # noqa: BLE001 - user code, which may call sys.exit
             reraise_if_thread_exit(error)
             if self._has_ended or self._plan_replay_with_new_class():
@@ -316,7 +318,7 @@ class Attempt(ExecutionContext):
             return self.decode(plain)
         call = function, args, named
         if (record := self._take_record(name, arguments.digest, call)) is not None:
-            return self._replay(name, record, arguments, (*args, *(named or {}).values()))
+            return self._replay(name, record, arguments, call)
         self._check_new_step(name, arguments, call)
         if options is not None and self._has_crashed_in_last_try(options):
             work = partial(_raise_crash, name)
@@ -327,7 +329,7 @@ class Attempt(ExecutionContext):
                 self._running_steps.append(name)
                 if len(self._running_steps) > 1:
                     self._warn_of_overlap(name)
-                packed = context.pack(name, value := work())
+                packed = context.pack(name, value := work(), function)
             finally:
                 self._running_steps.remove(name)
                 current_context.reset(token)
@@ -343,7 +345,7 @@ class Attempt(ExecutionContext):
                 self._handle_step_error(name, error, arguments, options)
             raise
         self._record(name, self._add_mark(packed, arguments))
-        return value if survives_encoding(value) else self.decode(packed)
+        return value if survives_encoding(value) else self.decode_result(packed, function)
 
     def _begin_step(self, key: str, arguments: StepArguments) -> ExecutionContext:
         self._has_begun_step = True
@@ -372,6 +374,15 @@ class Attempt(ExecutionContext):
             on_verdict=self.refuse,
             on_search=self._note_class_search,
         )
+
+    def _rebuild_result(self, packed: bytes, function: Callable[..., Any] | None) -> Any:
+        try:
+            return super()._rebuild_result(packed, function)
+        except MisfitError as error:
+            reason = f"a recorded result does not fit this code: {error}"
+        if self._plan_replay_by_digest():  # the result may belong to another call
+            self._end(None)
+        self.report_mismatch(reason)
 
     def _note_class_search(self, search: ClassSearch) -> None:
         owner = search.recorded.qualname.rpartition(".<locals>.")[0]
@@ -410,8 +421,10 @@ class Attempt(ExecutionContext):
         self.report_mismatch(reason)
 
     def _replay(
-        self, name: str, record: Record, arguments: StepArguments, values: Sequence[Any]
+        self, name: str, record: Record, arguments: StepArguments, call: Sequence[Any]
     ) -> Any:
+        function, args, named = call
+        values = *args, *(named or {}).values()
         mark, label = record.mark, f"{record.position + 1} {name}"
         if record.is_borrowed and not self._has_borrowed:
             self._has_borrowed = True
@@ -432,7 +445,7 @@ class Attempt(ExecutionContext):
         try:
             if record.position in self._real_errors:
                 raise self._real_errors[record.position]
-            result = self.decode(record.packed)
+            result = self.decode_result(record.packed, function)
         except BaseException as error:
             self._recorded_errors.append((error, label))
             raise

@@ -27,6 +27,11 @@ from raft.shared.durable.schedules import Schedule, find_zone, takes_due_time
 from raft.shared.durable.source import check_definition
 from raft.shared.durable.starting import Starter
 from raft.shared.durable.steps import recorded_name
+from raft.shared.durable.typed_values import (
+    comparable_arguments,
+    flatten_arguments,
+    rebuild_arguments,
+)
 from raft.shared.fsm.commands import OMITTED, Omitted, ReportRun
 from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
 from raft.types import check_name
@@ -238,14 +243,22 @@ class Function(Generic[P, T]):
         except TypeError as error:
             raise TypeError(f"{self.name}{self._signature}: {error}") from None
         # The third place belongs to the due time of a scheduled run.
-        fields = [args, named, None, extra] if extra else [args, named]
-        data = pack_data(f"the arguments of {self.name}", fields)
+        what, rest = f"the arguments of {self.name}", [None, extra] if extra else []
+        try:
+            data = pack_data(what, [args, named, *rest])
+        except ValueError:
+            if (stored := flatten_arguments(what, self._function, args, named)) is None:
+                raise
+            data = pack_data(what, [*stored, *rest])
+            args, named = comparable_arguments(*stored)
+            bound = self._signature.bind(*args, **named)
         return data, dump_value(digest_value([bound.args, bound.kwargs]))
 
     def prepare(self, data: bytes) -> Callable[[], Any]:
         """Bind a run's encoded arguments to the function. Raise `TypeError` on a mismatch."""
         args, named, *due = load_value(data)
-        if due and takes_due_time(self._signature):
+        args, named = rebuild_arguments(self._function, args, named)
+        if due and due[0] is not None and takes_due_time(self._signature):
             zone = self.schedule.zone if self.schedule else find_zone("UTC")
             args = [datetime.fromtimestamp(due[0], zone)]
         self._signature.bind(*args, **named)

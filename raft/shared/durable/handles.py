@@ -10,7 +10,7 @@ from math import inf
 from typing import Generic, NamedTuple, TypeVar, cast
 
 from raft.encoding.results import Raised, decode_result
-from raft.encoding.values import digest_value, dump_value, load_value
+from raft.encoding.values import digest_value, dump_value
 from raft.errors import InvalidConfigError, RaftError, ResultTimeoutError
 from raft.runtime import THREADS
 from raft.shared.client import async_bridge
@@ -20,6 +20,7 @@ from raft.shared.durable.blocking import waiting_for_run
 from raft.shared.durable.claims import FAILED_RUN_RETENTION
 from raft.shared.durable.context import current_context
 from raft.shared.durable.execution import Attempt
+from raft.shared.durable.models import MisfitError
 from raft.shared.durable.records import unpack_failure
 from raft.shared.durable.results import (
     RunFailedError,
@@ -31,6 +32,12 @@ from raft.shared.durable.results import (
 from raft.shared.durable.rewinds import pack_calls
 from raft.shared.durable.steps import ANSWER_SIGNAL_PREFIX, refuse_reused_key, step_key
 from raft.shared.durable.task_starts import task_starts
+from raft.shared.durable.typed_values import (
+    plain_arguments,
+    plain_result,
+    typed_result_owner,
+    unpack_typed_result,
+)
 from raft.shared.fsm.commands import (
     CancelRun,
     DeleteKeys,
@@ -104,7 +111,7 @@ class RunInfo:
 
 def describe_run(run: RunRecord) -> RunInfo:
     """Convert a stored run record to the public `RunInfo`."""
-    args, named, *_ = load_value(run.data) if run.data else ([], {})
+    args, named = plain_arguments(run.data)
     return RunInfo(
         number=run.number,
         function=run.function,
@@ -175,6 +182,8 @@ def _version_to_datetime(version: int) -> datetime:
 
 
 def _decode_for_display(packed: bytes) -> Value:
+    if typed_result_owner(packed):
+        return plain_result(packed)
     outcome = decode_result(packed) if packed else None
     return outcome.error if isinstance(outcome, Raised) else outcome
 
@@ -232,6 +241,8 @@ class Run(Generic[T]):
         """Wait for the run to finish, and return the function's return value.
 
         Inside a durable function, this suspends the calling run instead of blocking a thread.
+        Dataclasses and Pydantic models are rebuilt from the function's return annotation. If this
+        `Shared` does not have the function, they are returned as dicts.
 
         Raises:
             RunFailedError: the run failed permanently or was cancelled. Its last error is the
@@ -239,6 +250,7 @@ class Run(Generic[T]):
             RunNotFoundError: the run ended so long ago that its result is no longer retained.
             ResultTimeoutError: the run did not end within `timeout` seconds, and keeps running.
                 This is a `TimeoutError`.
+            TypeError: the result does not fit the classes of this process.
         """
         if isinstance(attempt := current_context.get(), Attempt):
             if self._is_unrecorded and self.number > attempt.run.taken:
@@ -278,7 +290,26 @@ class Run(Generic[T]):
                 )
             cause = unpack_failure(packed)
             raise RunFailedError(f"run {self.number} has failed: {cause!r}") from cause
+        if owner := typed_result_owner(packed):
+            return cast(T, self._rebuild_result(packed, owner, attempt))
         return cast(T, attempt.decode(packed) if isinstance(attempt, Attempt) else outcome)
+
+    def _rebuild_result(self, packed: bytes, name: str, attempt: object) -> object:
+        """Rebuild a typed result from the annotation of the durable function called `name`."""
+        function = self._parts.functions.get(name)
+        if isinstance(attempt, Attempt):
+            if function is None:  # plain data here could be an object in another worker's replay
+                attempt.report_mismatch(f"the result of run {self.number} needs {name} imported")
+            return attempt.decode_result(packed, function._function)
+        if function is None:
+            return plain_result(packed)
+        try:
+            return unpack_typed_result(packed, function._function)
+        except MisfitError as error:
+            raise TypeError(
+                f"the result of run {self.number} does not fit this code: {error}. look().result"
+                " has it as plain data"
+            ) from None
 
     def _poll_result(self, deadline: float) -> bytes | None:
         while True:

@@ -92,9 +92,10 @@ def _add_using(function: Callable[..., Any]) -> Step:
 def step(function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
     """Call a function, and record its result. A recorded step never runs again.
 
-    The result must be plain data, and a tuple comes back as a list. If the process dies before the
-    result is recorded, the step runs again with the same `step_key()`. The function may be an
-    `async def`. To give one step its own retries, use `step.using`.
+    The result must be plain data, in which a tuple comes back as a list, or a dataclass or Pydantic
+    model that the function's return annotation names. If the process dies before the result is
+    recorded, the step runs again with the same `step_key()`. The function may be an `async def`.
+    To give one step its own retries, use `step.using`.
     """
     return _run_step(function, args, named, None)
 

@@ -43,8 +43,10 @@ class Driver:
 
         return act, fail
 
-    def deploy(self, function, **options):
-        self._function = self.shared.durable(lambda *args: function(*args), name="f", **options)
+    def deploy(self, function, *, is_wrapped=True, **options):
+        """Define the function. The wrapper lets any function replace it, but hides annotations."""
+        code = (lambda *args: function(*args)) if is_wrapped else function
+        self._function = self.shared.durable(code, name="f", **options)
 
     def start(self, function, *args, **options):
         self.deploy(function, **options)

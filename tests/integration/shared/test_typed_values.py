@@ -1,0 +1,451 @@
+"""Dataclasses and Pydantic models as the arguments and results of runs and steps."""
+
+from __future__ import annotations
+
+import enum
+import functools
+from collections import defaultdict
+from collections.abc import Mapping, Sequence  # noqa: F401 - used by annotations in strings
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Generic, Literal, NamedTuple, TypedDict, TypeVar
+from unittest import mock
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from pydantic import BaseModel, Field
+from typing_extensions import TypeAliasType
+
+from raft.errors import OperationIDError
+from raft.shared import RunFailedError, Shared, StepError, sleep, step
+from raft.testing import check_replay
+from tests.integration.shared.replay_driver import Driver
+
+if TYPE_CHECKING:
+    from fractions import Fraction
+
+T = TypeVar("T")
+
+
+class Color(enum.Enum):
+    RED = enum.auto()
+    BLUE = enum.auto()
+
+
+class Status(enum.StrEnum):
+    PAID = "paid"
+
+
+class Access(enum.Flag):
+    READ = 1
+    WRITE = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    sku: str
+    cents: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Gift(Item):
+    pass
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+@dataclass(kw_only=True)
+class Order:
+    items: list[Item]
+    gift: Item | None = None
+    id: UUID = field(default_factory=uuid4)
+    status: Status | str = Status.PAID
+    access: Access = Access.READ | Access.WRITE
+    place: Point = Point(1, 2)  # noqa: RUF009 - immutable
+    stock: dict[Color, tuple[int, Item]] = field(default_factory=dict)
+    total: int = field(init=False, default=0)
+
+    def __post_init__(self):
+        self.items = [*self.items, Item("postage")]
+
+    @functools.cached_property
+    def size(self):
+        return len(self.items)
+
+
+@dataclass
+class Box(Generic[T]):
+    content: T
+
+
+@dataclass
+class ItemBox(Box[Item]):
+    pass
+
+
+@dataclass
+class Tree:
+    children: list[Tree]
+
+
+class User(BaseModel):
+    model_config = pydantic.ConfigDict(extra="allow")
+    name: str = Field(alias="userName")
+    id: UUID = Field(default_factory=uuid4)
+    site: pydantic.HttpUrl | None = None
+    seen: datetime | None = None
+    cart: list[Item] = []
+    _visits: int = 0
+
+    @pydantic.field_validator("name")
+    @classmethod
+    def greet(cls, name):
+        return f"Dr {name}"
+
+
+class Page(BaseModel, Generic[T]):
+    rows: list[T]
+
+
+class Login(BaseModel):
+    password: pydantic.SecretStr | None = None
+    token: str = Field("", exclude=True)
+
+
+class Card(BaseModel, frozen=True):
+    kind: Literal["card"] = "card"
+
+
+class Cash(BaseModel, frozen=True):
+    kind: Literal["cash"] = "cash"
+
+
+@pydantic.dataclasses.dataclass
+class Price:
+    amount: Annotated[Decimal, pydantic.AfterValidator(lambda each: each * 2)]
+
+
+class Basket(TypedDict):
+    first: Item
+    count: int
+
+
+Items = pydantic.RootModel[list[Item]]
+Pair = TypeAliasType("Pair", tuple[T, T], type_params=(T,))
+TEA = Item("tea", 900)
+LEAVES = [
+    *(Decimal("1.10"), Decimal("-0"), Decimal("Infinity"), 2**70, b"\0", bytearray(b"a")),
+    *(datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")), date(2026, 1, 2)),
+    *(datetime(2026, 1, 2, tzinfo=UTC), datetime.fromisoformat("2026-01-02T03:04"), time(3, 4)),
+    *(timedelta(1, 2, 3), Path("a/b"), (1, (2,)), {"$": "object"}, {(1, 2): None}, {1: {2}}),
+]
+
+
+def annotated(annotation, value):
+    """Return a durable function and its step, which both take and return `annotation`."""
+
+    def fetch():
+        return value
+
+    def main(given):
+        fetched = step(fetch)
+        sleep(1)
+        seen.append((given, fetched))
+        return fetched
+
+    seen = main.seen = []
+    fetch.__annotations__ = {"return": annotation}
+    main.__annotations__ = {"given": annotation, "return": annotation}
+    return main, fetch
+
+
+def start(function, *args):
+    driver = Driver()
+    driver.start(function, *args, is_wrapped=False)
+    return driver
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        ("Order", Order(items=[TEA], gift=TEA, stock={Color.RED: (1, TEA)})),
+        ("Order", Order(items=[], status="paid", access=Access(0))),
+        ("Item", Item(None, {"unlike": "its annotation"})),
+        ("Box", Box(LEAVES)),
+        (list["Item"], [TEA, TEA]),
+        ("dict[str, Item | None]", {"a": TEA, "b": None}),
+        ("Mapping[UUID, Sequence[Item]]", {UUID(int=1): (TEA,)}),
+        ("tuple[Item, Color, Status]", (TEA, Color.BLUE, Status.PAID)),
+        ("tuple[Item, ...]", (TEA, TEA)),
+        ("set[Item]", {TEA}),
+        ("frozenset[Color]", frozenset([Color.RED])),
+        ("Item | dict[str, int] | Order", TEA),
+        ("list[Card | Cash]", [Cash(), Card()]),
+        ("Color", Color.RED),
+        ("Box[Item]", Box[Item](TEA)),
+        ("ItemBox", ItemBox(TEA)),
+        ("Pair[Item]", (TEA, TEA)),
+        ("Tree", Tree([Tree([])])),
+        ("Basket", {"first": TEA, "count": 1}),
+        ("User", User(userName="Ada", site="https://a.example", cart=[TEA], more=(1,))),
+        ("Page[Card]", Page[Card](rows=[Card()])),
+        ("Items", Items([TEA])),
+        ("Price", Price("1.5")),
+        ("Login", Login()),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_a_typed_value_comes_back_the_same_in_every_way_of_running(annotation, value):
+    main, _ = annotated(annotation, value)
+    driver = start(main, value)
+    driver.finish()
+
+    results = [driver.run.result(), check_replay(main, value), *main.seen[0]]
+
+    assert results == [value] * 4
+    assert {repr(each) for each in results} == {repr(value)}
+
+
+def test_a_model_keeps_which_fields_were_set_and_its_parsed_time():
+    user = User(userName="Ada", seen="2026-01-02T03:04:05+02:00")
+
+    back = check_replay(annotated(User, user)[0], user)
+
+    assert back.model_dump_json(exclude_unset=True) == user.model_dump_json(exclude_unset=True)
+    assert (back._visits, back.model_copy(deep=True)) == (0, user)
+
+
+def changed(value, **attributes):
+    for name, each in attributes.items():
+        setattr(value, name, each)
+    return value
+
+
+def cycle():
+    tree = Tree([])
+    tree.children.append(tree)
+    return tree
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "advice"),
+    [
+        ("object", TEA, "annotated as object. Annotate it with Item itself"),
+        ("list", [TEA], r"\[0\] is an instance of Item, but has no annotation"),
+        ("Item", Gift("a"), "instance of Gift, but is annotated as Item"),
+        ("Order", Order(items=[Gift("a")]), r"\.items\[0\] is an instance of Gift"),
+        ("Item | Gift", TEA, "fits both Item and Gift. Give each a field"),
+        ("list[Item | Fraction]", [TEA], "name 'Fraction' is not defined.*TYPE_CHECKING"),
+        ("Page[Card]", Page(rows=[Card()]), r"instance of Page, but is annotated as Page\[Card\]"),
+        ("Card", Card.model_construct(kind="x"), "kind has a value that its Literal does not"),
+        ("User", changed(User(userName=""), _visits=1), "_visits is a private attribute"),
+        ("Login", Login(password="hunter2"), "password is a secret"),
+        ("Login", Login(token="hunter2"), "token has exclude=True"),
+        ("Tree", changed(Tree([]), depth=1), "depth is not a field of Tree"),
+        ("Tree", cycle(), "contains itself"),
+        ("Box", Box(defaultdict(list)), "is a defaultdict.*Convert it to a dict"),
+        ("Box", Box(object()), "content is a object, which cannot be rebuilt"),
+        ("Item", Item("x" * 65536), "limit is 65,536"),
+        ("Box", Box([[0] * 1000] * 1000), "limit of 65,536"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_a_value_that_would_come_back_changed_is_refused_with_advice(annotation, value, advice):
+    main, fetch = annotated(annotation, value)
+    driver = start(lambda: step(fetch))
+
+    with pytest.raises(ValueError, match=f"arguments of g cannot be recorded: .*{advice}") as error:
+        driver.shared.durable(main, name="g").start(value)
+    with pytest.raises(StepError, match=advice):
+        driver._function()
+    assert driver.attempt().state == "failed"
+    with pytest.raises(RunFailedError, match=r"StepError.*the result of fetch"):
+        driver.run.result()
+    assert "hunter2" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (Item, {"sku": "tea"}, {"sku": "tea"}),
+        (Item, {"$": "object", "sku": "tea"}, {"$": "object", "sku": "tea"}),
+        (Point, Point(1, 2), [1, 2]),
+        (Status, Status.PAID, "paid"),
+        ("Undefined", "typed", "typed"),
+    ],
+)
+def test_plain_data_comes_back_as_before_whatever_its_annotation(annotation, value, expected):
+    main, _ = annotated(annotation, value)
+
+    assert repr([check_replay(main, value), *main.seen[-1]]) == repr([expected] * 3)
+
+
+def logged(function):
+    @functools.wraps(function)
+    def wrapper(*args, **named):
+        return function(*args, **named)
+
+    return wrapper
+
+
+class Shop:
+    def find(self, sku: str, *, ratio: Fraction | None = None) -> Item:
+        return Item(sku)
+
+    @logged
+    async def find_later(self, sku: str) -> Item:
+        return Item(sku)
+
+
+@pytest.mark.parametrize(
+    "find",
+    [
+        Shop().find,
+        Shop().find_later,
+        functools.partial(Shop.find, Shop()),
+        functools.cache(Shop().find),
+        Item,
+        mock.Mock(return_value=Item("tea")),
+        mock.create_autospec(logged, return_value=Item("tea")),
+    ],
+    ids=["method", "decorated async", "partial", "cached", "class", "mock", "autospec"],
+)
+def test_every_kind_of_step_function_may_return_a_typed_value(find):
+    def main() -> Item:
+        return step(find, "tea")
+
+    assert check_replay(main) == Shared(Driver()).durable(main)() == Item("tea")
+
+
+def test_a_step_may_be_a_class_method_that_returns_self():
+    def main() -> Card:
+        return step(Card.model_validate, {})
+
+    assert check_replay(main) == Card()
+
+
+def test_each_argument_is_rebuilt_from_its_own_parameter():
+    def main(a: Item, /, b, *rest: Color, c: Card, unused: Fraction = 0, **more: Item):
+        return repr([a, b, rest, c, more])
+
+    result = check_replay(main, TEA, (1,), Color.RED, c=Card(), a=TEA)
+
+    assert result == repr([TEA, [1], (Color.RED,), Card(), {"a": TEA}])
+
+
+def test_a_local_class_is_found_if_the_function_uses_it():
+    @dataclass
+    class Local:
+        number: int
+
+    def main() -> Local:
+        return Local(1)
+
+    assert check_replay(main) == Local(1)
+
+
+def test_children_take_and_return_typed_values():
+    shared = Shared(Driver())
+
+    @shared.durable
+    def double(item: Item) -> Item:
+        return Item(item.sku, 2 * item.cents)
+
+    @shared.durable
+    def main() -> list[Item]:
+        return [run.result() for run in (double.start(TEA), *double.start_many([(TEA,)]))]
+
+    assert check_replay(main) == [Item("tea", 1800)] * 2
+
+
+def test_an_id_compares_the_fields_of_its_arguments():
+    function = start(annotated("set[Item]", None)[0], None)._function.using(id="a")
+    items = [Item(sku) for sku in "abcdefgh"]
+
+    assert function.start(set(items)).number == function.start(given={*reversed(items)}).number
+    with pytest.raises(OperationIDError):
+        function.start({TEA})
+
+
+def test_the_log_names_no_class_and_readers_without_the_function_get_plain_data():
+    value = Box((TEA, Color.RED))
+    driver = start(annotated("Box[tuple[Item, Color]]", value)[0], value)
+    info, plain = driver.finish(), {"content": [{"sku": "tea", "cents": 900}, "RED"]}
+
+    assert not any(name in repr(driver.record) for name in ("Box", "Item", "Color", __name__))
+    assert (info.args, info.named, info.steps[0].result, info.result) == ([plain], {}, plain, plain)
+    assert driver.shared.run(info.number).result() == value
+    driver.shared._parts.functions.clear()
+    assert driver.run.result() == plain
+
+
+def deployed(*fields):
+    return make_dataclass("Item", fields)
+
+
+@pytest.mark.parametrize(
+    ("new", "expected"),
+    [
+        (deployed(("sku", str)), "Item(sku='tea')"),
+        (deployed("sku", "cents", ("n", int, 1)), "Item(sku='tea', cents=900, n=1)"),
+        (
+            deployed("sku", "cents", ("n", list, field(default_factory=list))),
+            "Item(sku='tea', cents=900, n=[])",
+        ),
+        (
+            pydantic.create_model("Item", sku=str, cents=int, n=(int, 1)),
+            "Item(sku='tea', cents=900, n=1)",
+        ),
+    ],
+)
+def test_a_deployment_may_remove_a_field_or_add_one_with_a_constant_default(new, expected):
+    driver = start(annotated(Item, TEA)[0], TEA)
+    driver.attempt()
+    main, _ = annotated(new, None)
+    driver.deploy(main, is_wrapped=False)
+
+    assert driver.finish().state == "done"
+    assert list(map(repr, main.seen[0])) == [expected] * 2
+
+
+@pytest.mark.parametrize(
+    ("new", "reason"),
+    [
+        (deployed("sku", "cents", "n"), "without the field 'n'"),
+        (deployed("sku", "cents", ("n", UUID, field(default_factory=uuid4))), "constant default"),
+        (deployed("sku", "cents", ("n", date, field(default_factory=date.today))), "constant"),
+        (deployed("sku", ("price", int, 0)), "with the field 'cents', but Item has 'price'"),
+        (deployed("sku", ("cents", Decimal)), "cents was recorded as int, not as Decimal"),
+        (dict, "annotated as dict"),
+    ],
+)
+def test_a_run_whose_values_no_longer_fit_waits_without_cleanup_for_other_code(new, reason):
+    def fetch() -> Item:
+        return TEA
+
+    def main(item: Item) -> Item:
+        try:
+            step(fetch)
+            sleep(1)
+            return item
+        finally:
+            step(released.append, 1)
+
+    released, driver = [], start(main, TEA)
+    driver.attempt()
+    for function, name in (main, "item"), (fetch, "return"):
+        with mock.patch.dict(function.__annotations__, {name: new}):
+            assert reason in driver.attempt().why.partition("waits for other code")[2]
+        assert not released
+
+    assert (driver.finish().state, released) == ("done", [1])
+    main.__annotations__["return"] = new
+    with pytest.raises(TypeError, match=f"does not fit this code: .*{reason}"):
+        driver.run.result()
