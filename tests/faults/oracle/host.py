@@ -78,7 +78,8 @@ class Host:
             return raft.shared.step(world.act_in_child, *args)
 
         self._path, self._shared = path, raft.shared.Shared(self._node)
-        self._functions = {"child": self._shared.durable(child, tries=world.TRIES)}
+        children = child, world.bill, world.queued
+        self._functions = {f.__name__: self._shared.durable(f, tries=world.TRIES) for f in children}
         names = {name: getattr(raft.shared, name, None) for name in _API} | self._functions
         names["clock"] = lambda: self._node.keyspace.clock.now / 1e9
         main = world.load(path, Path(path).read_text(), names)

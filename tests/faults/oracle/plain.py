@@ -7,10 +7,14 @@ message that `host.py` sends to the durable run.
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from tests.faults.oracle import world
@@ -60,6 +64,47 @@ class Child:
 
     def start(self, *args: Any) -> Any:
         return ChildRun(partial(self, *args))
+
+
+class Function:
+    """Stands in for a durable function whose runs execute in the order of their starts."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+        self._pending: list[PendingRun] = []
+
+    def using(self, *, key: int, replace: bool = False, **_: object) -> Any:
+        return SimpleNamespace(start=partial(self._start, key, replace))
+
+    def start(self, *args: Any) -> PendingRun:
+        return self._start(None, False, *args)
+
+    def start_many(self, calls: list[tuple[Any, ...]], keys: list[int]) -> list[PendingRun]:
+        return [self._start(key, False, *args) for args, key in zip(calls, keys, strict=True)]
+
+    def _start(self, key: int | None, replace: bool, *args: Any) -> PendingRun:
+        if not (replace and self._pending and self._pending[-1].key == key):
+            self._pending.append(PendingRun(key, self._execute_all))
+        self._pending[-1].args = copy.deepcopy(args)
+        return self._pending[-1]
+
+    def _execute_all(self) -> None:
+        while self._pending:
+            run = self._pending.pop(0)
+            with suppress(ConnectionError):  # no program waits for a run that fails
+                run.value = self._function(*run.args)
+
+
+@dataclass
+class PendingRun:
+    key: int | None
+    execute: Callable[[], None]
+    args: tuple[Any, ...] = ()
+    value: Any = None
+
+    def result(self) -> Any:
+        self.execute()
+        return self.value
 
 
 class ChildRun:
@@ -120,6 +165,8 @@ def execute(
         "receive": inputs.receive,
         "changed": changed,
         "child": Child(step),
+        "bill": Function(world.bill),
+        "queued": Function(world.queued),
         "RunFailedError": RunFailedError,
         "clock": lambda: 0.0,
         "in_order": in_order,

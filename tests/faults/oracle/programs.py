@@ -88,6 +88,31 @@ WAITS = {
     "except RunFailedError as error:\n    out.append(repr(error.__cause__))",
     "direct_call": "out.append(child($n, $x, False))",
 }
+TYPED = {
+    "typed_result": "out.append(repr(step(make_invoice, $n, $x)))",
+    "typed_async": "out.append(repr(step(functools.partial(make_payments, $n), $x)))",
+    "typed_flaky": "out.append(repr(step.using(tries=2, pause=1)(make_invoice, $n, $x, 1)))",
+    "typed_or_none": "out.append(repr([step(find_line, $n, $x + each) for each in 'ab']))",
+    "typed_modify": "invoice$n = step(make_invoice, $n, $x)\nstep(modify, $n, $x, invoice$n)\n"
+    "sleep(60)\nstep(show, $n, invoice$n)",
+    "typed_modify_model": "paid$n = step(make_payments, $n, $x)[$x]\n"
+    "step(modify, $n, $x, paid$n)\nstep(show, $n, paid$n.model_dump(exclude_unset=True))",
+    "typed_set": "for each$n in <<[line.sku for line in step(make_lines, $n, $x)]>>:\n"
+    "    step(visit, $n, $x + each$n)",
+    "typed_child": "out.append(repr(bill.start($n, $x, step(make_invoice, $n, $x)).result()))",
+    "typed_subclass": "out.append(repr(step(make_subclass, $n, $x)))",
+}
+# The effects of `queued` count the earlier effects of their key, so any other order shows.
+KEYED = {
+    "keyed_children": "runs$n = [queued.using(key=$n, priority=at).start($n, $x + each)"
+    " for at, each in enumerate('abc')]\nout.append([run.result() for run in reversed(runs$n)])",
+    "keyed_many": "runs$n = queued.start_many([(-$n, $x), ($n, $x), ($n, $x + 'b')],"
+    " keys=[-$n, $n, $n])\nout.append([run.result() for run in runs$n])",
+    "keyed_failure": "runs$n = [queued.using(key=$n).start($n, $x, each) for each in (99, 1)]\n"
+    "out.append(runs$n[1].result())",
+    "debounced_children": "runs$n = [queued.using(key=$n, delay=5, replace=True)"
+    ".start($n, $x + each) for each in 'abc']\nout.append([run.result() for run in runs$n])",
+}
 # `<<...>>` marks a set. Plain Python iterates it in the order that the durable run has chosen.
 _LOOP_HEADS = {
     "for_list": "for each$n in step(fetch, $n, $x):",
@@ -157,18 +182,18 @@ HANDLERS = {
     "rollback": "try:\n    $body\nexcept BaseException:\n    step(act, $n, $x)\n    raise",
     "wrap": _EXCEPT + "    raise WrappedError('wrapped') from error",
 }
-TEMPLATES = STEPS | WAITS | LOOPS | BLOCKS | HANDLERS
+TEMPLATES = STEPS | WAITS | LOOPS | BLOCKS | HANDLERS | TYPED | KEYED
 
 # An `__exit__` that may return True sees every error, so its step handles every error.
 _CATCH_ALL = {"except_all", "rollback", "with_swallowing_class"}
 _RAISING = ("flaky", "broken", "using", "using_final", "using_predicate", "raise")
 NEW_KINDS = {kind for kind in TEMPLATES if kind.startswith(("using", "receive"))}
-NEW_KINDS |= {"changed", "cancel"}
+NEW_KINDS |= {"changed", "cancel", *TYPED, *KEYED}
 """The statements that release 0.1.0 cannot execute."""
 RECORDED_SET_LOOPS = {kind for kind in LOOPS if "<<" in LOOPS[kind] and "own" not in kind}
 """The loops over a set that comes from the log."""
 MAY_STOP = {"unrecordable", "endless_reread", "for_own_set", "for_own_variable"}
-MAY_STOP |= {"error:object", "error:long_text"}
+MAY_STOP |= {"error:object", "error:long_text", "typed_subclass"}
 """The features that allow a run to stop with advice. Any other stop is needless."""
 
 _MAX_DEPTH = 3
@@ -180,7 +205,10 @@ def generate(seed: int, *, has_new_kinds: bool = True) -> Program:
     """Return the program for a seed. It draws from a few kinds only, so that they meet often."""
     chance, labels = random.Random(seed), itertools.count(1)
     known = [kind for kind in TEMPLATES if has_new_kinds or kind not in NEW_KINDS]
+    known = [kind for kind in known if kind not in TYPED | KEYED]
     kinds = ["act", "flaky", "sleep", *chance.sample(known, 5)]
+    if has_new_kinds and seed % 2 == 0:  # these would rarely meet if they were drawn like the rest
+        kinds += [*chance.sample(list(TYPED), 2), chance.choice(list(KEYED))]
     kinds += [chance.choice(list(HANDLERS)), chance.choice(list(BLOCKS))]
     errors = chance.sample(list(ERRORS), 2) + chance.choice([[], ["wrapped"]])
     raising = ["flaky", "broken", *(kind for kind in kinds if kind in _RAISING)]

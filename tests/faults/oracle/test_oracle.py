@@ -4,14 +4,16 @@ import pytest
 
 from tests.amounts import amount
 from tests.faults.oracle.programs import (
+    KEYED,
     TEMPLATES,
+    TYPED,
     Statement,
     features,
     generate,
     render,
     simplifications,
 )
-from tests.faults.oracle.run import check, compare, open_oracle
+from tests.faults.oracle.run import MODES, check, compare, open_oracle
 from tests.faults.oracle.world import Effect
 
 SEEDS = range(amount(40, full=1000))
@@ -34,6 +36,18 @@ def test_random_programs_do_what_plain_python_does():
 
     assert not counts["wrong"], reports[0]
     assert counts["stopped"] <= 0.2 * len(SEEDS)
+
+
+def test_each_statement_with_typed_values_or_keys_does_what_plain_python_does():
+    with open_oracle() as oracle:
+        verdicts = {
+            (kind, mode): oracle.judge((Statement(kind, 1), Statement("sleep", 2)), mode, 0)
+            for kind in TYPED | KEYED
+            for mode in MODES
+        }
+
+    others = {(kind, each.name) for (kind, _), each in verdicts.items() if each.name != "same"}
+    assert others == {("typed_subclass", "stopped")}, verdicts
 
 
 def test_a_reordered_loop_never_gets_the_error_of_another_item():

@@ -14,7 +14,12 @@ import subprocess
 import sys
 import types
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from datetime import datetime
+from decimal import Decimal
+from typing import Any, Literal, NamedTuple
+from zoneinfo import ZoneInfo
+
+import pydantic
 
 TRIES = 3  # of each step
 
@@ -310,5 +315,94 @@ def modify(label: int, item: str, target: Any, *, then_fail: bool = False) -> No
         case Cart():
             target.total += label
             target.items.append(label)
+        case Invoice():
+            target.lines.append(Line(item, label))
+            target.reason = None
+        case Card():
+            target.cents = label
     if then_fail:
         raise CleanupError
+
+
+# ---- typed values; making one twice from the same fields would change it ----
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Line:
+    sku: str
+    cents: int
+
+
+class Discount(Line):
+    __slots__ = ()
+
+
+@dataclasses.dataclass(kw_only=True)
+class Invoice:
+    lines: list[Line]
+    rates: tuple[Decimal, ...] = (Decimal("0.190"),)
+    due: datetime = datetime(2026, 3, 29, tzinfo=ZoneInfo("Europe/Berlin"))
+    reason: Reason | None = Reason.FRAUD
+
+    def __post_init__(self) -> None:
+        self.lines = [*self.lines, Line("postage", 490)]
+
+
+class Card(pydantic.BaseModel):
+    kind: Literal["card"] = "card"
+    holder: str = pydantic.Field(alias="name")
+    cents: int = 0
+
+    @pydantic.field_validator("holder")
+    @classmethod
+    def _add_title(cls, holder: str) -> str:
+        return f"Dr {holder}"
+
+
+class Voucher(Card):
+    kind: Literal["voucher"] = "voucher"
+
+
+def make_invoice(label: int, item: str, failures: int = 0) -> Invoice:
+    return Invoice(lines=[Line(fail(label, item, "plain", failures), label)])
+
+
+async def make_payments(label: int, item: str) -> dict[str, Card | Voucher]:
+    return {item: Card(name=act(label, item)), "rest": Voucher(name=item)}
+
+
+def make_lines(label: int, item: str) -> frozenset[Line]:
+    return frozenset(Line(sku, label) for sku in fetch(label, item))
+
+
+def find_line(label: int, item: str) -> Line | None:
+    return Line(item, label) if decide(label, item) else None
+
+
+def make_subclass(label: int, item: str) -> Line:
+    return Discount(act(label, item), label)
+
+
+# ---- children ----
+
+
+def bill(label: int, item: str, invoice: Invoice) -> tuple[Invoice, Card]:
+    invoice.lines.pop()
+    name = api["step"](act_in_child, label, f"{item} {invoice}", False)
+    api["sleep"](1)
+    return invoice, Card(name=name)
+
+
+def act_in_turn(key: int, item: str, failures: int) -> int:
+    """Record an effect with its position among those of its key, and return that position."""
+    earlier = [each.action for each in effects if each.action[:3] == ("child", "turn", key)]
+    _perform("child", "turn", key, item, failures, len(earlier))
+    if sum(action[3:5] == (item, failures) for action in earlier) < failures:
+        raise ConnectionError("down")
+    return len(earlier)
+
+
+def queued(key: int, item: str, failures: int = 0) -> list[object]:
+    first = api["step"](act_in_turn, key, item, failures)
+    api["sleep"](60)
+    return [item, first, api["step"](act_in_turn, key, item, 0)]
