@@ -28,6 +28,7 @@ from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import make_namespace
 from raft.shared.client.watcher import WatchExpiredError
 from raft.shared.dicts import Counter, Entry, SharedDict, VersionError
+from raft.shared.durable.async_runs import AsyncRun
 from raft.shared.durable.functions import Function, Options
 from raft.shared.durable.handles import Run, RunInfo, StepInfo, list_runs
 from raft.shared.durable.results import RunFailedError, RunNotFoundError, StepError
@@ -40,6 +41,7 @@ from raft.shared.locks import Lock, LockLostError, LockTakenError
 from raft.shared.queues import LeaseLostError, Queue, RateLimit, Work
 
 __all__ = [
+    "AsyncRun",
     "Counter",
     "DictChange",
     "Entry",

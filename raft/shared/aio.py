@@ -22,7 +22,7 @@ from raft.shared.client import async_bridge
 from raft.shared.client.cancellation import call_cancellably
 from raft.shared.client.watcher import Watcher
 from raft.shared.dicts import Counter, SharedDict
-from raft.shared.durable.blocking import waiting_for_run
+from raft.shared.durable.async_runs import wait_for_result
 from raft.shared.durable.handles import Run
 from raft.shared.fsm.watches import DictChange
 from raft.shared.queues import Queue, RateLimit, Work
@@ -232,5 +232,4 @@ class AsyncShared:
 
     async def result(self, run: Run[T], timeout: float | None = None) -> T:
         """Wait for a run's result, as `Run.result` does. Cancellation ends only the wait."""
-        with waiting_for_run(run.number):
-            return await async_bridge.in_thread(partial(run.result, timeout))
+        return await wait_for_result(run, timeout)

@@ -11,6 +11,7 @@ from unittest import mock
 
 from raft.futures import Future
 from raft.shared.client.connection import SharedConnection
+from raft.shared.durable.result_poller import POLLER_THREAD_NAME
 from raft.shared.fsm.commands import DeleteKeys, encode
 from raft.testing.clock import SkippingFSM
 from raft.types import Log, LogType
@@ -25,7 +26,8 @@ class MemoryNode:
         """Create an empty state.
 
         While a long poll of the creating thread is open, `make_progress` is called until it returns
-        False, because nobody else would execute the run that the poll is waiting for.
+        False, because nobody else would execute the run that the poll is waiting for. The thread
+        that polls for async steps stands in for the creating thread.
         """
         self.fsm = SkippingFSM()
         self.fsm.use(self.fsm.newest)
@@ -45,7 +47,8 @@ class MemoryNode:
             result = self.fsm.query(question)
         if not isinstance(result, Future):
             return result
-        is_creator = threading.current_thread() is self._thread
+        thread = threading.current_thread()
+        is_creator = thread is self._thread or thread.name == POLLER_THREAD_NAME
         while is_creator and not result.done() and self._make_progress():
             pass
         return result.result(timeout)

@@ -1,7 +1,8 @@
 """Run the blocking calls of `raft.shared` from asyncio tasks.
 
 Each call gets its own thread. With a thread pool, tasks that wait for a lock could occupy every
-thread and prevent the lock's owner from releasing it.
+thread and prevent the lock's owner from releasing it. Only calls that wait for nothing but the
+node share the threads of a `CallPool`.
 
 A call's outcome belongs to its thread until the task has resumed and taken it. Completing an
 asyncio future does not pass it on, because the task can still be cancelled before it resumes. So
@@ -18,11 +19,15 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
+from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
-from typing import Generic, TypeVar
+from math import inf
+from typing import Any, Generic, NoReturn, TypeVar
 
+from raft.errors import EnqueueTimeoutError
 from raft.runtime import THREADS, start_thread
 from raft.shared.client import cancellation
 
@@ -31,6 +36,7 @@ T = TypeVar("T")
 # Seconds that a cancelled task waits for its release. A healthy node answers sooner, so the code
 # that follows the cancellation finds the lock or item free.
 _CANCELLED_RELEASE_TIMEOUT = 1.0
+_POOL_THREADS = 6
 
 _callback_tasks: set[asyncio.Task[object]] = set()  # an event loop refers to tasks only weakly
 
@@ -179,6 +185,66 @@ async def in_thread(
     else:
         start_thread("raft-shared-call", lambda: call.offer_outcome(work) or on_abandoned())
     return await call.take_outcome()
+
+
+class CallPool:
+    """Executes short calls in order of arrival, on a few threads that end when they are idle.
+
+    Any event loop may use the pool. A call that is cancelled before it begins has no effect.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()  # the garbage collector may end a call on any thread
+        # The work of each call, and the `THREADS.elapsed` time at which it is overdue.
+        self._queue: OrderedDict[_Call[Any], tuple[Callable[[], Any], float]] = OrderedDict()
+        self._threads = 0
+
+    async def call(self, work: Callable[[], T], timeout: float | None) -> T:
+        """Call `work` with the task's context variables, and return its result.
+
+        A burst may take any time while the node keeps answering. But when a call times out, those
+        that have been queued for `timeout` seconds fail with `EnqueueTimeoutError`.
+        """
+        call, due = _Call[T](), inf if timeout is None else THREADS.elapsed() + timeout
+        try:
+            with self._lock:
+                self._queue[call] = partial(copy_context().run, self._watch, call, work), due
+                if self._threads < _POOL_THREADS:
+                    start_thread("raft-shared-pool", self._run)
+                    self._threads += 1
+            return await call.take_outcome()
+        finally:
+            with self._lock:
+                self._queue.pop(call, None)
+
+    def _run(self) -> None:
+        while True:
+            with self._lock:
+                if not self._queue:
+                    self._threads -= 1
+                    return
+                call, (work, _) = self._queue.popitem(last=False)
+            if not call.cancellation.is_cancelled():
+                call.post_outcome(work)
+
+    def _watch(self, call: _Call[T], work: Callable[[], T]) -> T:
+        try:
+            return call.cancellation.run(work)  # the task's context lacks the cancellation
+        except TimeoutError:
+            with self._lock:
+                now = THREADS.elapsed()
+                overdue = [each for each, (_, due) in self._queue.copy().items() if due <= now]
+                for each in overdue:
+                    self._queue.pop(each, None)
+            for each in overdue:
+                each.post_outcome(_raise_not_sent)
+            raise
+
+
+def _raise_not_sent() -> NoReturn:
+    raise EnqueueTimeoutError(
+        "the request was not sent, because earlier requests have timed out. See `raft doctor`"
+    )
 
 
 async def release_in_thread(release: Callable[[], object], error: object) -> None:

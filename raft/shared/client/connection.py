@@ -196,6 +196,12 @@ class SharedConnection:
         self._legacy_empty_cache: dict[str, tuple[bool, float]] = {}
         self._next_activation_at = 0.0  # a `THREADS.elapsed` time
         self._version_4_until = 0.0  # likewise
+        self._per_process: dict[tuple[int, type], Any] = {}
+
+    def per_process(self, kind: type[T], make: Callable[[], T]) -> T:
+        """Return this connection's one object of a class with threads, which a fork would lose."""
+        key = os.getpid(), kind
+        return cast(T, self._per_process.get(key) or self._per_process.setdefault(key, make()))
 
     def forget_node(self) -> None:
         """Drop the cached node and the state learned from it, so that the next call reconnects."""
@@ -526,7 +532,7 @@ class SharedConnection:
             if THREADS.monotonic() - began < min(
                 timeout, _RELEASE_RETRY_DELAY
             ):  # the poll failed early, rather than timing out because nothing changed
-                _log.info("long poll failed, retrying about=%s cause=%s", query[1], error)
+                _log.info("long poll failed, retrying about=%.100s cause=%s", query[1], error)
                 time.sleep(_POLL_RETRY_DELAY)
         return None
 

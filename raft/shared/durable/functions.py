@@ -17,6 +17,7 @@ from raft.encoding.values import digest_value, dump_value, load_value
 from raft.errors import InvalidConfigError
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, check_delay, check_seconds
+from raft.shared.durable.async_runs import AsyncFunction
 from raft.shared.durable.call_lists import check_id
 from raft.shared.durable.context import ExecutionContext, current_context, use_context
 from raft.shared.durable.execution import Attempt
@@ -157,6 +158,11 @@ class Function(Generic[P, T]):
         """
         with use_context(current_context.get() or ExecutionContext()):
             return self._function(*args, **named)
+
+    @property
+    def aio(self) -> AsyncFunction[P, T]:
+        """The methods for coroutines, as in `run = await sell.aio.start(17)`."""
+        return AsyncFunction(self)
 
     def start(self, *args: P.args, **named: P.kwargs) -> Run[T]:
         """Start a run that any worker can execute. Blocks until a majority has stored the run."""

@@ -24,6 +24,7 @@ from raft.shared.fsm.watches import ChangeHistory
 
 _MAX_LISTED_RUNS = 10_000
 _MAX_LISTED_KEYS = 20
+_MAX_RESULTS_BYTES = 4 << 20  # of the results in one response
 
 
 class KeyQueries:
@@ -187,6 +188,25 @@ class RunQueries:
         self._result_waiters[number] = [*others, future]
         return future
 
+    def results(self, numbers: list[int]) -> dict[int, bytes | None]:
+        """Return `result` by run number. Above a size limit, omit the remaining runs that ended."""
+        results, size = dict[int, bytes | None](), 0
+        for number in numbers:
+            if not (result := self.result(number)) or size < _MAX_RESULTS_BYTES:
+                results[number] = result
+                size += len(result or b"")
+        return results
+
+    def wait_for_any_result(self, numbers: list[int]) -> Any:
+        """Long-poll until one of the runs has ended. The response is not None, and says no more."""
+        if any(self.result(number) is not None for number in numbers):
+            return True
+        future: Future[Any] = Future()
+        for number in numbers:
+            others = [each for each in self._result_waiters.get(number, ()) if not each.done()]
+            self._result_waiters[number] = [*others, future]
+        return future
+
     def notify_waiters(self) -> None:
         """Complete the long polls that the last command has satisfied.
 
@@ -330,6 +350,8 @@ RUN_QUERIES: dict[str, Callable[..., Any]] = {
     "look": RunQueries.wait_for_work,
     "end": RunQueries.wait_for_result,
     "result": RunQueries.result,
+    "ends": RunQueries.wait_for_any_result,
+    "results": RunQueries.results,
     "run": RunQueries.get_run,
     "runs": RunQueries.list_runs,
     "v4": RunQueries.is_v4_enabled,

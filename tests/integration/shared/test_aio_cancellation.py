@@ -340,10 +340,11 @@ def test_an_endless_wait_ends_its_thread_and_leaves_the_node(either_shared, mach
     run = shared.durable(welcome).start()
     holder = shared.lock("report", ttl=FOREVER).take()
     tasks = [loop.create_task(WAITS[wait](shared, run)) for _ in range(3)]
+    name, count = ("results", 1) if wait == "result" else ("call", len(tasks))
 
     def is_waiting():
         loop.run_until_complete(asyncio.sleep(0))
-        return long_polls(machine) and len(threads("call")) == len(tasks)
+        return long_polls(machine) and len(threads(name)) == count
 
     wait_for(is_waiting, ANSWER, "the long poll")
     for task in tasks:
@@ -351,7 +352,7 @@ def test_an_endless_wait_ends_its_thread_and_leaves_the_node(either_shared, mach
     if action is cancel:
         loop.run_until_complete(asyncio.wait(tasks))
 
-    wait_for(lambda: not threads("call") and not long_polls(machine), ANSWER, "the waits to end")
+    wait_for(lambda: not threads(name) and not long_polls(machine), ANSWER, "the waits to end")
     assert not any(each.head_lock.locked() for each in shared._parts._wait_queues.values())
     holder.release()
     loop.close()
