@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from tests.patching import Change
 
-# One more disk access shifts most schedules, and finding all seeds again takes over an hour. So the
-# search leaves out the reads and writes that are newer than its seeds, except with `--elections`.
+# One disk access or wake-up more or less shifts most schedules, and finding all seeds again takes
+# over an hour. So the search undoes such changes since its seeds, except with `--elections`.
 # `make simulate` keeps them. Empty this tuple when you record the seeds of `--from-zero`.
 NEWER_DISK_ACCESSES = (
     Change(
@@ -18,6 +18,7 @@ NEWER_DISK_ACCESSES = (
         "return False",
     ),
     Change("CommitHistory.load", "known + _sample_log(log, stored)", "known"),
+    Change("FsmRunner.commit", "if has_work:", "if True:"),
 )
 
 RECORDED = {
