@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from raft.compat.shared_format import shared_version_of
 from raft.engine.batching import make_request_batcher
 from raft.engine.core import Core
 from raft.engine.fsm.restores import describe_fsm_failure
@@ -96,6 +98,7 @@ class Leader(Role):
     """The leader role for a single term. All leader state is dropped when the node steps down."""
 
     role = RaftState.LEADER
+    _has_shared_news = False  # see `_announce_shared_commit`
 
     def __init__(self, core: Core, snapshots: SnapshotReceiver) -> None:
         super().__init__(core, snapshots)
@@ -437,9 +440,25 @@ class Leader(Role):
             for member in members:
                 # The caller on that member is waiting to learn the new commit index.
                 self.peers.kick(member)
+            self._announce_shared_commit(committed, members)
         self.reads.serve_confirmed()
         if core.membership.is_stable() and not core.membership.latest.has_vote(core.local_id):
             self._leave_cluster()
+
+    def _announce_shared_commit(
+        self, committed: Sequence[tuple[int, Apply]], told: list[ServerID]
+    ) -> None:
+        """Tell all peers of a commit of `raft.shared`, because callers may be waiting on any host.
+
+        While further entries are in flight, the message waits for their commit, or newer entries
+        carry the commit index. So a busy cluster sends no extra messages.
+        """
+        if self.core.features.shared_fsm is None:
+            return
+        self._has_shared_news |= any(shared_version_of(apply.data) for _, apply in committed)
+        if self._has_shared_news and not self.inflight.entries:
+            self._has_shared_news = False
+            self.peers.kick_others(told)
 
     def _leave_cluster(self) -> None:
         """Step down because this leader's own removal or demotion has been committed.

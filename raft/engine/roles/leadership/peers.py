@@ -213,6 +213,12 @@ class Peers:
             if server_id in (None, each):
                 replicator.trigger_send()
 
+    def kick_others(self, server_ids: list[ServerID]) -> None:
+        """Like `kick`, for all peers except the given ones."""
+        for each, replicator in self._replicators.items():
+            if each not in server_ids:
+                replicator.trigger_send()
+
     def probe_again(self) -> None:
         """Make each replicator recheck where its peer's log matches the leader's.
 
