@@ -23,6 +23,11 @@ from the threads that serve requests.
 """
 
 
+def is_in_worker() -> bool:
+    """Return True if blocking the calling thread may take a thread from a worker."""
+    return wait_handler.get() is not None or bool(process_wait_handlers)
+
+
 def waiting_for_run(number: int) -> AbstractContextManager[None]:
     """Return a context manager for a block that waits for the run `number` to end.
 

@@ -16,7 +16,7 @@ from raft.runtime import THREADS
 from raft.shared.client import async_bridge
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import Value, check_count, check_delay, nanoseconds
-from raft.shared.durable.blocking import waiting_for_run
+from raft.shared.durable.blocking import is_in_worker, waiting_for_run
 from raft.shared.durable.claims import FAILED_RUN_RETENTION
 from raft.shared.durable.context import current_context
 from raft.shared.durable.execution import Attempt
@@ -65,6 +65,7 @@ from raft.types import check_name
 
 T = TypeVar("T")
 
+_MAX_LOCAL_POLL_SECONDS = 1.0  # the local node may be cut off from the others
 _MAX_POLL_SECONDS = 60.0  # maximum seconds that one long poll for a result may last
 
 
@@ -311,7 +312,21 @@ class Run(Generic[T]):
                 " has it as plain data"
             ) from None
 
+    def _poll_local_success(self, deadline: float) -> bytes | None:
+        """Wait briefly for the local node to know of a success, without asking the leader.
+
+        A run that is done stays done. A failed one may have been repeated, and an unknown one may
+        be new.
+        """
+        seconds = min(deadline - THREADS.elapsed(), _MAX_LOCAL_POLL_SECONDS)
+        if seconds <= 0.0 or async_bridge.in_event_loop() or is_in_worker():
+            return None
+        packed = self._parts.long_poll(seconds, "end", self.number, is_consistent=False)
+        return packed if packed and not isinstance(decode_result(packed), Raised) else None
+
     def _poll_result(self, deadline: float) -> bytes | None:
+        if (success := self._poll_local_success(deadline)) is not None:
+            return success
         while True:
             timed_out, packed = (
                 THREADS.elapsed() >= deadline,

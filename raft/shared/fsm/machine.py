@@ -102,7 +102,7 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def _reset_state(self, keyspace: Keyspace) -> None:
         self.keyspace, self.runs = keyspace, RunCommandHandler(keyspace)
-        self.run_queries = RunQueries(self.runs, keyspace.history)
+        self.run_queries = RunQueries(self.runs)
         self._key_queries = KeyQueries(keyspace, self.runs.store)
 
     def apply(self, log: Log) -> Any:

@@ -17,14 +17,23 @@ from raft.encoding.results import pack_answer
 from raft.futures import Future
 from raft.runtime import THREADS
 from raft.shared.fsm.keyspace import Keyspace
+from raft.shared.fsm.reminder import Reminder
 from raft.shared.fsm.run_commands import RunCommandHandler, copy_run_fields
 from raft.shared.fsm.run_keys import describe_lines, with_turn_described
-from raft.shared.fsm.run_store import FINAL_STATES, READY, STATES, WAITING, RunRecord, RunStore
-from raft.shared.fsm.watches import ChangeHistory
+from raft.shared.fsm.run_store import (
+    FINAL_STATES,
+    READY,
+    STATES,
+    WAITING,
+    RunRecord,
+    RunStore,
+    WorkerRecord,
+)
 
 _MAX_LISTED_RUNS = 10_000
 _MAX_LISTED_KEYS = 20
 _MAX_RESULTS_BYTES = 4 << 20  # of the results in one response
+_HEAD_START = 0.025  # seconds that one worker has to claim a run, before the others hear of it
 
 
 class KeyQueries:
@@ -146,10 +155,10 @@ class RunQueries:
     Used only on the FSM thread, except where a method says otherwise.
     """
 
-    def __init__(self, runs: RunCommandHandler, history: ChangeHistory) -> None:
+    def __init__(self, runs: RunCommandHandler) -> None:
         self._runs = runs
         self._store = runs.store
-        self._history = history
+        self._reminder = Reminder("raft-shared-remind", _HEAD_START, self._remind_idle_workers)
         self._idle_workers: dict[
             Future[Any], int
         ] = {}  # maps each pending long poll to its worker number
@@ -216,20 +225,43 @@ class RunQueries:
         while runs.finished_runs:
             run = runs.finished_runs.pop()
             for future in self._result_waiters.pop(run.number, ()):
-                self._history.queue_response(future, run.result)
+                future.respond(run.result)
         for future, number in list(self._idle_workers.items()) if runs.pending_wakeups else ():
             worker = self._store.workers.get(number)
             if worker is not None:
-                if (
-                    future.done()
-                    or not runs.pending_wakeups
-                    or not self._store.next_ready_run(worker.functions)
-                ):
+                if future.done() or not runs.pending_wakeups or not self._is_turn_of(worker):
                     continue
                 runs.pending_wakeups -= 1
             del self._idle_workers[future]
-            self._history.queue_response(future, True)
+            future.respond(True)
         runs.pending_wakeups = 0
+
+    def _is_turn_of(self, worker: WorkerRecord) -> bool:
+        """Return True if a worker should be told now that a run is ready.
+
+        If each server told a worker of a single run, all but one would claim in vain. So all
+        servers choose the same idle worker. It may be paused, so a reminder tells the others.
+        """
+        store = self._store
+        if (run := store.runs.get(store.next_ready_run(worker.functions))) is None:
+            return False
+        self._reminder.request()
+        if len(store.by_function[run.function].by_state[READY]) > 1:
+            return True
+        host = self._runs.keyspace.caller_session.partition(b"/")[0] + b"/"
+        idle = [
+            (not each.session.startswith(host), each.number)
+            for each in store.workers.values()
+            if run.function in each.functions and each.number not in store.runs_by_worker
+        ]
+        return not idle or min(idle)[1] == worker.number
+
+    def _remind_idle_workers(self) -> None:
+        """Tell all waiting workers of the runs that are still ready. Runs on its own thread."""
+        for future, number in self._idle_workers.copy().items():
+            worker = self._store.workers.get(number)
+            if worker is not None and self._store.next_ready_run(worker.functions):
+                future.respond(True)
 
     def fail_waiters(self) -> None:
         """Fail all long polls after a snapshot restore, so that their clients poll again."""

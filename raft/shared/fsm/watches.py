@@ -19,7 +19,9 @@ _MAX_HISTORY_BYTES = 16 << 20  # size limit of the history, counting namespaces,
 # Limits on the deletions that are retained after they have left the history, and on the namespaces
 # for which the newest forgotten deletion is tracked.
 _MAX_TOMBSTONES, _MAX_TOMBSTONE_BYTES, _MAX_HORIZONS = 10_000, 4 << 20, 1000
-# Seconds to delay notifications, so that the writer gets its response before the watchers do.
+# Up to this many watchers are notified at once. For more, a thread waits `_NOTIFY_DELAY`
+# seconds, so that the writer gets its response first.
+_MAX_INLINE_RESPONSES = 4
 _NOTIFY_DELAY = 0.002
 
 LEASED_NAMESPACES = ("lock/", "semaphore/", "queue/")
@@ -84,7 +86,7 @@ class Tombstones:
 class ChangeHistory:
     """Retains recent key changes for watchers that lag, and notifies watchers that are waiting.
 
-    Owned by the FSM thread. A short-lived helper thread completes the watchers' futures.
+    Owned by the FSM thread. If many watchers wait, a short-lived thread completes their futures.
     """
 
     def __init__(self, version: int = 0) -> None:
@@ -159,10 +161,6 @@ class ChangeHistory:
         if not prefixes:
             self._watchers.pop(part, None)
 
-    def queue_response(self, future: Future[Any], response: Any) -> None:
-        """Queue the response to another kind of long poll, for the next `notify_watchers`."""
-        self._pending_responses.append((future, response))
-
     def notify_watchers(self, version: int) -> None:
         """Notify watchers of the changes up to `version`, and trim the history to its limits."""
         new: dict[tuple[str, str], list[DictChange]] = {}
@@ -190,7 +188,9 @@ class ChangeHistory:
             self._start_version = oldest.version
             if oldest.value is None and not part.startswith(LEASED_NAMESPACES):
                 self._tombstones.add(part, oldest)
-        if self._pending_responses and not self._is_delivery_scheduled:
+        if len(self._pending_responses) <= _MAX_INLINE_RESPONSES:
+            self._send_responses()
+        elif not self._is_delivery_scheduled:
             self._is_delivery_scheduled = True
             start_thread("raft-shared-news", self._deliver_responses)
 
@@ -198,6 +198,9 @@ class ChangeHistory:
         time.sleep(_NOTIFY_DELAY)
         # Clear the flag before draining, so that a response queued later starts a new thread.
         self._is_delivery_scheduled = False
+        self._send_responses()
+
+    def _send_responses(self) -> None:
         for future, response in drain(self._pending_responses):
             future.respond(response)
 
