@@ -376,11 +376,6 @@ class SharedConnection:
         """
         return THREADS.elapsed() < self._version_4_until
 
-    def try_version_4(self) -> None:
-        """Activate version 4 if all voters support it, and ignore any failure."""
-        with suppress(RaftError, TimeoutError):
-            self.has_version_4()
-
     def require_version_4(self, feature: str) -> None:
         """Activate version 4, or raise `NotAppliedError` with the server that prevents it."""
         if is_enabled := self._is_v4_enabled():

@@ -6,11 +6,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 from raft.errors import RaftError
 from raft.runtime import THREADS
-from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import nanoseconds
 from raft.shared.durable.findings import with_failing_step
 from raft.shared.durable.records import add_mark, pack_failure
@@ -24,6 +23,13 @@ FAILED_RUN_RETENTION = 30 * 86400.0  # seconds for which a failed run is retaine
 _MAX_MISMATCH_DELAY = 60.0  # maximum seconds until a run is offered again after a replay mismatch
 
 
+class StepRecorder(Protocol):
+    """The way to the cluster for a run's steps: a `SharedConnection`, or a worker's `Courier`."""
+
+    def apply_run_command(self, command: RecordStep, /) -> bool: ...
+    def is_permanent_error(self, error: Exception, /) -> bool: ...
+
+
 class Claim:
     """A run, for as long as one worker owns it."""
 
@@ -31,7 +37,7 @@ class Claim:
         self,
         run: RunRecord,
         claimed_at: float,
-        parts: SharedConnection,
+        parts: StepRecorder,
         on_error: Callable[[Exception], None],
     ) -> None:
         self.confirmed_at = claimed_at

@@ -18,12 +18,11 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 from raft.encoding.values import dump_value
 from raft.logs import get_logger
 from raft.runtime import THREADS, reraise_if_thread_exit
-from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import survives_encoding
 from raft.shared.durable import source
 from raft.shared.durable.answers import AnswerReads, reread_advice
 from raft.shared.durable.arguments import StepArguments
-from raft.shared.durable.claims import Claim
+from raft.shared.durable.claims import Claim, StepRecorder
 from raft.shared.durable.context import (
     ExecutionContext,
     check_wait_time,
@@ -141,7 +140,7 @@ class Attempt(ExecutionContext):
         run: RunRecord,
         function: ExecutableFunction,
         claimed_at: float,
-        parts: SharedConnection,
+        parts: StepRecorder,
         on_error: Callable[[Exception], None],
         is_stopping: Callable[[], bool],
     ) -> None:

@@ -1,7 +1,7 @@
 """The worker threads that execute durable functions in this process.
 
-Besides the threads that claim and execute runs, a worker has one thread that renews its lease and
-one that starts scheduled runs.
+Besides the threads of its `RunPool` and its `Courier`, a worker has one thread that renews its
+lease and one that starts scheduled runs.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
-from math import inf
-from typing import Any
 
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
@@ -30,19 +28,20 @@ from raft.runtime import (
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, nanoseconds
 from raft.shared.durable.blocking import process_wait_handlers, wait_handler
+from raft.shared.durable.courier import Courier
 from raft.shared.durable.execution import Attempt
-from raft.shared.durable.functions import Function, functions_for_node
+from raft.shared.durable.functions import functions_for_node
 from raft.shared.durable.results import StepError
+from raft.shared.durable.run_pool import RunPool
 from raft.shared.durable.scheduler import Scheduler
 from raft.shared.durable.source import is_called_from
 from raft.shared.durable.suspects import SuspectSlot, give_back, is_suspect
 from raft.shared.fsm.commands import (
-    ClaimRun,
     RemoveWorker,
     RenewWorker,
     ReportRun,
 )
-from raft.shared.fsm.run_store import FAILED, RunRecord
+from raft.shared.fsm.run_store import RunRecord
 
 _log = get_logger(__name__)
 
@@ -93,13 +92,11 @@ class Worker:
         self._worker_id = -1 - int.from_bytes(os.urandom(7), "big")
         self._registered = threading.Event()  # set once the cluster has registered the worker
         self._deregistered = threading.Event()
-        self._poll_lock = threading.Lock()  # only one thread at a time polls for a run
-        self._state_changed = threading.Condition()  # guards the next three attributes
-        # Thread id -> run number, or 0 while the thread is claiming a run.
-        self._active_runs: dict[int, int] = {}
+        self._pool = RunPool(self._execute_and_report)
+        self._courier = Courier(self._parts, self._worker_id, self._pool, self)
+        self._blocked_lock = threading.Lock()
         # Waiting calls of `Run.result` by attempt, or by thread if the attempt is unknown.
         self._blocked: Counter[object] = Counter()
-        self._spare_threads = 0
         self._suspect_slot = SuspectSlot()
 
     def _start_threads(self) -> None:
@@ -117,8 +114,9 @@ class Worker:
             self._handle_cluster_error,
         )
         start_thread("raft-worker-clock", scheduler.run)
-        for number in range(self._threads):
-            start_thread(f"raft-worker-{number}", self._run_loop)
+        self._pool.resize(self._threads)
+        start_thread("raft-worker-courier", self._courier.run)
+        start_thread("raft-worker-poll", partial(self._courier.poll, self._wait_for_run))
 
     def _after_fork(self) -> None:
         """Restart the worker's threads in a forked child.
@@ -146,13 +144,16 @@ class Worker:
 
         Return True if they finished in time. Other workers resume the unfinished runs.
         """
-        with self._state_changed:
-            self._stopping.set()
-            self._state_changed.notify_all()
-            has_ended = self._state_changed.wait_for(self._has_stopped, timeout)
+        self._begin_stopping()
+        has_ended = self._pool.is_drained.wait(timeout)
         if has_ended:
             self._deregistered.wait(_DEREGISTER_TIMEOUT)
         return has_ended
+
+    def _begin_stopping(self) -> None:
+        self._stopping.set()
+        self._pool.close()
+        self._courier.wake()
 
     def __enter__(self) -> Worker:
         return self
@@ -166,7 +167,7 @@ class Worker:
             if not self._stopping.is_set():
                 self.failure = error
                 _log.error("worker stopped after a permanent error cause=%s", error)
-            self._stopping.set()
+            self._begin_stopping()
         elif self._throttle.allow():
             _log.warning("worker request to the cluster failed, retrying cause=%s", error)
         # Do not wait on `_stopping`: steps in progress keep retrying after it is set, and would
@@ -179,29 +180,26 @@ class Worker:
         description = f"{socket.gethostname()} process {os.getpid()}"
         node_process = _PROCESS_NONCE if isinstance(self._parts.node, Raft) else 0
         concurrency_limits = {name: each.most for name, each in self.functions.items()}
-        active_runs = list(self._active_runs.values())
         command = RenewWorker(
             self._worker_id,
             description,
             concurrency_limits,
             nanoseconds(_WORKER_LEASE_TTL),
             node_process=node_process,
-            active_runs=active_runs,
+            active_runs=self._pool.run_numbers(),
         )
         self._parts.apply_run_command(command)
-        self._registered.set()
-
-    def _has_stopped(self) -> bool:
-        return self._stopping.is_set() and not self._active_runs
 
     def _heartbeat_loop(self) -> None:
         """Renew the worker's lease until it stops and its last step is done, then deregister."""
-        while not self._has_stopped():
+        while not self._pool.is_drained.is_set():
             try:
                 # Pick up durable functions from modules that were imported after the worker
                 # started.
                 self.functions = self.functions | functions_for_node(self._parts)
                 self._renew_lease()
+                self._check_version()
+                self._registered.set()
                 self._wait_for_next_heartbeat()
             except (RaftError, TimeoutError) as error:
                 self._handle_cluster_error(error)
@@ -209,10 +207,14 @@ class Worker:
             self._parts.apply_run_command(RemoveWorker(self._worker_id), within=_DEREGISTER_TIMEOUT)
         self._deregistered.set()
 
+    def _check_version(self) -> None:
+        """Activate version 4 if all voters support it, and tell the courier whether to use it."""
+        with suppress(RaftError, TimeoutError):  # version 3 serves until the next heartbeat
+            self._courier.has_version_4 = self._parts.has_version_4()
+
     def _wait_for_next_heartbeat(self) -> None:
         began = THREADS.elapsed()
-        with self._state_changed:
-            self._state_changed.wait_for(self._has_stopped, _WORKER_LEASE_TTL / 3)
+        self._pool.is_drained.wait(_WORKER_LEASE_TTL / 3)
         if (seconds := THREADS.elapsed() - began) > _WORKER_LEASE_TTL:
             _log.warning(
                 "worker missed its heartbeats, so other workers may have taken its runs. The"
@@ -223,58 +225,28 @@ class Worker:
 
     # ---- runs ----
 
-    def _run_loop(self) -> None:
-        while not self._stopping.is_set():
-            try:
-                with self._poll_lock:
-                    if self._retire_surplus_thread():
-                        return
-                    attempt = self._wait_for_run()
-                if attempt is not None:
-                    self._execute_runs(attempt)
-            except (RaftError, TimeoutError) as error:
-                self._handle_cluster_error(error)
-
-    def _wait_for_run(self) -> Attempt | None:
-        """Poll for a run, claim it and mark this thread busy. Return None if there is no run."""
-        if self._stopping.is_set() or not self._registered.wait(_RETRY_DELAY):
-            return None
-        if not self._parts.long_poll(
-            _RUN_POLL_TIMEOUT, "look", self._worker_id, is_consistent=False
-        ):
-            return None
-        with self._state_changed:
-            if not self._may_claim():
-                return None
-            self._active_runs[threading.get_ident()] = 0
-        attempt = None
+    def _wait_for_run(self) -> bool:
+        """Return True when a run is ready, or False if the caller should ask again."""
         try:
-            attempt = self._claim_run(None)
-        finally:
-            if attempt is None:
-                self._mark_idle()
-        return attempt
+            return self._registered.wait(_RETRY_DELAY) and bool(
+                self._parts.long_poll(
+                    _RUN_POLL_TIMEOUT, "look", self._worker_id, is_consistent=False
+                )
+            )
+        except (RaftError, TimeoutError) as error:
+            self._handle_cluster_error(error)
+            return False
 
-    def _may_claim(self) -> bool:
-        """Return False if the worker is stopping, or has more threads than it now needs."""
-        return not self._stopping.is_set() and self._spare_threads <= len(self._blocked)
-
-    def _mark_idle(self) -> None:
-        with self._state_changed:
-            del self._active_runs[threading.get_ident()]
-            self._state_changed.notify_all()
-
-    def _execute_runs(self, attempt: Attempt | None) -> None:
-        """Execute runs back to back, for as long as reporting one outcome claims another run."""
+    def _execute_and_report(self, attempt: Attempt) -> None:
+        report = None
         try:
-            while attempt is not None:
-                _call_between_run_hooks()
-                # A copy of the context keeps one run's context variables from the next run.
-                report = copy_context().run(self._execute, attempt)
-                _call_between_run_hooks()
-                attempt = self._report_outcome(report)
-        finally:
-            self._mark_idle()
+            _call_between_run_hooks()
+            # A copy of the context keeps one run's context variables from the next run.
+            report = copy_context().run(self._execute, attempt)
+            _call_between_run_hooks()
+        except Exception:  # noqa: BLE001 - the pool counts on this thread
+            _log.exception("worker failed to execute a run run=%d", attempt.run.number)
+        self._courier.report(attempt, report)
 
     def _execute(self, attempt: Attempt) -> ReportRun | None:
         wait_handler.set(partial(self._replace_blocked_thread, attempt))
@@ -300,43 +272,12 @@ class Worker:
         finally:
             self._suspect_slot.release(attempt)
 
-    def _report_outcome(self, report: ReportRun | None) -> Attempt | None:
-        """Report a run's outcome, with retries. Return the next claimed run, if any."""
-        if report is not None and report.state == FAILED:
-            self._parts.try_version_4()  # version 3 drops a function's oldest failed runs
-        while True:
-            try:
-                if self._may_claim():
-                    return self._claim_run(report)
-                if report is not None:
-                    self._parts.apply_run_command(report)
-                return None
-            except (RaftError, TimeoutError) as error:
-                if self._parts.is_permanent_error(error):
-                    raise
-                self._handle_cluster_error(error)
-
-    def _claim_run(self, report: ReportRun | None) -> Attempt | None:
-        requested_at = THREADS.elapsed()
-        # Wait without a timeout: a claim whose response is abandoned would still use up one of the
-        # run's attempts.
-        result = self._parts.apply_run_command(ClaimRun(self._worker_id, report), within=inf)
-        if result is False:  # the worker's lease has expired, so register again
-            self._renew_lease()
-        if isinstance(result, bool):
-            return None
-        run = RunRecord(*result)
-        self._active_runs[threading.get_ident()] = run.number
-        return self._make_attempt(run, self.functions[run.function], requested_at)
-
-    def _make_attempt(
-        self, run: RunRecord, function: Function[..., Any], requested_at: float
-    ) -> Attempt:
+    def _make_attempt(self, run: RunRecord, claimed_at: float) -> Attempt:
         return Attempt(
             run,
-            function,
-            requested_at,
-            self._parts,
+            self.functions[run.function],
+            claimed_at,
+            self._courier,
             self._handle_cluster_error,
             self._stopping.is_set,
         )
@@ -349,22 +290,23 @@ class Worker:
         waiter = attempt or threading.current_thread()
         if attempt is not None:
             self._suspect_slot.release(attempt)  # the awaited run may be a suspect, too
-        with self._state_changed:
-            self._blocked[waiter] += 1
-            wanted = 0 if self._stopping.is_set() else min(len(self._blocked), _MAX_SPARE_THREADS)
-            needs_spare = self._spare_threads < wanted
-            self._spare_threads += needs_spare
-            blocked_attempts = sum(isinstance(each, Attempt) for each in self._blocked)
-            is_starved = blocked_attempts >= self._threads + _MAX_SPARE_THREADS
         try:
-            if needs_spare:
-                start_thread("raft-worker-spare", self._run_loop)
-            if is_starved:
+            with self._blocked_lock:
+                self._blocked[waiter] += 1
+                blocked_attempts = sum(isinstance(each, Attempt) for each in self._blocked)
+                self._resize_pool()
+            if blocked_attempts >= self._threads + _MAX_SPARE_THREADS:
                 self._check_served_elsewhere(awaited)
             yield
         finally:
-            with self._state_changed:
+            with self._blocked_lock:
                 self._blocked -= Counter([waiter])
+                self._resize_pool()
+
+    def _resize_pool(self) -> None:
+        spares = min(len(self._blocked), _MAX_SPARE_THREADS)
+        self._pool.resize(self._threads + spares, is_spare=True)
+        self._courier.wake()
 
     def _check_served_elsewhere(self, number: int) -> None:
         """Raise `StepError` if a run may need one of this worker's threads, which all wait."""
@@ -375,13 +317,6 @@ class Worker:
                 f" no thread is left for run {number}. Call start() and result() in the durable"
                 " function itself, where waiting needs no thread"
             )
-
-    def _retire_surplus_thread(self) -> bool:
-        """Return True if the calling thread must end, because a blocked step has resumed."""
-        with self._state_changed:
-            is_surplus = self._spare_threads > len(self._blocked)
-            self._spare_threads -= is_surplus
-        return is_surplus
 
 
 def _call_between_run_hooks() -> None:

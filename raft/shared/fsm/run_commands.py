@@ -67,6 +67,13 @@ def check_arguments(types: tuple[Any, ...], arguments: Sequence[Any]) -> None:
         raise ValueError("the arguments are not those of this command")
 
 
+def check_report(state: str, delay: int | None, awaits: str) -> None:
+    """Raise `ValueError` for a report after which a run could neither go on nor be deleted."""
+    can_progress = delay is not None or state == READY or (state == WAITING and bool(awaits))
+    if state not in (READY, WAITING, DONE, FAILED) or not can_progress:
+        raise ValueError("this is no report of a run")
+
+
 def message_signal(name: str, number: int) -> str:
     """Return the name of the signal that holds a run's message. `number` counts from 1 per name."""
     return f"{MESSAGE_SIGNAL_PREFIX}{name} {number}"
@@ -422,9 +429,7 @@ class RunCommandHandler:
         error: str,
     ) -> bool:
         """Record the outcome of an attempt. Return False if the worker no longer owns the run."""
-        can_progress = delay is not None or state == READY or (state == WAITING and bool(awaits))
-        if state not in (READY, WAITING, DONE, FAILED) or not can_progress:
-            raise ValueError("this is no report of a run")
+        check_report(state, delay, awaits)
         run = self._get_owned_run(number, token)
         if run is None:
             return False

@@ -188,7 +188,7 @@ def test_a_delay_that_times_out_and_is_applied_after_the_lease_has_ended_has_no_
         raise TimeoutError
 
     parts = Shared(node)._parts
-    parts.try_version_4()
+    assert parts.has_version_4()
     mails = Shared(FaultyNode(node, DELAY, stall)).queue("mails", lease=600)
     mails.put("a")
     work = mails.take(ANSWER)

@@ -84,17 +84,8 @@ def test_a_new_cluster_activates_version_4_when_a_client_of_a_follower_first_ask
             assert active_version(node) == "4"
 
 
-def test_runs_that_need_nothing_new_leave_a_rollback_possible(shared):
-    @shared.durable
-    def sell():
-        step(idle)
-        return wait_for("approved")
-
-    with shared.work(1):
-        run = sell.start()
-        assert run.answer("approved", "yes")
-        assert run.result(TIMEOUT) == "yes"
-
+def test_a_client_that_needs_nothing_new_leaves_a_rollback_possible(shared):
+    assert shared.durable(idle).start().answer("approved", "yes")
     assert active_version(shared._parts.node) == "3"
 
 

@@ -333,6 +333,7 @@ def draw_command(chance, runs, now):
         c.ReportRun(owned.number, owned.taken, state, delay, 1, *wait, b"r", ""),
     ]
     rare = [
+        c.ExchangeWork(worker, [frequent[-2]], pick([[], [frequent[-1]]]), pick([0, 3])),
         c.EnableV4(),
         c.SignalRun(number, signal, b"v"),
         c.SignalWaitingRun(number, signal, b"v"),
