@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from datetime import date
 from typing import Any
 
+from raft.contrib.logs import run_fields
+from raft.shared import current_run
 from raft.types import escape_unprintable, one_line
 
 
@@ -83,4 +85,5 @@ class JSONFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Format the record as a JSON object. Any traceback is appended to its message."""
         found = {"at": record.created, "level": record.levelname, "logger": record.name}
-        return dump_json(found | {"message": super().format(record)})
+        fields = run_fields(run) if (run := current_run()) is not None else {}
+        return dump_json({**found, **fields, "message": super().format(record)})

@@ -29,10 +29,11 @@ from raft.shared.client.validation import make_namespace
 from raft.shared.client.watcher import WatchExpiredError
 from raft.shared.dicts import Counter, Entry, SharedDict, VersionError
 from raft.shared.durable.async_runs import AsyncRun
+from raft.shared.durable.context import CurrentRun
 from raft.shared.durable.functions import Function, Options
 from raft.shared.durable.handles import Run, RunInfo, StepInfo, list_runs
 from raft.shared.durable.results import RunFailedError, RunNotFoundError, StepError
-from raft.shared.durable.steps import changed, receive, sleep, step, step_key, wait_for
+from raft.shared.durable.steps import changed, current_run, receive, sleep, step, step_key, wait_for
 from raft.shared.durable.workers import Worker
 from raft.shared.fsm.machine import SharedFSM, SharedFullError
 from raft.shared.fsm.watches import DictChange
@@ -43,6 +44,7 @@ from raft.shared.queues import LeaseLostError, Queue, RateLimit, Work
 __all__ = [
     "AsyncRun",
     "Counter",
+    "CurrentRun",
     "DictChange",
     "Entry",
     "Function",
@@ -69,6 +71,7 @@ __all__ = [
     "Work",
     "Worker",
     "changed",
+    "current_run",
     "make_node",
     "receive",
     "sleep",

@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from raft.shared.client.validation import Value, check_delay
@@ -21,6 +23,22 @@ from raft.shared.durable.typed_values import (
     typed_result_owner,
     unpack_typed_result,
 )
+
+
+@dataclass(frozen=True, slots=True)
+class CurrentRun:
+    """The run that the calling code belongs to, as returned by `current_run`."""
+
+    function: str
+    number: int
+    """0 in a direct call."""
+    id: str = ""
+    step: str = ""
+    """The name of the step that is executing, or "" between steps. An inner step does not count."""
+    try_number: int = 1
+    """Which try this is at the current step, from 1."""
+    is_replaying: bool = False
+    """True while the function repeats code on the way back to where it was. False in a step."""
 
 
 class ExecutionContext:
@@ -36,6 +54,11 @@ class ExecutionContext:
     has_reused_key = False
     """True in a step whose key belonged to a call with other arguments before a rewind."""
 
+    function_name = ""
+    """The durable function of a direct call."""
+    called_as: tuple[ExecutionContext, str, int] | None = None
+    """For a step: the context that has called it, its name, and which try this is."""
+
     def __init__(self, prefix: str = "", *, is_step: bool = False) -> None:
         # The prefix of the idempotency keys of steps called here. In a step, it is the step's own
         # key.
@@ -44,6 +67,15 @@ class ExecutionContext:
         self.refusals: list[StepError] = []
         """Broken rules. One that leaves a recorded step becomes the verdict of its attempt."""
         self._call_counts: dict[str, int] = {}
+
+    def current_run(self) -> CurrentRun | None:
+        """Describe the run that the code in this context belongs to."""
+        if self.called_as is None:
+            return CurrentRun(self.function_name, 0) if self.function_name else None
+        caller, name, try_number = self.called_as
+        if (run := caller.current_run()) is None or run.step:
+            return run
+        return replace(run, step=name, try_number=try_number, is_replaying=False)
 
     def next_step_key(self, name: str) -> str:
         """Return the idempotency key for the next call of the step `name`.
@@ -74,31 +106,33 @@ class ExecutionContext:
         In a direct call, the result is encoded and decoded, so it looks the same as on a worker.
         """
         key = self.next_step_key(name)
-        value = self._call_step(key, work) if options is None else self._retry(key, work, options)
+        call = partial(self._call_step, name, key, work)
+        value = call(1) if options is None else self._retry(call, options)
         if self.is_step:
             return value
         return self.decode_result(self.pack(name, value, function), function)
 
-    def _call_step(self, key: str, work: Callable[[], Any]) -> Any:
+    def _call_step(self, name: str, key: str, work: Callable[[], Any], try_number: int) -> Any:
         context = ExecutionContext(key, is_step=True)
+        context.called_as = self, name, try_number
         context.refusals = self.refusals
         context.is_retry = context.has_counted_key = self.is_retry
         context.has_reused_key = self.has_reused_key
         with use_context(context):
             return work()
 
-    def _retry(self, key: str, work: Callable[[], Any], options: StepOptions) -> Any:
+    def _retry(self, call: Callable[[int], Any], options: StepOptions) -> Any:
         """Retry a step in place. A direct call, which is usually a test, skips the pauses."""
         for failures in range(1, options.tries or 1):
             try:
-                return self._call_step(key, work)
+                return call(failures)
             except Exception as error:
                 if options.is_final(error):
                     raise
             if self.is_step and not self.key_prefix.startswith("local-"):
                 # An inner step cannot suspend its run, so its backoff has to block the thread.
                 time.sleep(retry_delay(1.0 if options.pause is None else options.pause, failures))
-        return self._call_step(key, work)
+        return call(options.tries or 1)
 
     def pack(self, name: str, value: Value, function: Callable[..., Any] | None) -> bytes:
         """Encode the result of the step `name`, or refuse it."""

@@ -24,6 +24,7 @@ from raft.shared.durable.answers import AnswerReads, reread_advice
 from raft.shared.durable.arguments import StepArguments
 from raft.shared.durable.claims import Claim, StepRecorder
 from raft.shared.durable.context import (
+    CurrentRun,
     ExecutionContext,
     check_wait_time,
     current_context,
@@ -191,7 +192,7 @@ class Attempt(ExecutionContext):
         self._verdict_step = ""
         self._catch_alls: list[source.CatchAll] = []  # handlers around the wait that is unwinding
         self._has_deferred_cleanup = self._has_borrowed = self._is_cancelled = False
-        self._has_ended = False
+        self._has_ended = self._has_passed_last_wait = False
 
     @property
     def tries(self) -> int:
@@ -213,6 +214,25 @@ class Attempt(ExecutionContext):
         """The number of earlier tries that count for `step.using`: its failures, and crashes."""
         last_try = self._claim.last_try
         return last_try.step_failures + last_try.crashes + self.lost_tries
+
+    def current_run(self) -> CurrentRun:
+        """Describe the run, for code between its steps."""
+        run, is_replaying = self.run, self._history.is_replaying or self._is_before_last_stop()
+        return CurrentRun(run.function, run.number, run.id, "", self.tries, is_replaying)
+
+    def _is_before_last_stop(self) -> bool:
+        """Return True between the last record and the failed step or wait that ended an attempt.
+
+        The run does not record which signal it has waited for, so only the first such wait counts.
+        """
+        run = self.run
+        if self._has_begun_step or run.began == run.taken or self._is_cancelled:
+            return False
+        if failing_step(run):
+            return True
+        has_timed_out = bool(run.steps) and not run.steps[-1][2]
+        is_woken = bool(run.answers) and run.tries == 1 and not run.error and not has_timed_out
+        return is_woken and not self._has_passed_last_wait
 
     # ---- calling the function ----
 
@@ -321,7 +341,7 @@ class Attempt(ExecutionContext):
         self._check_new_step(name, arguments, call)
         if options is not None and self._has_crashed_in_last_try(options):
             work = partial(_raise_crash, name)
-        work, context = self._transactions.watch(name, work), self._begin_step(key, arguments)
+        work, context = self._transactions.watch(name, work), self._begin_step(name, key, arguments)
         token = current_context.set(context)  # `use_context` is measurably slower
         try:
             try:
@@ -346,10 +366,11 @@ class Attempt(ExecutionContext):
         self._record(name, self._add_mark(packed, arguments))
         return value if survives_encoding(value) else self.decode_result(packed, function)
 
-    def _begin_step(self, key: str, arguments: StepArguments) -> ExecutionContext:
+    def _begin_step(self, name: str, key: str, arguments: StepArguments) -> ExecutionContext:
         self._has_begun_step = True
         context = ExecutionContext(key, is_step=True)
-        context.is_retry = self.tries > 1
+        tries = self._claim.tries
+        context.is_retry, context.called_as = tries > 1, (self, name, tries)
         if self._earlier_calls:
             earlier = self._earlier_calls.get(key.removeprefix(f"{self.key_prefix}-"))
             context.has_reused_key = earlier not in (None, arguments.digest)
@@ -643,6 +664,7 @@ class Attempt(ExecutionContext):
             seconds = None
             if self._history.next_name() != alarm:
                 if awaits and awaits in self.run.answers:
+                    self._has_passed_last_wait = not self._history.is_replaying
                     return self.run.answers[awaits]
                 seconds = check_wait_time(alarm, timeout)
             if self._take_record(alarm) is not None:

@@ -156,7 +156,10 @@ class Function(Generic[P, T]):
 
         When called from another durable function, its steps are recorded as steps of the caller.
         """
-        with use_context(current_context.get() or ExecutionContext()):
+        if (context := current_context.get()) is None:
+            context = ExecutionContext()
+            context.function_name = self.name
+        with use_context(context):
             return self._function(*args, **named)
 
     @property

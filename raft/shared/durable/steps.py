@@ -12,7 +12,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 from raft.logs import get_logger
 from raft.shared.client.validation import Value, check_count, check_delay, check_seconds
 from raft.shared.durable.async_steps import run_async_step
-from raft.shared.durable.context import ExecutionContext, current_context
+from raft.shared.durable.context import CurrentRun, ExecutionContext, current_context
 from raft.shared.durable.finalizers import is_collecting_garbage
 from raft.shared.durable.results import StepError
 from raft.shared.durable.retries import FinalErrors, StepOptions
@@ -209,6 +209,16 @@ def step_key() -> str:
             context.key_prefix,
         )
     return context.key_prefix
+
+
+def current_run() -> CurrentRun | None:
+    """Return the run, step and try that the calling code belongs to, or None outside a run.
+
+    Use it for logs and metrics. The try and `is_replaying` differ between replays, so they must not
+    decide which steps a function calls. A thread that a step starts is outside the run.
+    """
+    context = current_context.get()
+    return None if context is None else context.current_run()
 
 
 def refuse_reused_key(deed: str, advice: str) -> None:
