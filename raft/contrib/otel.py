@@ -1,4 +1,4 @@
-"""OpenTelemetry metrics, and traces that follow a command into every replica's state machine.
+"""OpenTelemetry metrics, and traces of commands and of durable functions.
 
     Config(local_id="node1", metrics=OpenTelemetrySink("node1"), ...)
 
@@ -7,6 +7,8 @@
         def apply(self, log): ...
 
     call(node, b"order 17")  # in a web view, instead of node.call(b"order 17")
+
+    trace_functions()  # in each process that starts or executes durable functions
 
 Install the OpenTelemetry API with `pip install 'raft-threads[otel]'`. The application provides the
 SDK. Exceptions from OpenTelemetry are logged at a limited rate, and never affect a command's result
@@ -19,20 +21,25 @@ import re
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from functools import wraps
+from functools import partial, wraps
 from types import TracebackType
 from typing import Any, TypeVar
 
 from opentelemetry import trace
 from opentelemetry.context import Context
 from opentelemetry.metrics import Meter, MeterProvider, get_meter
-from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, TraceFlags
+from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusCode, TraceFlags
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from raft.client import RaftClient
 from raft.logs import get_logger
 from raft.metrics import BUCKETS, METRICS, NO_LABELS, Kind, Labels, Metric, Unit, snake_case
 from raft.node import Raft
 from raft.runtime import THREADS, Throttle
+from raft.shared.durable import tracing
+from raft.shared.durable.context import CurrentRun
+from raft.shared.fsm.commands import ReportRun
+from raft.shared.fsm.run_store import READY
 from raft.types import Log, ServerID
 
 M = TypeVar("M")
@@ -151,41 +158,123 @@ def traced(apply: Callable[[M, Log], R]) -> Callable[[M, Log], R]:
         parent = _TRACEPARENT_PATTERN.search(log.extensions)
         if parent is None or time.time_ns() - log.appended_at > _MAX_TRACED_ENTRY_AGE_NS:
             return apply(machine, log)
-        with _SafeSpan("raft.apply", SpanKind.CONSUMER, parent, log.index):
+        attributes = {"raft.index": log.index} if log.index else {}
+        with _SafeSpan("raft.apply", SpanKind.CONSUMER, partial(_remote_span, parent), attributes):
             return apply(machine, log)
 
     return apply_traced
+
+
+def _remote_span(traceparent: re.Match[bytes]) -> Context:
+    trace_id, span_id = (int(part, 16) for part in traceparent.groups())
+    flags = TraceFlags(TraceFlags.SAMPLED)
+    span = SpanContext(trace_id, span_id, is_remote=True, trace_flags=flags)
+    return trace.set_span_in_context(NonRecordingSpan(span))
+
+
+# ---- traces of durable functions ----
+
+# Not the application's propagators, which would also store its baggage in the log.
+_PROPAGATOR = TraceContextTextMapPropagator()
+_HEADERS = "traceparent", "tracestate"
+
+
+def trace_functions() -> None:
+    """Continue the trace of each `start` in its run, with a span for each attempt and each step.
+
+    Call this once in every process that starts or executes durable functions. A step that is only
+    replayed gets no span.
+    """
+    tracing.tracers[:] = [_FunctionTracer()]
+
+
+class _FunctionTracer:
+    """Implements `raft.shared.durable.tracing.Tracer`."""
+
+    def context_for_start(self, function: str) -> bytes:
+        if context := _current_headers():
+            return context
+        # Without a common parent, each attempt would begin a trace of its own.
+        with _SafeSpan(f"start {function}", SpanKind.PRODUCER, None, {"raft.function": function}):
+            return _current_headers()
+
+    def trace_attempt(
+        self, run: CurrentRun, context: bytes, execute: Callable[[], ReportRun | None]
+    ) -> ReportRun | None:
+        parent = partial(_read_headers, context)
+        with _SafeSpan(f"run {run.function}", SpanKind.CONSUMER, parent, _attributes_of(run)):
+            report = execute()
+            _note_outcome(report)
+        return report
+
+    def trace_step(self, run: CurrentRun, work: Callable[[], Any]) -> Any:
+        attributes = _attributes_of(run) | {"raft.step": run.step}
+        with _SafeSpan(f"step {run.step}", SpanKind.INTERNAL, None, attributes):
+            return work()
+
+
+def _current_headers() -> bytes:
+    """Encode the current span. An unsampled one counts too, so that its run stays unsampled."""
+    headers: dict[str, str] = {}
+    try:
+        _PROPAGATOR.inject(headers)
+        return "\n".join(headers[name] for name in _HEADERS if name in headers).encode()
+    except Exception as error:  # noqa: BLE001 - a tracing error must not fail the start
+        _log_tracing_error(error)
+        return b""
+
+
+def _read_headers(context: bytes) -> Context:
+    headers = dict(zip(_HEADERS, context.decode(errors="replace").split("\n"), strict=False))
+    return _PROPAGATOR.extract(headers, Context())
+
+
+def _attributes_of(run: CurrentRun) -> dict[str, str | int]:
+    return {
+        "raft.function": run.function,
+        "raft.run.number": str(run.number),  # some viewers round large numbers
+        "raft.run.id": run.id,
+        "raft.try": run.try_number,
+    }
+
+
+def _note_outcome(report: ReportRun | None) -> None:
+    try:
+        span = trace.get_current_span()
+        span.set_attribute("raft.run.state", report.state if report else "lost")
+        if report is not None and report.error and report.state != READY:
+            span.set_status(StatusCode.ERROR, report.error.partition("\n")[0])
+    except Exception as error:  # noqa: BLE001 - a tracing error must not lose the report
+        _log_tracing_error(error)
+
+
+# ---- spans that cannot fail ----
 
 
 class _SafeSpan:
     """A context manager that runs a block in a span, and logs and suppresses tracing errors."""
 
     def __init__(
-        self, name: str, kind: SpanKind, parent: re.Match[bytes] | None = None, index: int = 0
+        self,
+        name: str,
+        kind: SpanKind,
+        find_parent: Callable[[], Context] | None = None,
+        attributes: Mapping[str, str | int] | None = None,
     ) -> None:
         self._name = name
         self._kind = kind
-        self._parent = parent
-        self._attributes = {"raft.index": index} if index else {}
+        self._find_parent = find_parent
+        self._attributes = attributes
         self._span: AbstractContextManager[object] | None = None
 
     def __enter__(self) -> None:
         try:
-            span = _tracer.start_as_current_span(
-                self._name, self._parent_context(), self._kind, self._attributes
-            )
+            parent = self._find_parent() if self._find_parent else None
+            span = _tracer.start_as_current_span(self._name, parent, self._kind, self._attributes)
             span.__enter__()
             self._span = span
         except Exception as error:  # noqa: BLE001 - the block runs without a span
             _log_tracing_error(error)
-
-    def _parent_context(self) -> Context | None:
-        if self._parent is None:
-            return None
-        trace_id, span_id = (int(part, 16) for part in self._parent.groups())
-        flags = TraceFlags(TraceFlags.SAMPLED)
-        span = SpanContext(trace_id, span_id, is_remote=True, trace_flags=flags)
-        return trace.set_span_in_context(NonRecordingSpan(span))
 
     def __exit__(
         self,

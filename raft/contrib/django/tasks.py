@@ -150,7 +150,8 @@ def _import_task(run: RunRecord) -> Task:
     task = import_string(path)
     if not isinstance(task, Task):
         raise StepError(f"{path} is not a task: mark it with @task")
-    run_after = datetime.fromisoformat(extra[-1]["run_after"]) if extra else None
+    due = extra[-1].get("run_after") if extra else None
+    run_after = datetime.fromisoformat(due) if due else None
     return task.using(priority=run.priority, queue_name=queue, backend=alias, run_after=run_after)
 
 

@@ -12,6 +12,7 @@ import threading
 from asyncio import CancelledError
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, Protocol
 
@@ -53,6 +54,7 @@ from raft.shared.durable.results import StepError
 from raft.shared.durable.retries import StepOptions, retry_delay
 from raft.shared.durable.rewinds import earlier_calls
 from raft.shared.durable.sorted_sets import has_seeded_order, with_sorted_sets
+from raft.shared.durable.tracing import trace_context_of, tracers
 from raft.shared.durable.transactions import TransactionGuard
 from raft.shared.fsm.commands import ReportRun
 from raft.shared.fsm.run_commands import (
@@ -238,6 +240,12 @@ class Attempt(ExecutionContext):
 
     def execute(self) -> ReportRun | None:
         """Execute the function and return the report to send, or None if the run was lost."""
+        if not tracers:
+            return self._execute()
+        context = trace_context_of(self.run.data)
+        return tracers[0].trace_attempt(self.current_run(), context, self._execute)
+
+    def _execute(self) -> ReportRun | None:
         self._call_function()
         while self._next_replay is not None:
             self._begin_replay(self._next_replay)
@@ -342,6 +350,8 @@ class Attempt(ExecutionContext):
         if options is not None and self._has_crashed_in_last_try(options):
             work = partial(_raise_crash, name)
         work, context = self._transactions.watch(name, work), self._begin_step(name, key, arguments)
+        if tracers:
+            work = partial(tracers[0].trace_step, replace(self.current_run(), step=name), work)
         token = current_context.set(context)  # `use_context` is measurably slower
         try:
             try:

@@ -28,6 +28,7 @@ from raft.shared.durable.schedules import Schedule, find_zone, takes_due_time
 from raft.shared.durable.source import check_definition
 from raft.shared.durable.starting import Starter
 from raft.shared.durable.steps import recorded_name
+from raft.shared.durable.tracing import tracers, with_trace_context
 from raft.shared.durable.typed_values import (
     comparable_arguments,
     flatten_arguments,
@@ -261,6 +262,9 @@ class Function(Generic[P, T]):
             data = pack_data(what, [*stored, *rest])
             args, named = comparable_arguments(*stored)
             bound = self._signature.bind(*args, **named)
+        if tracers:
+            context = tracers[0].context_for_start(self.name)
+            data = with_trace_context(data, context, accepts_one_argument=self._accepts_args(None))
         return data, dump_value(digest_value([bound.args, bound.kwargs]))
 
     def prepare(self, data: bytes) -> Callable[[], Any]:
