@@ -8,6 +8,7 @@ are stored in the log, so the meaning of a kind must never change.
 
 from __future__ import annotations
 
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -140,12 +141,13 @@ def _flatten_leaf(value: Any, path: str) -> Any:
             " the secret, and look it up inside the step"
         )
     base = built_in_base(cls)
+    base = {OrderedDict: dict, deque: list}.get(base, base)
     advice = (
-        f"Convert it to a {'dict' if issubclass(cls, dict) else base.__name__}"
-        if base is not None and base.__module__ == "builtins"
+        f"Convert it with {base.__name__}(...)"
+        if base is not None
         else "Use plain data, a dataclass or a Pydantic model, or the id of the object"
     )
-    raise MisfitError(f"{path} is a {cls.__name__}, which cannot be rebuilt. {advice}")
+    raise MisfitError(f"{path} has the type {cls.__name__}, which cannot be rebuilt. {advice}")
 
 
 def _flatten_clock_time(value: datetime | time, path: str) -> dict[str, Any]:

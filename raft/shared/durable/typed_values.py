@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import operator
 import sys
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from functools import reduce
@@ -47,7 +48,7 @@ def _typed_classes(value: Any) -> set[type]:
             continue
         elif issubclass(cls, dict):
             pending += [*dict.keys(item), *dict.values(item)]
-        elif issubclass(cls, list | tuple | set | frozenset):
+        elif issubclass(cls, list | tuple | set | frozenset | deque):
             pending += item
     try:
         pack(value if classes else None, warn=False)

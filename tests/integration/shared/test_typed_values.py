@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import functools
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence  # noqa: F401 - used by annotations in strings
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
@@ -250,8 +250,9 @@ def cycle():
         ("Login", Login(token="hunter2"), "token has exclude=True"),
         ("Tree", changed(Tree([]), depth=1), "depth is not a field of Tree"),
         ("Tree", cycle(), "contains itself"),
-        ("Box", Box(defaultdict(list)), "is a defaultdict.*Convert it to a dict"),
-        ("Box", Box(object()), "content is a object, which cannot be rebuilt"),
+        ("Box", Box(defaultdict(list)), "type defaultdict.*Convert it with dict"),
+        ("Sequence[Item]", deque([TEA]), "type deque.*Convert it with list"),
+        ("Box", Box(object()), "content has the type object, which cannot be rebuilt"),
         ("Item", Item("x" * 65536), "limit is 65,536"),
         ("Box", Box([[0] * 1000] * 1000), "limit of 65,536"),
     ],
