@@ -6,6 +6,7 @@ import hashlib
 import inspect
 import re
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from raft.errors import InvalidConfigError
 from raftsqlite.fsm.connection import split_script
@@ -66,6 +67,8 @@ def fingerprint(migration: Migration) -> str:
     if isinstance(migration, str):
         text = "".join(_COMMENTS.sub(" ", migration).split()).rstrip(";")
         return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:16]
+    while isinstance(migration, partial):
+        migration = migration.func
     return str(getattr(migration, "__name__", type(migration).__name__))
 
 

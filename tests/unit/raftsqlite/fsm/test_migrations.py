@@ -1,5 +1,7 @@
 """Migrations that could never work are refused."""
 
+from functools import partial
+
 import pytest
 
 from raft.errors import FSMHaltError, InvalidConfigError
@@ -71,3 +73,9 @@ def test_two_functions_of_one_name_are_refused(tmp_path):
     SQLiteFSM(tmp_path, print, migrations=[first, SCHEMA, first, SCHEMA])
     with pytest.raises(InvalidConfigError, match="migrations 1 and 3 are both called '<lambda>'"):
         SQLiteFSM(tmp_path, print, migrations=[first, SCHEMA, second])
+
+
+def test_a_partial_has_the_name_of_its_function(tmp_path):
+    SQLiteFSM(tmp_path, print, migrations=[partial(min, 1), partial(max, 1)])
+    with pytest.raises(InvalidConfigError, match="both called 'min'"):
+        SQLiteFSM(tmp_path, print, migrations=[partial(min, 1), partial(min, 2)])
