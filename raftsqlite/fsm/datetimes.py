@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from decimal import Decimal
 from typing import Any
 
 # For each date function: the positions of its time values, and the SQLite version that added it.
@@ -24,7 +25,13 @@ _SEQUENCE_TYPES = (list, tuple)
 
 
 def adapt_value(value: object) -> object:
-    """Return a `datetime` as `YYYY-MM-DD HH:MM:SS[.ffffff]` in UTC, and other values unchanged."""
+    """Return a `datetime` as `YYYY-MM-DD HH:MM:SS[.ffffff]` in UTC. Refuse a `Decimal`."""
+    # Django registers an adapter for it, so the outcome would depend on a server's imports.
+    if isinstance(value, Decimal):
+        raise TypeError(
+            "cannot store a Decimal, because it would become a float and could lose digits. Store"
+            " str(value) in a TEXT column, or an integer such as a number of cents"
+        )
     if not isinstance(value, datetime):
         return value
     in_utc = value if value.utcoffset() is None else value.astimezone(UTC)
@@ -39,7 +46,7 @@ def adapt_row(row: Any) -> Any:
     if not (is_mapping or isinstance(row, Sequence)):
         return row  # the caller reports the wrong type
     values = row.values() if is_mapping else row
-    if not any(isinstance(value, datetime) for value in values):
+    if not any(isinstance(value, datetime | Decimal) for value in values):
         return row
     adapted = map(adapt_value, values)
     return dict(zip(row, adapted, strict=True)) if is_mapping else list(adapted)

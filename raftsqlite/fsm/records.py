@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from decimal import Decimal
 from typing import Any
 
 from raftsqlite.fsm.datetimes import PLAIN_TYPES, adapt_value
@@ -31,11 +30,6 @@ def adapt_record(record: Any) -> Any:
 
 def adapt_field(value: object) -> object:
     """Return `value` with datetimes as text. Raise `TypeError` if it cannot be stored exactly."""
-    if isinstance(value, Decimal):
-        raise TypeError(
-            "cannot store a Decimal, because it would become a float and could lose digits. Store"
-            " str(value) in a TEXT column, or an integer such as a number of cents"
-        )
     if isinstance(value, memoryview):
         return bytes(value)  # `hash_id` would hash its repr, which is a memory address
     if not isinstance(value, dict | list | tuple):
