@@ -13,6 +13,7 @@ from sqlite_utils.db import Table, TransactionError, jsonify_if_needed
 
 from raftsqlite.fsm.checks import SchemaFacts
 from raftsqlite.fsm.datetimes import PLAIN_TYPES
+from raftsqlite.fsm.definitions import Definition, find_losses, read_definition
 from raftsqlite.fsm.records import adapt_field, adapt_record
 from raftsqlite.fsm.schema import quote
 
@@ -79,7 +80,9 @@ class StateTable(Table):
             with self.db.atomic():
                 for name, _ in triggers:
                     self.db.execute(f"DROP TRIGGER {quote(name)}")
+                before = read_definition(self)
                 super().transform(**options)
+                self._check_definition(before, options)
                 for _, sql in triggers:
                     self.db.execute(sql)
         except TransactionError:
@@ -88,6 +91,16 @@ class StateTable(Table):
                 " DELETE actions of the tables that refer to it. Call transform() in a migration"
             ) from None
         return self
+
+    def _check_definition(self, before: Definition, options: dict[str, Any]) -> None:
+        """Raise if `transform` has changed something that its caller did not name."""
+        changed = [*options["drop"], *(options.get("types") or ())]
+        renamed = options.get("rename") or {}
+        if losses := find_losses(before, read_definition(self), renamed, changed):
+            raise sqlite3.NotSupportedError(
+                f"transform() of {self.name} would also {', and '.join(losses)}. Name each column's"
+                " type in types=, or change the table with ALTER TABLE"
+            )
 
 
 @lru_cache(maxsize=256)

@@ -97,7 +97,7 @@ def test_a_failed_migration_changes_nothing_and_can_be_fixed(machine, broken, wo
 
 def test_a_migration_can_rebuild_a_parent_table_without_losing_its_children(start):
     machine = start(
-        "create table t (id integer primary key, v)",
+        "create table t (id integer primary key, v text)",
         """create table child (t references t on delete cascade);
         insert into t values (1, 'a'); insert into child values (1)""",
         lambda db: db["t"].transform(rename={"v": "w"}),

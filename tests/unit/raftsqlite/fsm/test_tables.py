@@ -116,6 +116,30 @@ def test_transform_refuses_to_break_a_trigger(start, change):
         start(searchable, lambda db: db["d"].transform(**change))
 
 
+@pytest.mark.parametrize(
+    ("rest", "loss"),
+    [
+        ("v)", "convert the values of v to TEXT"),
+        ("v boolean)", "convert the values of v to REAL"),
+        ("v int as (id * 2) stored)", "remove the column v"),
+        ("v int) without  rowid", "remove WITHOUT ROWID"),
+        ("v int references d (id) deferrable initially deferred)", "remove INITIALLY DEFERRED"),
+    ],
+)
+def test_transform_refuses_to_change_what_it_was_not_asked_to(start, rest, loss):
+    table = f"create table d (id integer primary key, old, {rest}"
+    with pytest.raises(FSMHaltError, match=loss):
+        start(table, lambda db: db["d"].transform(drop=["old"]))
+
+
+def test_transform_changes_the_columns_that_it_names(start):
+    machine = start(
+        "create table d (Id integer primary key, Old, V boolean, W varchar(9))",
+        lambda db: db["d"].transform(drop=["Old"], types={"V": int}, rename={"W": "X"}),
+    )
+    assert machine.run(lambda db: list(db["d"].columns_dict)) == ["Id", "V", "X"]
+
+
 def test_a_transform_that_would_cascade_is_referred_to_a_migration(start):
     machine = start(SCHEMA, "create table child (t references t (id) on delete cascade)")
     with pytest.raises(sqlite3.NotSupportedError, match="in a migration"):
@@ -131,6 +155,7 @@ def test_a_transform_that_would_cascade_is_referred_to_a_migration(start):
         lambda table, value: table.update(1, {"v": value}),
         lambda table, value: table.convert("v", lambda _: value),
         lambda table, value: table.convert("v", lambda _: {"v": value}, multi=True),
+        lambda table, value: table.db.execute("update t set v = ?", [value]),
     ],
 )
 def test_a_decimal_is_refused_instead_of_rounded(machine, write):
