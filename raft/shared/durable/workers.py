@@ -6,6 +6,7 @@ lease and one that starts scheduled runs.
 
 from __future__ import annotations
 
+import decimal
 import os
 import signal
 import socket
@@ -80,6 +81,8 @@ class Worker:
             )
         self.failure: Exception | None = None
         """The permanent error that stopped the worker, if any, such as a closed connection."""
+        # An application sets its rounding at import, but a new thread would get the default.
+        self._decimal_context = decimal.getcontext().copy()
         self._stopping = threading.Event()
         self._throttle = Throttle(THREADS, _WARNING_INTERVAL)
         self._reset_state()
@@ -250,6 +253,7 @@ class Worker:
 
     def _execute(self, attempt: Attempt) -> ReportRun | None:
         wait_handler.set(partial(self._replace_blocked_thread, attempt))
+        decimal.setcontext(self._decimal_context.copy())
         if not is_suspect(attempt):
             report = attempt.execute()
         elif self._suspect_slot.acquire(attempt):
