@@ -150,10 +150,12 @@ def describe_signals(run: RunRecord, prefix: str) -> dict[str, Value]:
 
 
 def _wrong_signal_hint(run: RunRecord) -> str:
-    """Return a hint if a caller seems to have confused `send` with `answer`, or else ""."""
+    """Return a hint if a caller seems to have used the wrong call or name, or else ""."""
     if run.awaits.startswith(ANSWER_SIGNAL_PREFIX):
         if message_signal(run.awaits.removeprefix(ANSWER_SIGNAL_PREFIX), 1) in run.answers:
             return ", but has a message of that name, which only receive() reads"
+        if names := list(describe_signals(run, ANSWER_SIGNAL_PREFIX)):
+            return f", and its latest answer is to {names[-1]}"
     elif run.awaits.startswith(MESSAGE_SIGNAL_PREFIX):
         name = run.awaits.removeprefix(MESSAGE_SIGNAL_PREFIX).rpartition(" ")[0]
         if ANSWER_SIGNAL_PREFIX + name in run.answers:

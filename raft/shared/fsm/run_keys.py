@@ -55,7 +55,7 @@ def replaceable_run(store: RunStore, function: str, key: str) -> RunRecord | Non
 def find_deadlock(
     store: RunStore, run: RunRecord, awaited_run: Callable[[RunRecord], int]
 ) -> tuple[bytes, str] | None:
-    """Return the result and error text to fail a run with, if a key makes its wait endless.
+    """Return the result and error text to fail a run with, if its wait is endless.
 
     `awaited_run` returns the number of the run whose result a run waits for. A wait with a timeout
     has an end, so it is no part of a deadlock.
@@ -67,17 +67,20 @@ def find_deadlock(
         else:
             number = 0 if current.due else awaited_run(current)
         if number == run.number:
-            return blocked and _describe_deadlock(blocked, store.key_holder(blocked))
+            # Without a key, this may be a command of version 3, with which 0.1.0 only waits.
+            return _describe_deadlock(store, blocked) if blocked or store.is_v4_enabled else None
         if (following := store.runs.get(number)) is None or following.state in FINAL_STATES:
             break
         current = following
     return None
 
 
-def _describe_deadlock(blocked: RunRecord, holder: int) -> tuple[bytes, str]:
-    text = (
-        f"result() would wait forever: run {blocked.number} cannot begin until run {holder}, which"
-        " has the same key, has ended. Give the child another key, or do not wait for its result"
+def _describe_deadlock(store: RunStore, blocked: RunRecord | None) -> tuple[bytes, str]:
+    text = "result() would wait forever: " + (
+        f"run {blocked.number} cannot begin until run {store.key_holder(blocked)}, which has the"
+        " same key, has ended. Give the child another key, or do not wait for its result"
+        if blocked
+        else "the awaited run waits for this one. Do not wait for its result, or pass a timeout"
     )
     return dump_value([*_STEP_ERROR, text, [text], {}]), f"StepError: {text}"
 

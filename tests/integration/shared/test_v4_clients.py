@@ -1,5 +1,6 @@
 """Test the calls of `Run` that use version 4, its activation, and the fallback to version 3."""
 
+import decimal
 import tempfile
 import threading
 from collections import Counter
@@ -339,3 +340,36 @@ def test_an_answer_after_a_reminder_returns_true(is_waiting_again, shared):
         assert run.answer("approved", "yes")
         may_end.set()
         assert run.result(TIMEOUT) == "yes"
+
+
+def test_runs_that_wait_for_each_other_fail(shared):
+    @shared.durable(tries=1)
+    def sync(other):
+        wait_for("go")
+        return sync.run(other).result()
+
+    with shared.work(1):
+        runs = [sync.using(id=own).start(other) for own, other in ("ab", "ba")]
+        assert all(run.answer("go") for run in runs)
+        for run in runs:
+            with pytest.raises(RunFailedError, match="would wait forever"):
+                run.result(TIMEOUT)
+
+
+def test_a_run_shows_an_answer_that_went_to_another_name(shared):
+    run = shared.durable(lambda: wait_for("approve"), name="sell").start()
+    assert run.answer("approved")
+    with shared.work(1):
+        until(lambda: run.look().state == "waiting")
+    assert run.look().why == "waits for answer approve, and its latest answer is to approved"
+
+
+def test_a_run_rounds_like_the_thread_that_started_its_worker(shared):
+    @shared.durable
+    def price():
+        rounded = decimal.Decimal("0.125").quantize(decimal.Decimal("0.01"))
+        decimal.getcontext().rounding = decimal.ROUND_DOWN  # must not reach the next run
+        return str(rounded)
+
+    with decimal.localcontext(rounding=decimal.ROUND_HALF_UP), shared.work(1):
+        assert [price.start().result(TIMEOUT) for _ in range(2)] == ["0.13", "0.13"]
