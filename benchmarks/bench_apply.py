@@ -229,6 +229,9 @@ def main() -> None:
     )
     parser.add_argument("--folder", type=Path, help="data directory (default: a temporary one)")
     parser.add_argument("--json", type=Path, help="also write all results to this file")
+    parser.add_argument(
+        "--checkout", type=Path, help="another version of this library, to measure in each round"
+    )
     parser.add_argument("--runs", action="store_true", help="measure durable functions instead")
     options = parser.parse_args()
     if options.runs:
@@ -248,6 +251,9 @@ def main() -> None:
             if options.switch_interval and name.startswith("ours"):
                 command = (*command, "--switch-interval", str(options.switch_interval))
             systems.append(System(name, command))
+            if options.checkout and name.startswith("ours"):
+                there = "env", "-C", str(options.checkout), "PYTHONPATH=."
+                systems.append(System(f"{name}, {options.checkout.name}", (*there, *command)))
         systems = [
             s for s in systems if any(s.supports(load.operation, load.place) for load in loads)
         ]
