@@ -62,8 +62,11 @@ def check_arguments(types: tuple[Any, ...], arguments: Sequence[Any]) -> None:
 
     Commands call this before they change any state, so that a malformed command has no effect.
     """
-    types_match = len(types) == len(arguments) and all(map(isinstance, arguments, types))
-    if not types_match or any(isinstance(each, int) and abs(each) >> 62 for each in arguments):
+    is_valid = len(types) == len(arguments) and all(map(isinstance, arguments, types))
+    for each in arguments:
+        if type(each) is int and abs(each) >> 62:
+            is_valid = False
+    if not is_valid:
         raise ValueError("the arguments are not those of this command")
 
 
@@ -403,18 +406,19 @@ class RunCommandHandler:
         if run is None:
             return False
         self._renew_lease(self.store.workers[run.worker])
+        is_kept = run.state != FAILED and not run.cancel_pending
+        heard = self.keyspace.clock.now if is_kept else run.heard
         if name and position == len(run.steps):
-            steps = (*run.steps, (name, self.keyspace.version, value))
             error = run.error if run.state == FAILED else ""
-            run = run._replace(steps=steps, tries=1, offers=1, error=error)
+            step = name, self.keyspace.version, value
+            run = self.store.add_step(run, step, tries=1, offers=1, error=error, heard=heard)
+        else:
+            self.store.put(run := run._replace(heard=heard))
         if run.state == FAILED:
             self._release(run)
         elif run.cancel_pending:  # the worker has not begun another try
             self._release(run._replace(tries=run.tries - 1, offers=run.offers - 1))
-        else:
-            self.store.put(run._replace(heard=self.keyspace.clock.now))
-            return True
-        return False
+        return is_kept
 
     def report_run(
         self,
@@ -535,7 +539,10 @@ class RunCommandHandler:
 
     def _renew_lease(self, worker: WorkerRecord) -> None:
         now = self.keyspace.clock.now
-        self.store.put_worker(worker._replace(heard=now, due=now + worker.ttl))
+        # One command may renew a lease for each of its steps.
+        is_renewed = (worker.heard, worker.due) == (now, now + worker.ttl)
+        if not is_renewed or self.store.workers.get(worker.number) is not worker:
+            self.store.put_worker(worker._replace(heard=now, due=now + worker.ttl))
 
     def _count_event(self, run: RunRecord, event: str) -> None:
         self.store.by_function[run.function].events[event] += 1

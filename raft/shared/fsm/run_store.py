@@ -229,6 +229,16 @@ class RunStore:
         if run.key:
             index.add_to_line(run)
 
+    def add_step(self, run: RunRecord, step: tuple[str, int, bytes], **fields: Any) -> RunRecord:
+        """Append a step to a stored run, in less time than `put` needs to measure all its steps.
+
+        `fields` are set too. They must not affect the indexes, or the size except through `error`.
+        """
+        new = self.runs[run.number] = run._replace(steps=(*run.steps, step), **fields)
+        self.bytes += _STEP_OVERHEAD_BYTES + len(step[0]) + len(step[2])
+        self.bytes += len(new.error) - len(run.error)
+        return new
+
     def delete(self, number: int) -> None:
         """Delete a run and its index entries."""
         run = self.runs.pop(number)

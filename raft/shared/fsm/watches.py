@@ -165,6 +165,9 @@ class ChangeHistory:
         """Notify watchers of the changes up to `version`, and trim the history to its limits."""
         new: dict[tuple[str, str], list[DictChange]] = {}
         before, self._notified_version = self._notified_version, version
+        self._first_applied_version = self._first_applied_version or version
+        if not self._changes or self._changes[-1][1].version <= before:
+            return  # most commands of durable functions change no key
         for part, change in takewhile(lambda at: at[1].version > before, reversed(self._changes)):
             if part.startswith("queue/") and change.value is None:
                 continue  # deleting a finished queue item frees nothing for waiting consumers
@@ -181,7 +184,6 @@ class ChangeHistory:
             for future in futures:
                 del waiting[future]
                 self._pending_responses.append((future, ["changes", version, payload]))
-        self._first_applied_version = self._first_applied_version or version
         while len(self._changes) > _MAX_CHANGES or self._bytes > _MAX_HISTORY_BYTES:
             part, oldest = self._changes.popleft()
             self._bytes -= _change_size(part, oldest)
