@@ -52,9 +52,11 @@ class AsyncRun(Generic[T]):
         return f"<AsyncRun {self.number}>"
 
     async def result(self, timeout: float | None = None) -> T:
-        """Wait for the result, as `Run.result` does. Cancelling the task ends only the wait."""
-        if isinstance(current_context.get(), Attempt):
-            return self._run.result(timeout)  # suspends the calling run
+        """Wait for the result, as `Run.result` does. Cancelling the task ends only the wait.
+
+        In a durable function, this does not suspend the run, because that would defeat the timeouts
+        and races of asyncio.
+        """
         return await wait_for_result(self._run, timeout)
 
     async def look(self) -> RunInfo:

@@ -242,3 +242,21 @@ def test_check_replay_executes_awaited_children(shared, double, place):
         return step(double_both, double) if place == "step" else asyncio.run(double_both(double))
 
     assert check_replay(parent) == [2, 4]
+
+
+def test_a_timeout_of_asyncio_works_in_the_body_of_a_durable_function():
+    with Cluster(1, make_fsm=SharedMachine) as cluster:
+        shared = Shared(cluster.leader().node, timeout=TIMEOUT)
+        child = shared.durable(lambda: wait_for("never"), name="child")
+
+        async def main():
+            run = await child.aio.start()
+            try:
+                return await asyncio.wait_for(run.result(), 0.01)
+            except TimeoutError:
+                return "timeout"
+
+        parent = shared.durable(lambda: asyncio.run(main()), name="parent")
+        with shared.work(2):
+            assert parent.start().result(TIMEOUT) == "timeout"
+        shared.close()
