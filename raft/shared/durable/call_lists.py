@@ -50,22 +50,14 @@ def pack_calls(
     pack: Callable[[Any], tuple[bytes, bytes]],
 ) -> list[Call]:
     """Encode all calls with `pack`, which returns data and a digest. Raise if any is invalid."""
-    arguments = _as_list(calls, "calls", "a list of tuples, such as [(1, 'a'), (2, 'b')]")
-    all_ids = _one_for_each_call("id", ids, calls, len(arguments))
-    all_keys = _one_for_each_call("key", keys, calls, len(arguments))
+    arguments = _iterable(calls, "calls", "a list of tuples, such as [(1, 'a'), (2, 'b')]")
+    # Encode each call as it is yielded, because a generator may reuse its list or dict.
+    encoded = [_pack_call(args, position, pack) for position, args in enumerate(arguments)]
+    all_ids = _one_for_each_call("id", ids, calls, len(encoded))
+    all_keys = _one_for_each_call("key", keys, calls, len(encoded))
     packed: list[Call] = []
     digests: dict[str, bytes] = {}
-    for id, key, args in zip(all_ids, all_keys, arguments, strict=True):
-        if not isinstance(args, tuple):
-            raise TypeError(
-                f"each call must be a tuple of arguments, but calls[{len(packed)}] is"
-                f" {args!r:.100}. For one argument, write [(each,) for each in values]"
-            )
-        try:
-            data, digest = pack(tuple(args))
-        except (TypeError, ValueError) as error:
-            error.add_note(f"This is calls[{len(packed)}] of start_many(). No run was started.")
-            raise
+    for id, key, (data, digest) in zip(all_ids, all_keys, encoded, strict=True):
         if id and digests.setdefault(id, digest) != digest:
             raise OperationIDError(
                 f"two calls of {function} have the id {id!r} and different arguments:"
@@ -75,13 +67,28 @@ def pack_calls(
     return packed
 
 
+def _pack_call(
+    args: object, position: int, pack: Callable[[Any], tuple[bytes, bytes]]
+) -> tuple[bytes, bytes]:
+    if not isinstance(args, tuple):
+        raise TypeError(
+            f"each call must be a tuple of arguments, but calls[{position}] is"
+            f" {args!r:.100}. For one argument, write [(each,) for each in values]"
+        )
+    try:
+        return pack(tuple(args))
+    except (TypeError, ValueError) as error:
+        error.add_note(f"This is calls[{position}] of start_many(). No run was started.")
+        raise
+
+
 def _one_for_each_call(noun: str, values: object, calls: object, count: int) -> list[str]:
     """Return the checked ids or keys. They are all empty if `values` is None."""
     if values is None:
         return [""] * count
     if isinstance(values, Set) or isinstance(calls, Set):
         raise TypeError(f"{noun}s are paired with calls in order, so pass lists instead of sets")
-    given = _as_list(values, f"{noun}s", f"a list with one {noun} for each call")
+    given = list(_iterable(values, f"{noun}s", f"a list with one {noun} for each call"))
     if len(given) != count:
         raise InvalidConfigError(
             f"start_many() needs one {noun} for each call, but got {len(given)} {noun}s for"
@@ -90,10 +97,10 @@ def _one_for_each_call(noun: str, values: object, calls: object, count: int) -> 
     return [check_id(each, f"the {noun} of a run") for each in given]
 
 
-def _as_list(values: object, name: str, expected: str) -> list[Any]:
+def _iterable(values: object, name: str, expected: str) -> Iterable[Any]:
     if not isinstance(values, Iterable) or isinstance(values, str | bytes | Mapping):
         raise TypeError(f"{name} must be {expected}, not {values!r:.100}")
-    return list(values)
+    return values
 
 
 def split_calls(calls: Iterable[Call]) -> Iterator[list[Call]]:

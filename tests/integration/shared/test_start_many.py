@@ -245,3 +245,15 @@ def test_a_restore_allows_for_the_numbers_of_unapplied_runs(monkeypatch, is_in_m
 
         assert tokens[0] >= stamps[0] // 1000 + 999
         assert shared.durable(double).start(1).number > tokens[0]
+
+
+def test_a_generator_may_reuse_its_list():
+    def batches():
+        batch = []
+        for number in range(2):
+            batch.append(number)
+            yield (batch,)
+            batch.clear()
+
+    runs = CountingDriver().double.start_many(batches())
+    assert [run.look().args for run in runs] == [[[0]], [[1]]]
