@@ -65,7 +65,8 @@ def enum_name(member: Enum) -> str:
 class Flattener:
     """Flattens one value."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, omits_defaults: bool = False) -> None:
+        self._omits_defaults = omits_defaults
         self.originals: dict[int, Any] = {}
         """The object behind each node that needs an annotation, by the id of the node."""
         self._count = 0
@@ -109,8 +110,9 @@ class Flattener:
         if issubclass(cls, Enum):
             return {KIND: "enum", "value": enum_name(value)}
         if (model := model_of(cls)) is not None:
-            fields = model.take_apart(value, path).items()
-            return {KIND: "object"} | {k: self.flatten(v, f"{path}.{k}", depth) for k, v in fields}
+            fields = model.take_apart(value, path)
+            items = (model.without_defaults(fields) if self._omits_defaults else fields).items()
+            return {KIND: "object"} | {k: self.flatten(v, f"{path}.{k}", depth) for k, v in items}
         return {KIND: "url", "value": str(value)} if is_url_class(cls) else None
 
 

@@ -260,7 +260,7 @@ class Function(Generic[P, T]):
             if (stored := flatten_arguments(what, self._function, args, named)) is None:
                 raise
             data = pack_data(what, [*stored, *rest])
-            args, named = comparable_arguments(*stored)
+            args, named = comparable_arguments(args, named)
             bound = self._signature.bind(*args, **named)
         if tracers:
             context = tracers[0].context_for_start(self.name)

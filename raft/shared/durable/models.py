@@ -27,6 +27,12 @@ class _Default(NamedTuple):
     value: Any = MISSING
     factory: Callable[..., Any] | None = None
 
+    def equals(self, value: object) -> bool:
+        """Return True if `value` is this default. Calls no factory of the application."""
+        if self.factory in (list, dict, set):
+            return type(value) is self.factory and not value
+        return _is_same(value, self.value)
+
     def constant(self) -> Any:
         """Return the default if it is the same at each replay, or else `MISSING`."""
         if self.factory is None:
@@ -93,6 +99,14 @@ class Model:
         for name in (name for name, each in fields.items() if each is MISSING):
             raise MisfitError(f"{path}.{name} has no value. Set it, or give the field a default")
         return fields
+
+    def without_defaults(self, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return those of the `take_apart` fields that a deployment cannot have added."""
+        return {
+            name: value
+            for name, value in fields.items()
+            if name != UNSET_KEY and not self.defaults.get(name, _Default()).equals(value)
+        }
 
     def build(self, fields: dict[str, Any], path: str) -> Any:
         """Return an instance with the recorded fields, and with defaults for those added since."""

@@ -168,10 +168,17 @@ def _convert_arguments(
 
 
 def comparable_arguments(
-    args: list[Any], named: dict[Any, Any]
+    args: Sequence[Any], named: Mapping[str, Any]
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Return stored arguments without what depends on annotations or on the call's form."""
-    return _convert_arguments(args, named, lambda _, data: _unwrap(data))
+    """Return arguments that `flatten_arguments` has accepted, as data that identifies the call.
+
+    Fields that hold their default are left out, so that a call stays the same if one is added.
+    """
+
+    def convert(value: Any) -> Any:
+        return Flattener(omits_defaults=True).flatten(value, "") if _typed_classes(value) else value
+
+    return list(map(convert, args)), {name: convert(value) for name, value in named.items()}
 
 
 def rebuild_arguments(

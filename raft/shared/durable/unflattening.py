@@ -75,16 +75,15 @@ class Unflattener:
         self._check_class(node, list(models), hint, path)
         choice = _choose_model(node, models, path)
         names, model = fields_of(node), models[choice]
-        removed = [name for name in names if name not in model.defaults]
-        if removed and (added := [name for name in model.defaults if name not in node]):
+        # Newer code may have added the field, or the value may be of another class of a union.
+        if unknown := [name for name in names if name not in model.defaults]:
             raise MisfitError(
-                f"{path} was recorded with the field {removed[0]!r}, but {choice.cls.__name__} has"
-                f" {added[0]!r} instead. Keep the old field until the old runs have ended"
+                f"{path} was recorded with the field {unknown[0]!r}, which {choice.cls.__name__}"
+                " lacks here. Keep an old field until the old runs have ended"
             )
         fields = {
             name: self.rebuild(node[name], choice.field_hint(name), f"{path}.{name}")
             for name in names
-            if name in model.defaults
         }
         for key in node.keys() & {UNSET_KEY, EXTRA_KEY}:
             fields[key] = self.rebuild(node[key], Hint(), f"{path}.model_extra")

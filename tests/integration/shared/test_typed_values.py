@@ -392,9 +392,26 @@ def deployed(*fields):
 
 
 @pytest.mark.parametrize(
+    "new",
+    [
+        deployed("sku", "cents", ("n", int, 1), ("tags", list, field(default_factory=list))),
+        pydantic.create_model("Item", sku=str, cents=int, n=(int, 1)),
+    ],
+)
+def test_an_id_finds_its_run_after_a_field_with_a_default_was_added(new):
+    shared = Driver().shared
+    number = shared.durable(annotated(Item, None)[0], name="f").using(id="a").start(TEA).number
+    starter = shared.durable(annotated(new, None)[0], name="f").using(id="a")
+
+    assert starter.start(new(sku="tea", cents=900)).number == number
+    assert starter.start(new(sku="tea", cents=900, n=1)).number == number
+    with pytest.raises(OperationIDError):
+        starter.start(new(sku="tea", cents=900, n=2))
+
+
+@pytest.mark.parametrize(
     ("new", "expected"),
     [
-        (deployed(("sku", str)), "Item(sku='tea')"),
         (deployed("sku", "cents", ("n", int, 1)), "Item(sku='tea', cents=900, n=1)"),
         (
             deployed("sku", "cents", ("n", list, field(default_factory=list))),
@@ -406,7 +423,7 @@ def deployed(*fields):
         ),
     ],
 )
-def test_a_deployment_may_remove_a_field_or_add_one_with_a_constant_default(new, expected):
+def test_a_deployment_may_add_a_field_with_a_constant_default(new, expected):
     driver = start(annotated(Item, TEA)[0], TEA)
     driver.attempt()
     main, _ = annotated(new, None)
@@ -422,7 +439,8 @@ def test_a_deployment_may_remove_a_field_or_add_one_with_a_constant_default(new,
         (deployed("sku", "cents", "n"), "without the field 'n'"),
         (deployed("sku", "cents", ("n", UUID, field(default_factory=uuid4))), "constant default"),
         (deployed("sku", "cents", ("n", date, field(default_factory=date.today))), "constant"),
-        (deployed("sku", ("price", int, 0)), "with the field 'cents', but Item has 'price'"),
+        (deployed("sku", ("price", int, 0)), "with the field 'cents', which Item lacks"),
+        (deployed("sku"), "with the field 'cents', which Item lacks"),
         (deployed("sku", ("cents", Decimal)), "cents was recorded as int, not as Decimal"),
         (dict, "annotated as dict"),
     ],
