@@ -74,8 +74,11 @@ class StateTable(Table):
             [self.name],
         ).fetchall()
         options["drop"] = list(options.get("drop") or ())
-        for name, sql in triggers:
-            _check_trigger(name, sql, [*options["drop"], *(options.get("rename") or ())])
+        views = self.db.execute("SELECT name, sql FROM sqlite_master WHERE type = 'view'")
+        users = [(f"trigger {name}", sql) for name, sql in triggers]
+        users += [(f"view {name}", sql) for name, sql in views if _mentions(sql, self.name)]
+        for user, sql in users:
+            _check_columns(user, sql, [*options["drop"], *(options.get("rename") or ())])
         try:
             with self.db.atomic():
                 for name, _ in triggers:
@@ -109,12 +112,16 @@ def _insert_statement(table: str, columns: tuple[str, ...]) -> str:
     return f"INSERT INTO {quote(table)} ({names}) VALUES ({places})"
 
 
-def _check_trigger(name: str, sql: str, lost_columns: list[str]) -> None:
-    """Raise if a trigger may use a lost column. SQLite would notice only when the trigger runs."""
+def _mentions(sql: str, name: str) -> bool:
+    return re.search(rf"(?<!\w){re.escape(name)}(?!\w)", sql, re.IGNORECASE) is not None
+
+
+def _check_columns(user: str, sql: str, lost_columns: list[str]) -> None:
+    """Raise if a trigger or view may use a lost column. SQLite would notice later, or never."""
     for column in lost_columns:
-        if re.search(rf"(?<!\w){re.escape(column)}(?!\w)", sql, re.IGNORECASE):
+        if _mentions(sql, column):
             raise sqlite3.NotSupportedError(
-                f"transform() cannot drop or rename the column {column}, because the trigger {name}"
-                " mentions it. Drop the trigger first, and create it again afterwards. For"
-                " full-text search, use disable_fts() and enable_fts()"
+                f"transform() cannot drop or rename the column {column}, because the {user}"
+                f" mentions it. Drop the {user} first, and create it again afterwards, or use ALTER"
+                " TABLE. For full-text search, use disable_fts() and enable_fts()"
             )

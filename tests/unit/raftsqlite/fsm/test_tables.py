@@ -132,6 +132,14 @@ def test_transform_refuses_to_change_what_it_was_not_asked_to(start, rest, loss)
         start(table, lambda db: db["d"].transform(drop=["old"]))
 
 
+def test_transform_refuses_to_break_a_view(start):
+    tables = """create table d (price int); create table e (price int);
+        create view v as select "price" from d"""
+    start(tables, lambda db: db["e"].transform(rename={"price": "cents"}))
+    with pytest.raises(FSMHaltError, match="the view v mentions it"):
+        start(tables, lambda db: db["d"].transform(rename={"price": "cents"}))
+
+
 def test_transform_changes_the_columns_that_it_names(start):
     machine = start(
         "create table d (Id integer primary key, Old, V boolean, W varchar(9))",
