@@ -29,6 +29,11 @@ from raftsqlite.fsm.snapshots import StateSnapshot, receive_snapshot
 from raftsqlite.fsm.wal import checkpoint
 from raftsqlite.fsm.writer import Writer
 
+_RULES_ADVICE = (
+    "Put your rules into the function that you pass as `apply`. To change a rule, append the"
+    ' migration "select 1", and check db.version'
+)
+
 
 class SQLiteFSM(PersistentFSM, VersionedFSM):
     """A state machine whose state is a SQLite database in the subfolder `state` of `folder`.
@@ -61,7 +66,6 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
                 f"apply must be a function of (db, command), not {apply!r:.80}"
             )
         check_migrations(migrations)
-        self.version = len(migrations)
         self._folder = StateFolder(folder)
         self._apply = apply
         self._migrations = tuple(migrations)
@@ -69,6 +73,21 @@ class SQLiteFSM(PersistentFSM, VersionedFSM):
         self._db = Database()
         self._writer: Writer | None = None
         self._digests: list[DigestJob] = []
+
+    def __init_subclass__(cls) -> None:
+        """Refuse the overrides that would have no effect."""
+        for name in ("apply", "version", "use_version"):
+            if name in vars(cls):
+                raise TypeError(f"{cls.__name__} cannot override SQLiteFSM.{name}. {_RULES_ADVICE}")
+
+    @property
+    def version(self) -> int:
+        """The number of migrations that this code has."""
+        return len(self._migrations)
+
+    @version.setter
+    def version(self, _: int) -> None:
+        raise AttributeError(f"the version of a SQLiteFSM counts its migrations. {_RULES_ADVICE}")
 
     def reading(self) -> AbstractContextManager[StateDatabase]:
         """Open a read-only view of the state, like `raftsqlite.reading`. For any thread."""

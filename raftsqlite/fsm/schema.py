@@ -78,7 +78,11 @@ def check_history(cursor: sqlite3.Cursor, fingerprints: Sequence[str], what: str
     """
     applied, supported = read_value(cursor, MIGRATIONS) or 0, len(fingerprints)
     if applied > supported:
-        raise too_old_error(what, f"{applied} migrations, but SQLiteFSM was given {supported}")
+        raise too_old_error(
+            what,
+            f"{applied} migrations, but SQLiteFSM was given {supported}. If you have restored a"
+            " backup from before them, move this file's folder aside",
+        )
     for number, given in enumerate(fingerprints[:applied], 1):
         stored = read_value(cursor, FINGERPRINTS + number) or given
         if stored != given and stored in fingerprints[number:]:

@@ -79,3 +79,14 @@ def test_a_partial_has_the_name_of_its_function(tmp_path):
     SQLiteFSM(tmp_path, print, migrations=[partial(min, 1), partial(max, 1)])
     with pytest.raises(InvalidConfigError, match="both called 'min'"):
         SQLiteFSM(tmp_path, print, migrations=[partial(min, 1), partial(min, 2)])
+
+
+@pytest.mark.parametrize("name", ["apply", "version", "use_version"])
+def test_an_override_that_would_have_no_effect_is_refused(name):
+    with pytest.raises(TypeError, match=f"cannot override SQLiteFSM.{name}"):
+        type("Shop", (SQLiteFSM,), {name: 1})
+
+
+def test_the_version_cannot_be_assigned(tmp_path):
+    with pytest.raises(AttributeError, match="append the migration"):
+        SQLiteFSM(tmp_path, print).version = 2
