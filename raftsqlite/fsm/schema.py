@@ -80,8 +80,8 @@ def check_history(cursor: sqlite3.Cursor, fingerprints: Sequence[str], what: str
     if applied > supported:
         raise too_old_error(
             what,
-            f"{applied} migrations, but SQLiteFSM was given {supported}. If you have restored a"
-            " backup from before them, move this file's folder aside",
+            f"{applied} migrations, but SQLiteFSM was given {supported}. To roll back, see"
+            " `raft help sqlite`",
         )
     for number, given in enumerate(fingerprints[:applied], 1):
         stored = read_value(cursor, FINGERPRINTS + number) or given
