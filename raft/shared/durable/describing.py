@@ -148,8 +148,11 @@ class Describer:
         if issubclass(cls, date | time | timedelta | PurePath):
             self._count(30)
             return _describe_time_or_path(value)
-        if _DJANGO_LAZY_TEXT in map(_path_of, cls.__mro__) and hasattr(cls, "casefold"):
-            return self._describe(str(value))
+        if _is_lazy_text(value):
+            # A plural has no text until it is formatted with its number.
+            return (
+                self._describe(text) if (text := str(value)) else self._describe_unrecorded(value)
+            )
         is_collection = issubclass(cls, Mapping | Sequence) and hasattr(value, "__dict__")
         if built_in_base(cls) or is_data_class(cls) or is_collection:
             return self._describe_object(value)
@@ -191,7 +194,7 @@ class Describer:
         texts = [safe_text(convert, error, MAX_MESSAGE_CHARS) for convert in (str, repr)]
         self._count(sum(map(len, texts)) + 60)
         details: dict[str, Any] = {"texts": texts}
-        attributes = read_attributes(error)
+        attributes = _with_plural_message_chosen(read_attributes(error))
         if isinstance(error, BaseExceptionGroup):
             details["members"] = [self.describe(each) for each in attributes.pop("exceptions")]
             details["message"] = safe_text(str, attributes.pop("message"), MAX_MESSAGE_CHARS)
@@ -297,3 +300,17 @@ def _describe_time_or_path(value: date | time | timedelta | PurePath) -> Any:
         zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
         return ["datetime", value.isoformat(), zone]
     return ["date" if isinstance(value, date) else "time", value.isoformat()]
+
+
+def _is_lazy_text(value: object) -> bool:
+    cls = type(value)
+    return _DJANGO_LAZY_TEXT in map(_path_of, cls.__mro__) and hasattr(cls, "casefold")
+
+
+def _with_plural_message_chosen(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Format the message of Django's `ValidationError` if its `params` select the plural form."""
+    message: Any = attributes.get("message")
+    with suppress(Exception):
+        if _is_lazy_text(message) and not str(message):
+            return attributes | {"message": (message % attributes["params"]).replace("%", "%%")}
+    return attributes

@@ -28,6 +28,7 @@ import pytest
 import requests
 from django.core.exceptions import ValidationError as DjangoValidationError
 from django.utils.functional import lazystr
+from django.utils.translation import lazy_number
 
 from raft.encoding.values import dump_value, load_value
 from raft.shared import StepError
@@ -40,6 +41,9 @@ from raft.shared.durable.records import (
     unpack_record,
 )
 from raft.shared.durable.results import pack_error, pack_result, unpack_result
+
+# Like the result of `ngettext_lazy`, but without the settings that a translation needs.
+PLURAL = lazy_number(lambda number: "%(n)d %(unit)s" + "s" * (number > 1), str, number="n")
 
 
 class Reason(enum.Enum):
@@ -204,6 +208,7 @@ def failing_command():
         (lambda: requests.JSONDecodeError("bad", "{", 1), "msg pos response"),
         (lambda: DjangoValidationError({"zip": ["bad"]}), "messages message_dict"),
         (lambda: DjangoValidationError(lazystr("%(a)s!"), "c", {"a": 1}), "messages code"),
+        (lambda: DjangoValidationError(PLURAL, "c", {"n": 2, "unit": "%"}), "messages code"),
     ],
 )
 def test_errors_of_common_libraries_come_back_alike(make, names):
