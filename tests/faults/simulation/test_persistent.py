@@ -24,7 +24,7 @@ SCHEMA = ["create table items (name text unique, salt integer default (random())
 
 
 def run_some_seeds() -> None:
-    for seed in range(10):
+    for seed in range(40):  # each test ends at the first seed that fails
         run_seed(seed, 3, 15.0, about="persistent")
 
 
