@@ -7,11 +7,13 @@ it fails with a `StepError`, even if the function catches that error.
 
 from __future__ import annotations
 
+import decimal
 import hashlib
 import threading
 from asyncio import CancelledError
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, Protocol
@@ -246,10 +248,11 @@ class Attempt(ExecutionContext):
         return tracers[0].trace_attempt(self.current_run(), context, self._execute)
 
     def _execute(self) -> ReportRun | None:
-        self._call_function()
+        # Each call gets a copy, so that it does not see the context variables of the previous one.
+        copy_context().run(self._call_function)
         while self._next_replay is not None:
             self._begin_replay(self._next_replay)
-            self._call_function()
+            copy_context().run(self._call_function)
         self._check_catch_alls()
         # Tracebacks keep the function's frames alive. Free them now, so that a generator's cleanup
         # cannot run in the middle of another attempt.
@@ -257,6 +260,7 @@ class Attempt(ExecutionContext):
         return self._report
 
     def _call_function(self) -> None:
+        decimal.setcontext(decimal.getcontext().copy())  # a function changes this one in place
         try:
             with use_context(self):
                 value = source.call_user_code(self._prepare())

@@ -43,7 +43,7 @@ def pack_data(what: str, value: Value) -> bytes:
             "Convert a file name that is not valid Unicode with os.fsencode"
             if "surrogate" in str(error)
             else "Use numbers, strings, lists and dicts, such as the id of an object in place of"
-            " the object"
+            " the object. Convert a QuerySet or a view with list(...), and lazy text with str(...)"
         )
         raise ValueError(f"{what} cannot be recorded: {error}. {advice}") from None
     if len(data) > MAX_PAYLOAD_BYTES:

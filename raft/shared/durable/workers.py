@@ -253,7 +253,7 @@ class Worker:
 
     def _execute(self, attempt: Attempt) -> ReportRun | None:
         wait_handler.set(partial(self._replace_blocked_thread, attempt))
-        decimal.setcontext(self._decimal_context.copy())
+        decimal.setcontext(self._decimal_context)
         if not is_suspect(attempt):
             report = attempt.execute()
         elif self._suspect_slot.acquire(attempt):

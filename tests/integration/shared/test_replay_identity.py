@@ -1,7 +1,8 @@
 """A replay does not silently take one class, row or inner step for another."""
 
+import decimal
 import itertools
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import cache
 from types import SimpleNamespace
 
@@ -124,3 +125,23 @@ def test_a_task_that_gets_the_child_of_an_earlier_try_logs_a_warning(caplog):
 
     assert copy_context().run(driver.execute, task).state == "done"
     assert children == children[:1] * 2
+
+
+def test_a_second_call_in_one_attempt_does_not_see_the_context_of_the_first():
+    driver, language, seen = Driver(), ContextVar("language", default="en"), []
+    act, fail = driver.steps()
+
+    def function():
+        seen.append((language.get(), decimal.getcontext().prec))
+        language.set("de")
+        decimal.getcontext().prec = 3
+        try:
+            try:
+                step(fail, "charge", 1)
+            finally:
+                step(act, "release")
+        except ConnectionError:
+            step(act, "report")
+
+    assert driver.execute(function).state == "done"
+    assert seen == [("en", 28)] * 2
