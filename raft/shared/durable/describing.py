@@ -150,9 +150,8 @@ class Describer:
             return _describe_time_or_path(value)
         if _is_lazy_text(value):
             # A plural has no text until it is formatted with its number.
-            return (
-                self._describe(text) if (text := str(value)) else self._describe_unrecorded(value)
-            )
+            text = str(value)
+            return self._describe(text) if text else self._describe_unrecorded(value)
         is_collection = issubclass(cls, Mapping | Sequence) and hasattr(value, "__dict__")
         if built_in_base(cls) or is_data_class(cls) or is_collection:
             return self._describe_object(value)

@@ -227,25 +227,25 @@ class RunQueries:
             for future in self._result_waiters.pop(run.number, ()):
                 future.respond(run.result)
         for future, number in list(self._idle_workers.items()) if runs.pending_wakeups else ():
-            worker = self._store.workers.get(number)
-            if worker is not None:
-                if future.done() or not runs.pending_wakeups or not self._is_turn_of(worker):
+            if (worker := self._store.workers.get(number)) is not None:
+                ready = self._store.runs.get(self._store.next_ready_run(worker.functions))
+                if ready is None or future.done():
+                    continue
+                if not runs.pending_wakeups or not self._is_turn_of(worker, ready):
+                    self._reminder.request()
                     continue
                 runs.pending_wakeups -= 1
             del self._idle_workers[future]
             future.respond(True)
         runs.pending_wakeups = 0
 
-    def _is_turn_of(self, worker: WorkerRecord) -> bool:
+    def _is_turn_of(self, worker: WorkerRecord, run: RunRecord) -> bool:
         """Return True if a worker should be told now that a run is ready.
 
         If each server told a worker of a single run, all but one would claim in vain. So all
         servers choose the same idle worker. It may be paused, so a reminder tells the others.
         """
         store = self._store
-        if (run := store.runs.get(store.next_ready_run(worker.functions))) is None:
-            return False
-        self._reminder.request()
         if len(store.by_function[run.function].by_state[READY]) > 1:
             return True
         host = self._runs.keyspace.caller_session.partition(b"/")[0] + b"/"
