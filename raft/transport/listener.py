@@ -89,6 +89,7 @@ class _InboundConnection:
         self._pending: _PendingResponse | None = None  # set while a request is being handled
         self._closed = False
         self._close_requested = False
+        self._deferred: list[Callable[[], None]] = []  # see `RPC.defer`
         self._last_active_at: float | None = (
             None  # time of the last activity; None during the handshake
         )
@@ -180,8 +181,12 @@ class _InboundConnection:
             self._request_started_at = server.runtime.monotonic()
             if self._stage_timer is not None:
                 self._stage_timer.lap("raft.net.getRPCType")
-            if not self._handle(connection.receive_request(server.timeout)):
-                return
+            try:
+                if not self._handle(connection.receive_request(server.timeout)):
+                    return
+            finally:
+                while self._deferred:
+                    self._deferred.pop()()
 
     def _await_request(self) -> bool:
         """Wait for the next request. Return False if the peer closed the connection instead."""
@@ -219,9 +224,8 @@ class _InboundConnection:
         if isinstance(request, InstallSnapshotRequest):
             stream = server.wire.receive_snapshot(connection, request.size, server.timeout)
         is_entries = isinstance(request, AppendEntriesRequest | ForwardRequest)
-        rpc = RPC(
-            request, answer.complete, stream, connection.peer.cluster_id, is_awaited=is_entries
-        )
+        cluster_id = connection.peer.cluster_id
+        rpc = RPC(request, answer.complete, stream, cluster_id, is_entries, self._deferred.append)
         try:
             server.delivery.deliver(rpc, server.timeout)
         except RPCTimeoutError as exc:

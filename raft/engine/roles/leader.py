@@ -436,11 +436,13 @@ class Leader(Role):
             committed = self.inflight.pop_committed(upto)
             core.inbox.record_completed(count_local_requests(committed))
             own, members = complete_forwarded_commands(core, committed)
-            core.apply_committed(upto, own)
+            core.apply_committed(upto, own, wake=not members)
             for member in members:
                 # The caller on that member is waiting to learn the new commit index.
                 self.peers.kick(member)
             self._announce_shared_commit(committed, members)
+            if members:
+                core.fsm.wake()
         self.reads.serve_confirmed()
         if core.membership.is_stable() and not core.membership.latest.has_vote(core.local_id):
             self._leave_cluster()

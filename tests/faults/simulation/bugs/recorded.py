@@ -18,7 +18,8 @@ NEWER_DISK_ACCESSES = (
         "return False",
     ),
     Change("CommitHistory.load", "known + _sample_log(log, stored)", "known"),
-    Change("FsmRunner.commit", "if has_work:", "if True:"),
+    Change("FsmRunner.commit", "if wake: self.wake()", "self._wakeup.open()"),
+    Change("Leader.on_commit", "if members:", "if False:"),
 )
 
 RECORDED = {
