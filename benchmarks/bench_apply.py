@@ -232,10 +232,11 @@ def main() -> None:
     parser.add_argument(
         "--checkout", type=Path, help="another version of this library, to measure in each round"
     )
-    parser.add_argument("--runs", action="store_true", help="measure durable functions instead")
+    parser.add_argument("--runs", action="store_true", help="measure sleeping runs instead")
     options = parser.parse_args()
     if options.runs:
-        sys.exit(bench_runs.main(options.rounds))
+        bench_runs.main()
+        return
     loads = [Load.parse(text) for text in options.loads.split(",")]
     folder = Path(tempfile.mkdtemp(prefix="raft-bench-", dir=options.folder))
     try:
