@@ -116,6 +116,23 @@ def test_a_connection_is_used_again(pair):
     assert transport_threads() == ["raft-b-accept", "raft-b-conn-1"]
 
 
+@pytest.mark.parametrize("has_response", [True, False])
+def test_a_deferred_function_is_called_after_the_response_or_its_failure(make, has_response):
+    a, b = make("a"), make("b")
+    answered, called = threading.Event(), threading.Event()
+
+    def handle(rpc):
+        rpc.defer(lambda: (not has_response or answered.wait(PATIENCE)) and called.set())
+        rpc.respond(RESPONSE if has_response else None)
+
+    b.deliver_to(handle)
+    with suppress(TransportError):
+        a.append_entries("b", b.local_addr(), REQUEST)
+        answered.set()
+
+    assert called.wait(PATIENCE)
+
+
 def test_a_request_that_was_refused_leaves_nothing_in_memory(make):
     """An error leads by its trace to the request: without the collector it would stay."""
     a, b = make("a"), make("b")
