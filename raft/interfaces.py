@@ -234,6 +234,17 @@ class PartsFSM(ABC):
         ahead of those timestamps. It allows for one token per entry: see `extra_tokens`.
         """
 
+    def may_wait(self, command: bytes) -> bool:
+        """Return True if the leader may hold a command briefly, so that it shares a round."""
+        return False
+
+    def is_from_busy_worker(self, command: bytes) -> bool:
+        """Return True if another command is likely to follow soon after this one's result."""
+        return False
+
+    def anticipate(self, command: bytes) -> None:  # noqa: B027 - optional
+        """Note that this server has just queued a command for the leader. Must not block."""
+
     def extra_tokens(self, command: bytes | None) -> int:
         """Return the most tokens that a command could issue beyond its first. Thread-safe.
 

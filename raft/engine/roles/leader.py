@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from raft.compat.shared_format import shared_version_of
@@ -39,6 +39,7 @@ from raft.engine.receivers.sender_check import is_trusted_sender
 from raft.engine.replication.commitment import Commitment
 from raft.engine.roles.base import Handler, Role
 from raft.engine.roles.leadership.commit_stall import CommitStallDetector
+from raft.engine.roles.leadership.forward_queue import Forwarded, ForwardQueue
 from raft.engine.roles.leadership.forwarded_commands import (
     admit_forwarded_commands,
     complete_forwarded_commands,
@@ -161,6 +162,12 @@ class Leader(Role):
         )
         self.handlers |= self._leader_handlers()
 
+    @cached_property
+    def forwards(self) -> ForwardQueue:
+        """The forwarded requests that wait for a shared round."""
+        parts, now = self.core.features.shared_fsm, self.core.runtime.monotonic
+        return ForwardQueue(parts, lambda: bool(self.inflight.entries), now)
+
     def _leader_handlers(self) -> dict[type[Any], Handler]:
         """Return the handlers of the messages that only a leader accepts."""
         return {
@@ -248,6 +255,8 @@ class Leader(Role):
     def _abandon_operations(self, lost: RaftError) -> None:
         """Fail the pending requests other than appended entries, because this term has ended."""
         refusal = self.core.not_leader_error()
+        for rpc, _ in self.forwards.take():
+            rpc.respond(ForwardResponse(self.core.header, self.term, 0, str(refusal)))
         self.changes.abandon(refusal, lost)
         self.reads.fail_all(lost if self.core.inbox.closed else refusal)
         self.transfers.on_leadership_lost(lost)
@@ -318,20 +327,34 @@ class Leader(Role):
             apply.fail(refusal)
 
     def on_forward(self, rpc: RPC, request: ForwardRequest) -> None:
-        """Append the commands that a member has forwarded, either all of them or none.
+        """Append the commands that a member has forwarded, now or with those of other members."""
+        self._append_forwarded(self.forwards.add(rpc, request))
 
-        The response carries only the first index. The member's own FSM computes the results.
+    def _append_forwarded(self, batch: list[Forwarded]) -> bool:
+        """Append all or none of each request's commands. Return True if any were appended.
+
+        A response carries only the first index. The member's own FSM computes the results.
         """
-        core = self.core
-        if error := self._new_entry_rejection() or self.health_handover.rejection():
-            response = ForwardResponse(core.header, self.term, 0, str(error))
-        elif refusal := admit_forwarded_commands(core, request, self.upgrades):
-            response = ForwardResponse(core.header, self.term, 0, *refusal)
-        else:
-            self.frozen_clock.sync(is_write=True)
-            first = self._dispatch(to_apply_requests(core, request)) - len(request.commands) + 1
-            response = ForwardResponse(core.header, self.term, first)
-        rpc.respond(response)
+        core, accepted = self.core, []
+        try:
+            for rpc, request in batch:
+                if error := self._new_entry_rejection() or self.health_handover.rejection():
+                    rpc.respond(ForwardResponse(core.header, self.term, 0, str(error)))
+                elif refusal := admit_forwarded_commands(core, request, self.upgrades):
+                    rpc.respond(ForwardResponse(core.header, self.term, 0, *refusal))
+                else:
+                    accepted.append((rpc, to_apply_requests(core, request)))
+            if applies := [each for _, some in accepted for each in some]:
+                self.frozen_clock.sync(is_write=True)
+                first = self._dispatch(applies) - len(applies) + 1
+                for rpc, some in accepted:
+                    rpc.respond(ForwardResponse(core.header, self.term, first))
+                    first += len(some)
+        except RaftError as failure:
+            for rpc, _ in batch:
+                rpc.respond(None, failure)
+            raise
+        return bool(accepted)
 
     def on_read_index(self, rpc: RPC, request: ReadIndexRequest) -> None:
         """Respond with the read index once a quorum has confirmed this leader (thesis 6.4)."""
@@ -437,9 +460,10 @@ class Leader(Role):
             core.inbox.record_completed(count_local_requests(committed))
             own, members = complete_forwarded_commands(core, committed)
             core.apply_committed(upto, own, wake=not members)
-            for member in members:
-                # The caller on that member is waiting to learn the new commit index.
-                self.peers.kick(member)
+            # The callers on those members wait for the commit index, which new entries carry too.
+            if not self._append_forwarded(self.forwards.on_commit()):
+                for member in members:
+                    self.peers.kick(member)
             self._announce_shared_commit(committed, members)
             if members:
                 core.fsm.wake()
@@ -580,6 +604,7 @@ class Leader(Role):
 
     def on_deadline(self) -> None:
         """Run the leader's periodic work, and step down if a disk, commit or lease check fails."""
+        self._append_forwarded(self.forwards.take_if_due())
         self.changes.expire()
         now = self.core.runtime.monotonic()
         self._check_for_process_pause()
@@ -631,7 +656,7 @@ class Leader(Role):
     def _update_deadline(self) -> None:
         """Set `deadline` to the next lease check, membership or transfer timeout, or FSM timer."""
         moments = (*self.changes.deadlines(), *self.transfers.deadlines(), *self.timers.deadlines())
-        self.deadline = min([self.lease.next_check_at, *moments])
+        self.deadline = min([self.lease.next_check_at, *moments, *self.forwards.deadlines()])
 
     def on_reload(self, message: ConfigReloaded) -> None:
         """Send heartbeats now, so that a reloaded heartbeat interval takes effect immediately."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby
 from math import inf
 from typing import Any, BinaryIO
@@ -45,7 +46,10 @@ from raft.shared.fsm.commands import (
     HitMovingWindow,
     RaiseVersion,
     ReleaseLeases,
+    StartRun,
+    StartRuns,
     encode,
+    head_of,
 )
 from raft.shared.fsm.keyspace import Item, Keyspace, LogClock
 from raft.shared.fsm.queries import KEY_QUERIES, RUN_QUERIES, KeyQueries, RunQueries
@@ -56,6 +60,7 @@ from raft.shared.fsm.run_commands import (
     RunCommandHandler,
 )
 from raft.shared.fsm.schedules import SCHEDULE_ROW
+from raft.shared.fsm.work_exchange import ExchangeWork
 from raft.types import Log, LogType
 
 # Size limit of the shared state. Every server holds the whole state in memory.
@@ -65,6 +70,8 @@ _MAX_STATE_BYTES = 1 << 30
 _ENCODED_NAMES = {mark: tuple(map(dump_value, names)) for mark, names in COMMANDS.items()}
 _ENCODED_HIT_NAME = dump_value("hit")
 _ENCODED_STARTS_NAME = dump_value("starts")
+# The bytes with which all commands of one kind begin.
+_START_HEAD, _STARTS_HEAD, _EXCHANGE_HEAD = map(head_of, (StartRun, StartRuns, ExchangeWork))
 _MAX_HITS = 1_000_000  # limit per rate-limit command, because every server stores each hit
 _MAX_TICK_INTERVAL = 10 * 10**9  # maximum nanoseconds between log entries while a timer is pending
 
@@ -218,6 +225,22 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
     def highest_token(self, entries: int) -> int:
         return self.keyspace.version and self.keyspace.version + entries
 
+    def may_wait(self, command: bytes) -> bool:
+        return command.startswith((RUNS_PREFIX, _EXCHANGE_HEAD, _STARTS_HEAD))
+
+    def is_from_busy_worker(self, command: bytes) -> bool:
+        # After a step, its run certainly goes on. After a report, there may be no further run.
+        with suppress(RaftError):
+            return command.startswith(_EXCHANGE_HEAD) and bool(_fields_of(command)[1])
+        return False
+
+    def anticipate(self, command: bytes) -> None:
+        """Tell an idle worker of a start now, so that its claim can follow in the next round."""
+        if command.startswith(_START_HEAD) and self.run_queries.has_idle_worker():
+            with suppress(RaftError, TypeError, ValueError):  # `apply` reports a malformed command
+                if not (start := StartRun(*_fields_of(command))).delay:
+                    self.run_queries.announce_start(start.function)
+
     def extra_tokens(self, command: bytes | None) -> int:
         if command is None:
             return MAX_STARTS if self.is_used() else 0
@@ -364,6 +387,11 @@ def _append_later(digest: AnyFuture[bytes], suffix: bytes) -> AnyFuture[bytes]:
 
     digest.add_done_callback(complete)
     return joined
+
+
+def _fields_of(command: bytes) -> list[Any]:
+    """Return the fields of a command that begins with a known `head_of`."""
+    return list(load_value(command[len(V1_PREFIX) :])[1:])
 
 
 def _count_hits(command: bytes) -> int:

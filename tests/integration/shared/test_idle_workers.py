@@ -4,7 +4,9 @@ import threading
 
 import pytest
 
+from raft.shared.fsm.commands import StartRun, encode, head_of
 from raft.shared.fsm.reminder import Reminder
+from raft.shared.fsm.work_exchange import ExchangeWork
 from tests.integration.shared.test_run_commands import MOSTS, TTL, Machine
 
 TIMEOUT = 20.0  # seconds
@@ -72,3 +74,22 @@ def test_no_request_for_a_reminder_is_lost(monkeypatch, idle_seconds):
     for _ in range(300):
         reminder.request()
         assert calls.acquire(timeout=TIMEOUT)
+
+
+@pytest.mark.parametrize(
+    ("function", "delay", "expected"), [("g", 0, [-1]), ("g", 1, []), ("f", 0, []), ("h", 0, [])]
+)
+def test_one_free_worker_is_told_of_a_start_that_its_node_forwards(
+    machine, function, delay, expected
+):
+    polls = {number: machine.ask("look", number) for number in WORKERS}
+    machine.table.anticipate(encode(StartRun(function, "", b"", b"", delay, 0, 0, 0)))
+    assert told(polls) == expected
+
+
+def test_a_malformed_command_is_left_to_the_state_machine(machine):
+    poll = machine.ask("look", -1)
+    machine.table.anticipate(encode(StartRun([], "", b"", b"", 0, 0, 0, 0)))
+    machine.table.anticipate(head_of(StartRun))
+    assert not poll.done()
+    assert not machine.table.is_from_busy_worker(head_of(ExchangeWork))

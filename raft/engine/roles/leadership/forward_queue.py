@@ -1,0 +1,89 @@
+"""Holds the forwarded commands of durable functions briefly, so that all hosts share a round.
+
+A round of replication costs about as much for one host's commands as for those of all hosts. A
+worker with short steps sends its next command soon after a result, so workers that have shared one
+round can share the next. The first command therefore waits for the round in flight, and for the
+workers of that round. If they do not come in time, the next rounds do not wait.
+
+A held request has not been checked or appended, so holding it is like a delay in the network.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raft.interfaces import PartsFSM
+from raft.messages import RPC, ForwardRequest
+from raft.types import ServerID
+
+_MAX_WAIT = 0.01  # seconds to wait for the round in flight, and again for its workers
+_MAX_SKIPPED_WAITS = 255
+
+
+class Forwarded(NamedTuple):
+    """A request that has not been answered yet."""
+
+    rpc: RPC
+    request: ForwardRequest
+
+
+class ForwardQueue:
+    """Decides when forwarded requests are appended. Used only by the holder of the role lock."""
+
+    def __init__(
+        self, parts: PartsFSM | None, is_in_flight: Callable[[], bool], now: Callable[[], float]
+    ) -> None:
+        self._parts, self._is_in_flight, self._now = parts, is_in_flight, now
+        self._held: list[Forwarded] = []
+        self._expected: set[ServerID] = set()  # the servers whose workers were in the last round
+        self._until = 0.0
+        self._waits_to_skip = self._skip_backoff = 0
+
+    def add(self, rpc: RPC, request: ForwardRequest) -> list[Forwarded]:
+        """Queue a request, and return those that must be appended now."""
+        parts, now = self._parts, self._now()
+        if not self._held and self._is_in_flight():
+            self._until = now + _MAX_WAIT
+        self._held.append(Forwarded(rpc, request))
+        may_wait = parts is not None and all(parts.may_wait(data) for _, data in request.commands)
+        if not may_wait or self._waits_to_skip or (len(self._held) == 1 and now >= self._until):
+            return self.take()
+        return self.take_if_due()
+
+    def on_commit(self) -> list[Forwarded]:
+        """Note a commit, and return the requests that must be appended now."""
+        if self._parts is not None and not self._is_in_flight():
+            self._until = self._now() + _MAX_WAIT
+        return self.take_if_due()
+
+    def deadlines(self) -> list[float]:
+        """Return a list with the time at which to call `take_if_due`, or [] if nothing is held."""
+        return [self._until] if self._held else []
+
+    def take_if_due(self) -> list[Forwarded]:
+        """Return the held requests if they have nothing to wait for, or have waited too long."""
+        if not self._held:
+            return []
+        senders = {each.request.header.id for each in self._held}
+        if senders >= self._expected and not self._is_in_flight():
+            self._skip_backoff //= 2 if len(senders) > 1 else 1
+            return self.take()
+        if self._now() < self._until:
+            return []
+        held = self.take()
+        self._waits_to_skip = self._skip_backoff
+        self._skip_backoff = min(2 * self._skip_backoff + 1, _MAX_SKIPPED_WAITS)
+        return held
+
+    def take(self) -> list[Forwarded]:
+        """Return all held requests, in the order of their arrival."""
+        held, self._held = self._held, []
+        if held and (parts := self._parts) is not None:
+            self._waits_to_skip = max(0, self._waits_to_skip - 1)
+            self._expected = {
+                request.header.id
+                for _, request in held
+                if any(parts.is_from_busy_worker(data) for _, data in request.commands)
+            }
+        return held

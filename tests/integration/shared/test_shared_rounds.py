@@ -1,0 +1,107 @@
+"""The leader holds the commands of durable functions briefly, so that all hosts share a round."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raft.engine.roles.leadership.forward_queue import ForwardQueue
+from raft.messages import ForwardRequest, RPCHeader
+from raft.shared import Shared, SharedMachine
+from raft.shared.fsm.commands import StartRun, encode
+from raft.shared.fsm.machine import SharedFSM
+from raft.shared.fsm.work_exchange import ExchangeWork
+from raft.testing.cluster import wait_for as until
+from tests.integration.cluster.test_programs import cluster_of
+
+TIMEOUT = 20.0  # seconds
+START = encode(StartRun("f", "", b"", b"", 0, 0, 0, 0))
+STEPS = encode(ExchangeWork(-1, [[1, 1, 0, "charge", b""]], [], 0))
+CLAIM = encode(ExchangeWork(-1, [], [], 8))
+
+
+class Rounds:
+    """A queue with a clock. Each method returns the senders of the requests that it releases."""
+
+    def __init__(self):
+        self.now, self.is_in_flight = 100.0, False
+        self.queue = ForwardQueue(SharedFSM(), lambda: self.is_in_flight, lambda: self.now)
+
+    def _append(self, batch):
+        self.is_in_flight |= bool(batch)
+        return "".join(each.request.header.id for each in batch)
+
+    def add(self, sender, command=STEPS):
+        request = ForwardRequest(RPCHeader(sender), ((b"id", command),))
+        return self._append(self.queue.add(None, request))
+
+    def commit(self):
+        self.is_in_flight = False
+        return self._append(self.queue.on_commit())
+
+    def wait(self):
+        (self.now,) = self.queue.deadlines()
+        return self._append(self.queue.take_if_due())
+
+
+@pytest.fixture
+def rounds():
+    return Rounds()
+
+
+def test_a_single_host_never_waits(rounds):
+    for command in (START, CLAIM, STEPS, STEPS, START):
+        assert rounds.add("a", command) == "a"
+        assert rounds.commit() == ""
+
+
+def test_workers_that_come_one_after_another_end_up_in_one_round(rounds):
+    assert [rounds.add("a"), rounds.add("b"), rounds.add("c"), rounds.commit()] == ["a", "", "", ""]
+    assert rounds.add("a") == "bca"
+    assert [rounds.commit(), *map(rounds.add, "cab")] == ["", "", "", "cab"]
+
+
+@pytest.mark.parametrize("command", [START, CLAIM])
+def test_nobody_waits_for_a_host_that_may_have_no_more_work(rounds, command):
+    assert [rounds.add("a", command), rounds.add("b"), rounds.commit()] == ["a", "", "b"]
+
+
+def test_any_other_command_goes_at_once_and_keeps_the_order(rounds):
+    assert [rounds.add("a"), rounds.add("b"), rounds.add("c", b"set x")] == ["a", "", "bc"]
+
+
+def test_a_command_long_after_the_last_round_does_not_wait(rounds):
+    rounds.add("a")
+    rounds.commit()
+    rounds.now += 1
+    assert rounds.add("b") == "b"
+
+
+def test_on_a_slow_network_few_commands_wait_and_only_briefly(rounds):
+    rounds.add("a")
+    waits = []
+    for _ in range(1000):
+        began = rounds.now
+        if not rounds.add("b"):
+            assert rounds.wait() == "b"
+            waits.append(rounds.now - began)
+    assert 0 < len(waits) < 15
+    assert max(waits) < 0.011
+
+
+def test_a_held_command_is_sent_to_the_next_leader(monkeypatch):
+    with cluster_of(SharedMachine) as cluster, ThreadPoolExecutor(1) as pool:
+        leader, (follower, _) = cluster.leader().node, cluster.followers()
+        shared = Shared(follower.node, timeout=TIMEOUT)
+        function = shared.durable(abs)
+        function.start(0)
+        queue = leader._core.leadership.forwards
+        monkeypatch.setattr("raft.engine.roles.leadership.forward_queue._MAX_WAIT", 3600.0)
+        queue._is_in_flight = lambda: True
+
+        started = pool.submit(function.start, 1)
+        until(queue.deadlines)
+        leader.leadership_transfer().result(TIMEOUT)
+
+        assert started.result(TIMEOUT).look().args == [1]
+        assert len(shared.runs("abs")) == 2
+        assert not queue.deadlines()
