@@ -141,9 +141,9 @@ class Starter(Generic[P, T]):
         # Steps are cut by count alone, because the size of a call may differ in a replay.
         for first in range(0, len(calls), MAX_STARTS):
             group = calls[first : first + MAX_STARTS]
-            digest = digest_value([(call.id, call.identity()) for call in group])
-            send = partial(self._send_children, group, attempt.run.number)
-            work = partial(_send_with_step_key, send)
+            names = [digest_value([call.id, call.identity()]) for call in group]
+            send = partial(self._send_children, group, names, attempt.run.number)
+            work, digest = partial(_send_with_step_key, send), digest_value(sorted(names))
             started = attempt.step(f"start_many {self._function.name}", work, (digest,))
             if len(started) != len(group):
                 raise attempt.refuse(
@@ -152,12 +152,14 @@ class Starter(Generic[P, T]):
                         f" {len(group)}. Get the list of calls from a step"
                     )
                 )
-            numbers += started
+            numbers += _in_order_of(names, started)
         return numbers
 
-    def _send_children(self, calls: list[Call], parent: int, prefix: str) -> list[int]:
+    def _send_children(
+        self, calls: list[Call], names: list[bytes], parent: int, prefix: str
+    ) -> list[tuple[int, bytes]]:
         named = [call._replace(id=call.id or f"{prefix}-{at}") for at, call in enumerate(calls)]
-        return self._send_many(named, parent)
+        return list(zip(self._send_many(named, parent), names, strict=True))
 
     def _send_many(self, calls: list[Call], parent: int) -> list[int]:
         parts = self._function._parts
@@ -233,6 +235,19 @@ class Starter(Generic[P, T]):
             " failed. Resume it with repeat(), or use another id function=%s id=%r run=%d",
             *(self._function.name, id, number),
         )
+
+
+def _in_order_of(names: list[bytes], started: list[tuple[int, bytes]]) -> list[int]:
+    """Return each call's own run, even if a replay has the calls in another order, as of a set.
+
+    A call that was not recorded, such as one with a timestamp, gets the next of the other runs.
+    """
+    positions: dict[bytes, list[int]] = {}
+    for position, (_, name) in reversed(list(enumerate(started))):
+        positions.setdefault(name, []).append(position)
+    own = [positions[name].pop() if positions.get(name) else None for name in names]
+    others = iter(sorted(each for unused in positions.values() for each in unused))
+    return [started[next(others) if each is None else each][0] for each in own]
 
 
 def _send_with_step_key(send: Callable[[str], T]) -> T:

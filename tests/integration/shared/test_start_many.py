@@ -257,3 +257,17 @@ def test_a_generator_may_reuse_its_list():
 
     runs = CountingDriver().double.start_many(batches())
     assert [run.look().args for run in runs] == [[[0]], [[1]]]
+
+
+def test_a_replay_with_the_calls_in_another_order_gets_the_run_of_each_call():
+    driver, orders, seen = CountingDriver(), ["bcaa", "abca"], []
+
+    def function():
+        names = orders.pop()
+        runs = driver.double.start_many([(name,) for name in names])
+        seen.append("".join(driver.shared.run(run.number).look().args[0] for run in runs))
+        assert len({run.number for run in runs}) == 4
+        sleep(1)
+
+    assert driver.execute(function).state == "done"
+    assert (seen, driver.findings) == (["abca", "bcaa"], [])
