@@ -102,10 +102,12 @@ class Model:
 
     def without_defaults(self, fields: dict[str, Any]) -> dict[str, Any]:
         """Return those of the `take_apart` fields that a deployment cannot have added."""
+        # Pydantic can tell a default from the same value that was passed.
+        optional = fields.get(UNSET_KEY, ()) if _is_pydantic_model(self.cls) else self.defaults
         return {
             name: value
             for name, value in fields.items()
-            if name != UNSET_KEY and not self.defaults.get(name, _Default()).equals(value)
+            if name != UNSET_KEY and not (name in optional and self.defaults[name].equals(value))
         }
 
     def build(self, fields: dict[str, Any], path: str) -> Any:
@@ -173,6 +175,11 @@ class _PydanticModel(Model):
         instance = object.__new__(self.cls)
         allows_extra = self.cls.model_config.get("extra") == "allow"
         extra = fields.get(EXTRA_KEY, {} if allows_extra else None)
+        for name in sorted(self.defaults.keys() & (extra or ())):
+            raise MisfitError(
+                f"{path}.{name} was recorded as an extra, but {self.cls.__name__} has that"
+                " field. Declare it after the old runs have ended"
+            )
         given = (fields.keys() & self.defaults.keys()) - set(fields.get(UNSET_KEY, ()))
         state: dict[str, Any] = {
             "__dict__": self._with_defaults(fields, path),

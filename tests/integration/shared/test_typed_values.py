@@ -375,6 +375,23 @@ def test_an_id_compares_the_fields_of_its_arguments():
         function.start({TEA})
 
 
+def test_a_field_that_was_set_to_its_default_is_another_call():
+    patch = pydantic.create_model("Patch", name=(str | None, None))
+    starter = Driver().shared.durable(annotated(patch, None)[0], name="f").using(id="a")
+    starter.start(patch())
+    with pytest.raises(OperationIDError):
+        starter.start(patch(name=None))
+
+
+def test_an_extra_that_has_become_a_field_is_not_replaced_by_the_default():
+    old = pydantic.create_model("Event", __config__={"extra": "allow"})
+    new = pydantic.create_model("Event", __config__={"extra": "allow"}, coupon=(str, ""))
+    driver = start(annotated(old, old())[0], old(coupon="SAVE"))
+    driver.deploy(annotated(new, None)[0], is_wrapped=False)
+
+    assert "coupon was recorded as an extra" in driver.attempt().why
+
+
 def test_the_log_names_no_class_and_readers_without_the_function_get_plain_data():
     value = Box((TEA, Color.RED))
     driver = start(annotated("Box[tuple[Item, Color]]", value)[0], value)
@@ -404,7 +421,6 @@ def test_an_id_finds_its_run_after_a_field_with_a_default_was_added(new):
     starter = shared.durable(annotated(new, None)[0], name="f").using(id="a")
 
     assert starter.start(new(sku="tea", cents=900)).number == number
-    assert starter.start(new(sku="tea", cents=900, n=1)).number == number
     with pytest.raises(OperationIDError):
         starter.start(new(sku="tea", cents=900, n=2))
 
