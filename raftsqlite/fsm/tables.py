@@ -101,8 +101,9 @@ class StateTable(Table):
         renamed = options.get("rename") or {}
         if losses := find_losses(before, read_definition(self), renamed, changed):
             raise sqlite3.NotSupportedError(
-                f"transform() of {self.name} would also {', and '.join(losses)}. Name each column's"
-                " type in types=, or change the table with ALTER TABLE"
+                f"transform() of {self.name} would also {', and '.join(losses)}. Name a"
+                " converted column's type in types=. Otherwise use ALTER TABLE, or rebuild the"
+                " table in SQL"
             )
 
 

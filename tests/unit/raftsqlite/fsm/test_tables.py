@@ -122,6 +122,7 @@ def test_transform_refuses_to_break_a_trigger(start, change):
         ("v)", "convert the values of v to TEXT"),
         ("v boolean)", "convert the values of v to REAL"),
         ("v int as (id * 2) stored)", "remove the column v"),
+        ("v int not null on conflict ignore)", "remove ON CONFLICT"),
         ("v int) without  rowid", "remove WITHOUT ROWID"),
         ("v int references d (id) deferrable initially deferred)", "remove INITIALLY DEFERRED"),
     ],
