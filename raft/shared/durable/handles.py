@@ -237,7 +237,8 @@ class Run(Generic[T]):
     def _not_found(self) -> RunNotFoundError:
         return RunNotFoundError(
             f"there is no run {self.number}. Finished runs are deleted after the function's"
-            " `keep` period, which is one day by default, or earlier by delete()"
+            " `keep` period, which is one day by default, or earlier by delete(). A restore forgets"
+            " the runs that were started after its backup"
         )
 
     def result(self, timeout: float | None = None) -> T:
