@@ -40,13 +40,13 @@ class ForwardQueue:
         self._until = 0.0
         self._waits_to_skip = self._skip_backoff = 0
 
-    def add(self, rpc: RPC, request: ForwardRequest) -> list[Forwarded]:
+    def add(self, rpc: RPC, request: ForwardRequest, *, may_wait: bool = True) -> list[Forwarded]:
         """Queue a request, and return those that must be appended now."""
         parts, now = self._parts, self._now()
         if not self._held and self._is_in_flight():
             self._until = now + _MAX_WAIT
         self._held.append(Forwarded(rpc, request))
-        may_wait = parts is not None and all(parts.may_wait(data) for _, data in request.commands)
+        may_wait = may_wait and all(parts and parts.may_wait(data) for _, data in request.commands)
         if not may_wait or self._waits_to_skip or (len(self._held) == 1 and now >= self._until):
             return self.take()
         return self.take_if_due()
