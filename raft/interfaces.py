@@ -242,8 +242,12 @@ class PartsFSM(ABC):
         """Return True if another command is likely to follow soon after this one's result."""
         return False
 
-    def anticipate(self, command: bytes) -> None:  # noqa: B027 - optional
-        """Note that this server has just queued a command for the leader. Must not block."""
+    def anticipate(self, command: bytes) -> bool:
+        """Note a client's command before it goes to the leader. Must not block.
+
+        Return True if that has prompted another command, which is about to arrive.
+        """
+        return False
 
     def extra_tokens(self, command: bytes | None) -> int:
         """Return the most tokens that a command could issue beyond its first. Thread-safe.

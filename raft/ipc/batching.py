@@ -24,6 +24,7 @@ from raft.runtime import THREADS, Deadline
 from raft.util.lockfree import WakeChain, drain
 
 _MAX_BATCH_SIZE = 512  # largest number of requests that a batch waits to collect
+_MAX_CLAIM_WAIT = 0.002  # seconds that a start waits for a worker's claim, to share its round
 
 
 class _InlineFutureHost:
@@ -97,6 +98,7 @@ class ClientBatcher:
         self._leader_client = self._core.leader_client
         self._calls: _RequestGroup[ForwardedCall] = _RequestGroup()
         self._queries: _RequestGroup[_PendingQuery] = _RequestGroup()
+        self._claim_due_by = 0.0  # until when the latest call waits for the next one
         self.submissions = Submissions(node, _INLINE_HOST)
 
     def call(
@@ -131,6 +133,9 @@ class ClientBatcher:
         begin = self._node._begin_call
         begun = begin(command, operation_id, extensions, _INLINE_HOST, self._calls.waiting, place)
         self._calls.track(begun[0])
+        parts = self._core.features.shared_fsm
+        is_claim_due = parts is not None and not begun[0].done() and parts.anticipate(command)
+        self._claim_due_by = THREADS.monotonic() + _MAX_CLAIM_WAIT if is_claim_due else 0.0
         return begun
 
     def query(self, question: bytes, timeout: float | None, is_consistent: bool) -> _StartedRequest:
@@ -153,7 +158,8 @@ class ClientBatcher:
         request. Return the seconds until `send` must be called again, or None if nothing is held
         back.
         """
-        calls_wait = self._calls.send_delay()
+        claim_wait = self._claim_due_by and self._claim_due_by - THREADS.monotonic()
+        calls_wait = claim_wait if claim_wait > 0.0 else self._calls.send_delay()
         if calls_wait is None:
             self._core.forwarder.send(self._calls.waiting)
         questions_wait = self._queries.send_delay()

@@ -14,6 +14,7 @@ from raft.engine.forwarding.forwarder import Forwarder
 from raft.engine.forwarding.leader_client import LeaderClient
 from raft.engine.forwarding.read_index import FollowerReads
 from raft.engine.fsm.runner import FsmRunner
+from raft.engine.fsm.versions import VersionTracker
 from raft.engine.membership.feature_records import FeatureRecords
 from raft.errors import NotLeaderError
 from raft.interfaces import FSM, LogStore, SnapshotStore, Transport
@@ -33,6 +34,7 @@ class NodeInternals(Protocol):
     follower_reads: FollowerReads  # runs read barriers on a follower
     fsm: FsmRunner  # runs queries against the state machine
     feature_records: FeatureRecords  # the versions of `raft.shared` that the members support
+    features: VersionTracker  # has the state machine of `raft.shared`, if there is one
     log_store: LogStore  # the endpoint must not write to it
     snapshots: SnapshotStore
     fsm_layers: tuple[FSM, ...]  # the state machine, followed by the ones that it wraps

@@ -234,12 +234,13 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             return command.startswith(_EXCHANGE_HEAD) and bool(_fields_of(command)[1])
         return False
 
-    def anticipate(self, command: bytes) -> None:
-        """Tell an idle worker of a start now, so that its claim can follow in the next round."""
+    def anticipate(self, command: bytes) -> bool:
+        """Tell an idle worker of a start now, so that its claim can share the start's round."""
         if command.startswith(_START_HEAD) and self.run_queries.has_idle_worker():
             with suppress(RaftError, TypeError, ValueError):  # `apply` reports a malformed command
-                if not (start := StartRun(*_fields_of(command))).delay:
-                    self.run_queries.announce_start(start.function)
+                start = StartRun(*_fields_of(command))
+                return not start.delay and self.run_queries.announce_start(start.function)
+        return False
 
     def extra_tokens(self, command: bytes | None) -> int:
         if command is None:

@@ -260,17 +260,18 @@ class RunQueries:
         """Return True if a worker without runs is waiting on this server. Thread-safe."""
         return not self._store.runs_by_worker.keys() >= set(self._idle_workers.copy().values())
 
-    def announce_start(self, function: str) -> None:
+    def announce_start(self, function: str) -> bool:
         """Tell a waiting worker without runs that a run is about to be ready. Thread-safe.
 
-        Its claim finds nothing if the start creates no run, which costs only a write. A function
-        with a limit of concurrency would have that happen at each start.
+        Return True if there was one. Its claim finds nothing if the start creates no run, which is
+        harmless. A function at its limit of concurrency would have that happen at each start.
         """
         for future, number in self._idle_workers.copy().items():
             worker = self._store.workers.get(number)
             is_free = worker is not None and worker.functions.get(function) == 0
             if is_free and number not in self._store.runs_by_worker and future.respond(True):
-                return
+                return True
+        return False
 
     def _remind_idle_workers(self) -> None:
         """Tell all waiting workers of the runs that are still ready. Runs on its own thread."""

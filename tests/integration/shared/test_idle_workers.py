@@ -83,8 +83,8 @@ def test_one_free_worker_is_told_of_a_start_that_its_node_forwards(
     machine, function, delay, expected
 ):
     polls = {number: machine.ask("look", number) for number in WORKERS}
-    machine.table.anticipate(encode(StartRun(function, "", b"", b"", delay, 0, 0, 0)))
-    assert told(polls) == expected
+    is_due = machine.table.anticipate(encode(StartRun(function, "", b"", b"", delay, 0, 0, 0)))
+    assert (told(polls), is_due) == (expected, bool(expected))
 
 
 def test_a_malformed_command_is_left_to_the_state_machine(machine):

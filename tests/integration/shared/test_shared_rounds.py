@@ -1,13 +1,16 @@
 """The leader holds the commands of durable functions briefly, so that all hosts share a round."""
 
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
+from raft.endpoint import Endpoint
 from raft.engine.roles.leadership.forward_queue import ForwardQueue
 from raft.messages import ForwardRequest, RPCHeader
 from raft.shared import Shared, SharedMachine
-from raft.shared.fsm.commands import StartRun, encode
+from raft.shared.fsm.commands import ClaimRun, RenewWorker, StartRun, encode
 from raft.shared.fsm.machine import SharedFSM
 from raft.shared.fsm.work_exchange import ExchangeWork
 from raft.testing.cluster import wait_for as until
@@ -105,3 +108,23 @@ def test_a_held_command_is_sent_to_the_next_leader(monkeypatch):
         assert started.result(TIMEOUT).look().args == [1]
         assert len(shared.runs("abs")) == 2
         assert not queue.deadlines()
+
+
+@pytest.mark.parametrize("is_claimed", [True, False])
+def test_a_start_waits_for_the_claim_of_an_idle_worker_but_not_for_long(monkeypatch, is_claimed):
+    monkeypatch.setattr("raft.ipc.batching._MAX_CLAIM_WAIT", 3600.0 if is_claimed else 0.01)
+    with cluster_of(SharedMachine, 1) as cluster, tempfile.TemporaryDirectory() as folder:
+        node, address = cluster.leader().node, f"unix://{folder}/s"
+        with Endpoint(node, address), closing(Shared(address, timeout=TIMEOUT)) as shared:
+            function, parts = shared.durable(abs), shared._parts
+            parts.apply_run_command(RenewWorker(-1, "", {"abs": 0}, 10**12, 0, []))
+            poll = node._core.features.shared_fsm.run_queries.wait_for_work(-1)
+            with ThreadPoolExecutor(1) as pool:
+                started = pool.submit(function.start, 1)
+                assert poll.result(TIMEOUT)
+                if is_claimed:
+                    assert not started.done()
+                    assert parts.apply_run_command(ClaimRun(-1, None))[1] == "abs"
+                assert started.result(TIMEOUT).look().state == (
+                    "running" if is_claimed else "ready"
+                )
