@@ -14,7 +14,7 @@ NAMES = {
     "ours": "this library",
     "ours, fast set-up": "this library, fast set-up",
     "hashicorp/raft, boltdb": "hashicorp/raft, boltdb",
-    "PySyncObj, quick, never synced": "PySyncObj, never synced",
+    "hashicorp/raft, wal": "hashicorp/raft, raft-wal",
 }
 
 
