@@ -216,9 +216,11 @@ def _check_finally(
 
 def _cleanup_advice(keyword: str, call: ast.Call, code: CodeType) -> str:
     called = ast.unparse(call.func)
+    # A step cannot return the run that `start` gives.
+    target = f"a function that calls {called}" if called.endswith(".start") else called
     return (
         f"line {call.lineno}: this `{keyword}` would call {called} each time that"
-        f" {code.co_name} is suspended to wait. Write step({called}, ...) to call it only"
+        f" {code.co_name} is suspended to wait. Write step({target}, ...) to call it only"
         " once, at the end. Use `with` for a resource that is reopened after each wait"
     )
 
