@@ -15,6 +15,7 @@ from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
 
 from raft.encoding.values import digest_value, dump_value, load_value
 from raft.errors import InvalidConfigError
+from raft.logs import get_logger
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, check_delay, check_seconds
 from raft.shared.durable.async_runs import AsyncFunction
@@ -24,7 +25,7 @@ from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import Run
 from raft.shared.durable.identity import is_same_definition, origin_of
 from raft.shared.durable.results import RunNotFoundError, pack_data
-from raft.shared.durable.schedules import Schedule, find_zone, takes_due_time
+from raft.shared.durable.schedules import Schedule, find_zone, takes_due_keyword, takes_due_time
 from raft.shared.durable.source import check_definition
 from raft.shared.durable.starting import Starter
 from raft.shared.durable.steps import recorded_name
@@ -37,6 +38,8 @@ from raft.shared.durable.typed_values import (
 from raft.shared.fsm.commands import OMITTED, Omitted, ReportRun
 from raft.shared.fsm.run_commands import RUN_IDS_PREFIX
 from raft.types import check_name
+
+_log = get_logger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -90,6 +93,19 @@ def _check_name_conflict(old: Function[..., Any] | None, new: Function[..., Any]
         raise InvalidConfigError(
             f"{old.origin} and {new.origin} are both called {new.name!r} in the cluster: give one"
             ' of them another name, as in @shared.durable(name="...")'
+        )
+
+
+def _warn_of_lost_schedule(old: Function[..., Any] | None, new: Function[..., Any]) -> None:
+    """Warn if a definition ends the schedule of another. Nobody calls `start`, which would fail."""
+    if old is None or old.schedule is None:
+        return
+    is_same_time = new.schedule is not None and new.schedule.text == old.schedule.text
+    if not (is_same_time and is_same_definition(old._function, new._function)):
+        _log.warning(
+            "a later definition replaces a scheduled function, whose schedule will not run. Give"
+            " each definition its own name= function=%s schedule=%r",
+            *(old.name, old.schedule.text),
         )
 
 
@@ -147,6 +163,7 @@ class Function(Generic[P, T]):
             )
         check_definition(function)
         _check_name_conflict(parts.functions.get(self.name), self)
+        _warn_of_lost_schedule(parts.functions.get(self.name), self)
         parts.functions[self.name], _defining_connections[parts] = self, None
 
     def __repr__(self) -> str:
@@ -271,9 +288,12 @@ class Function(Generic[P, T]):
         """Bind a run's encoded arguments to the function. Raise `TypeError` on a mismatch."""
         args, named, *due = load_value(data)
         args, named = rebuild_arguments(self._function, args, named)
-        if due and due[0] is not None and takes_due_time(self._signature):
+        if due and due[0] is not None:
             zone = self.schedule.zone if self.schedule else find_zone("UTC")
-            args = [datetime.fromtimestamp(due[0], zone)]
+            if takes_due_time(self._signature):
+                args = [datetime.fromtimestamp(due[0], zone)]
+            elif takes_due_keyword(self._signature):
+                named = {**named, "due": datetime.fromtimestamp(due[0], zone)}
         self._signature.bind(*args, **named)
         return partial(self._function, *args, **named)
 

@@ -164,3 +164,9 @@ def takes_due_time(signature: inspect.Signature) -> bool:
         return False
     first = next(iter(signature.parameters.values()))
     return first.name == "due" or not isinstance(first.default, _OPTION_TYPES)
+
+
+def takes_due_keyword(signature: inspect.Signature) -> bool:
+    """Return True if a scheduled function has the parameter `*, due=None`."""
+    due = signature.parameters.get("due")
+    return due is not None and due.kind is due.KEYWORD_ONLY and due.default is None

@@ -9,6 +9,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from freezegun import freeze_time
 
+from raft.encoding.values import dump_value
 from raft.errors import InvalidConfigError
 from raft.shared import Shared, SharedMachine, wait_for
 from raft.shared.client.connection import SharedConnection
@@ -17,6 +18,7 @@ from raft.shared.durable.handles import list_runs
 from raft.shared.durable.schedules import Schedule, takes_due_time
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
+from tests.integration.shared.replay_driver import Driver
 
 ANSWER = 20.0  # seconds
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -251,3 +253,21 @@ def test_a_worker_without_the_schedule_removes_it_so_nothing_is_made_up(shared):
             until(lambda: stored(shared), ANSWER)
             clock.tick(3600)
             assert hours.get(timeout=ANSWER) == 6
+
+
+@pytest.mark.parametrize(
+    ("tenant", "every", "is_lost"), [("a", 60, False), ("b", 60, True), ("a", 90, True)]
+)
+def test_a_definition_that_replaces_a_schedule_logs_a_warning(caplog, tenant, every, is_lost):
+    def define(tenant, every):
+        shared.durable(lambda: tenant, name="report", every=every)
+
+    shared = Driver().shared
+    define("a", 60)
+    define(tenant, every)
+    assert ("whose schedule will not run" in caplog.text) == is_lost
+
+
+def test_a_keyword_only_parameter_called_due_gets_the_due_time():
+    function = Driver().shared.durable(lambda *, due=None: due, name="report", every=60)
+    assert function.prepare(dump_value([[], {}, 60]))() == datetime.fromtimestamp(60, UTC)
