@@ -275,6 +275,7 @@ class Attempt(ExecutionContext):
                 return
             # The error may come from a result that belongs to another call.
             if not (self._history.is_replaying and self._plan_replay_by_digest()):
+                self._history.note_error(error)
                 if location := self._history.wrong_items_at:
                     self.refuse(StepError(_SET_LOOP_ADVICE), location)
                 self._fail(error)

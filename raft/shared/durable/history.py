@@ -210,6 +210,12 @@ class History:
             elif outcome != first:
                 self.swapped_results_at = source.set_loop_location() or ""
 
+    def note_error(self, error: BaseException) -> None:
+        """Note an error that leaves the function, which the record of another item may cause."""
+        for loop in self._reordered_loops:
+            if source.was_raised_in(loop, error):
+                self.wrong_items_at = f"{loop.frame.f_code.co_filename}:{loop.line}"
+
     def forget_finished_loops(self) -> None:
         """Forget the loops that the function has left, because it may begin them again."""
         if self._reordered_loops:

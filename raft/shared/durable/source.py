@@ -15,6 +15,7 @@ import operator
 import sys
 import sysconfig
 import threading
+import traceback
 from collections import ChainMap
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -427,6 +428,13 @@ def find_set_loops() -> list[SetLoop]:
                     found.append(SetLoop(frame, node.lineno, _has_exit(node), items))
         inner = {} if code.co_name.isidentifier() else {**frame.f_locals, **inner}
     return found
+
+
+def was_raised_in(loop: SetLoop, error: BaseException) -> bool:
+    """Return True if `error` has left the function from the inside of `loop`."""
+    nodes = _find(loop.frame.f_code, ast.For, *_COMPREHENSIONS)
+    lines = [line for frame, line in traceback.walk_tb(error.__traceback__) if frame is loop.frame]
+    return any(node.lineno == loop.line and _spans([node], at) for node in nodes for at in lines)
 
 
 @lru_cache(maxsize=4096)

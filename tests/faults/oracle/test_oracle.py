@@ -72,6 +72,11 @@ def test_the_oracle_finds_that_the_release_loses_a_changed_argument(with_release
     assert verdicts == ["wrong", "same"]
 
 
+def test_an_error_from_the_result_of_another_item_stops_a_loop_over_a_set():
+    with open_oracle() as oracle:
+        assert check(oracle, [630], max_reports=0)[0] == {"stopped": 1}
+
+
 @pytest.mark.parametrize(
     "handler",
     [
