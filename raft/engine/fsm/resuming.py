@@ -29,7 +29,8 @@ _log = get_logger(__name__)
 _ADVICE = (
     "Nothing was changed. If this is the wrong state or the wrong folder, correct the path."
     " Otherwise move the state machine's files away and start again: the node then rebuilds them"
-    " from its snapshot and log, or from the leader"
+    " from its snapshot and log, or from the leader. Keep those files: if a single server has lost"
+    " its log, they are the only copy of the data, and the node starts empty"
 )
 
 
