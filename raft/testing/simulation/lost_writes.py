@@ -14,6 +14,7 @@ from raft.testing.invariants import InvariantViolation
 from raft.testing.simulation.cluster import NodeFailedError, SimCluster, SimServer
 from raft.testing.simulation.data_loss import TrialSetup
 from raft.testing.simulation.operations import transfer_to
+from raft.testing.simulation.runtime import SimulationError
 
 _CALL_SECONDS = 4.0  # seconds allowed for one request
 _REPORT_SECONDS = 30.0  # seconds allowed for elections, and for a report to reach the leader
@@ -56,7 +57,15 @@ class LostWritesTrial:
         self._take_away(holders)
         victim.restart_with_data_loss(copy)
         others = [server for server in voters if server not in holders]
-        self._continue_on(others)
+        try:
+            self._continue_on(others)
+        except SimulationError as error:
+            # A delayed message can reveal the rollback. The others then rightly elect no leader.
+            is_timeout = type(error) is SimulationError  # a subclass means that a node has failed
+            if not (is_timeout and any("older copy" in each for each in _explain(victim))):
+                raise
+            self._check_nothing_discarded()
+            return False
         self._bring_back(holders)
         self._check_reported(voters)
         return True
