@@ -167,7 +167,7 @@ class Courier:
             self._send_separately(steps, reports, error)
             return
         self._is_run_ready = is_ready
-        claimed = [self._worker._make_attempt(RunRecord(*row), sent_at) for row in rows or ()]
+        claimed = self._make_attempts(rows or [], sent_at)
         self._expected = len(self._outbox) + len(steps) + len(claimed)
         self._pool.settle(most, [each.attempt for each in reports], claimed)
         for step, is_owner in zip(steps, are_owners, strict=True):
@@ -175,6 +175,16 @@ class Courier:
         self._answer(steps)
         if rows is False and most:
             self._register_again()
+
+    def _make_attempts(self, rows: list[Any], claimed_at: float) -> list[Attempt]:
+        """Prepare the claimed runs. The next heartbeat gives back one that cannot be read."""
+        attempts = []
+        for row in rows:
+            try:
+                attempts.append(self._worker._make_attempt(RunRecord(*row), claimed_at))
+            except Exception:  # noqa: BLE001 - all other runs of the worker wait for this thread
+                _log.exception("worker failed to read a run run=%d", row[0])
+        return attempts
 
     def _answer(self, steps: list[_Step]) -> None:
         """Wake the first thread. Each wakes the next, so that they do not compete for the GIL."""
@@ -214,8 +224,7 @@ class Courier:
                     continue
             except Exception:  # noqa: BLE001 - the next heartbeat gives the run back
                 _log.exception("worker failed to report or claim a run")
-            rows = [] if isinstance(row, bool) else [row]
-            claimed = [self._worker._make_attempt(RunRecord(*each), sent_at) for each in rows]
+            claimed = self._make_attempts([] if isinstance(row, bool) else [row], sent_at)
             self._pool.settle(most, reported, claimed)
             if row is False:
                 self._register_again()

@@ -174,3 +174,12 @@ def test_a_worker_claims_no_more_runs_than_it_has_threads(shared):
         assert all(run.result(TIMEOUT) for run in runs[1:])
     with pytest.raises(RunFailedError):
         runs[0].result(TIMEOUT)
+
+
+def test_a_run_whose_record_cannot_be_read_does_not_stop_the_worker(shared, caplog):
+    function = shared.durable(abs)
+    unreadable, other = function.start_many([(-1,), (-2,)])
+    assert shared._parts.apply_run_command(c.RewindRun(unreadable.number, 0, b"\xff\xff"))
+    with shared.work(THREADS):
+        assert other.result(TIMEOUT) == 2
+    until(lambda: "worker failed to read a run" in caplog.text)
