@@ -15,7 +15,7 @@ WORKLOADS = ("tasks", "steps", "start_many", "latency", "wakeups")
 
 
 class System(NamedTuple):
-    """What a system needs, and which workloads it supports."""
+    """The requirements of a system, and the workloads that it supports."""
 
     adapter: str  # a module in `adapters`
     workloads: tuple[str, ...]

@@ -48,10 +48,10 @@ class Adapter(ABC):
     def work(self, report_ready: Callable[[], None]) -> None:
         """Execute tasks until the process is killed."""
 
-    def connect(self) -> None:  # noqa: B027
+    def connect(self) -> None:  # noqa: B027 - an optional hook
         """Connect the producer."""
 
-    def prepare(self, workload: str) -> None:  # noqa: B027
+    def prepare(self, workload: str) -> None:  # noqa: B027 - an optional hook
         """Apply the settings that depend on the workload."""
 
     @abstractmethod

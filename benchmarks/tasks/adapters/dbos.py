@@ -69,7 +69,8 @@ class Dbos(Adapter):
         self._client.register_queue(
             "bench", polling_interval_sec=seconds, on_conflict="always_update"
         )
-        time.sleep(3 * _QUEUE_POLL_INTERVAL)  # the workers read the setting when they poll
+        # The workers read the setting when they poll, and DBOS does not report that they have.
+        time.sleep(3 * _QUEUE_POLL_INTERVAL)
 
     def start(self, workload: str, number: int) -> Any:
         return self._client.enqueue({"queue_name": "bench", "workflow_name": workload}, number)

@@ -99,7 +99,7 @@ class Leader(Role):
     """The leader role for a single term. All leader state is dropped when the node steps down."""
 
     role = RaftState.LEADER
-    _has_shared_news = False  # see `_announce_shared_commit`
+    _has_unannounced_commit = False  # see `_announce_shared_commit`
 
     def __init__(self, core: Core, snapshots: SnapshotReceiver) -> None:
         super().__init__(core, snapshots)
@@ -482,9 +482,9 @@ class Leader(Role):
         """
         if self.core.features.shared_fsm is None:
             return
-        self._has_shared_news |= any(shared_version_of(apply.data) for _, apply in committed)
-        if self._has_shared_news and not self.inflight.entries:
-            self._has_shared_news = False
+        self._has_unannounced_commit |= any(shared_version_of(each.data) for _, each in committed)
+        if self._has_unannounced_commit and not self.inflight.entries:
+            self._has_unannounced_commit = False
             self.peers.kick_others(told)
 
     def _leave_cluster(self) -> None:

@@ -32,7 +32,7 @@ _ITEM_OVERHEAD_BYTES = 64  # estimated size of a step or report without its valu
 _MAX_BATCH_WAIT, _BATCH_WAIT_PER_THREAD = 0.005, 0.0005
 
 
-class Employer(Protocol):
+class AttemptOwner(Protocol):
     """The part of a worker that its courier uses."""
 
     def _make_attempt(self, run: RunRecord, claimed_at: float) -> Attempt: ...
@@ -43,7 +43,7 @@ class Employer(Protocol):
 class _Step:
     def __init__(self, command: RecordStep) -> None:
         self.command = command
-        self.is_answered = THREADS.gate()
+        self.answered = THREADS.gate()
         self.is_owner: bool | None = None  # None tells the run's thread to send the command itself
 
 
@@ -55,7 +55,7 @@ class _Report(NamedTuple):
 class Courier:
     """A worker's link to the cluster. `run` and `poll` each need a thread; the rest is for any."""
 
-    def __init__(self, parts: SharedConnection, number: int, pool: RunPool, worker: Employer):
+    def __init__(self, parts: SharedConnection, number: int, pool: RunPool, worker: AttemptOwner):
         self._parts, self._number, self._pool, self._worker = parts, number, pool, worker
         self.has_version_4 = False
         self._outbox: deque[_Step | _Report] = deque()
@@ -71,7 +71,7 @@ class Courier:
         """Record a step, and return True if the worker still owns its run."""
         if self._is_batching():
             self._post(step := _Step(command))
-            step.is_answered.wait()
+            step.answered.wait()
             self._wake_next_step()
             if step.is_owner is not None:
                 return step.is_owner
@@ -193,7 +193,7 @@ class Courier:
 
     def _wake_next_step(self) -> None:
         with suppress(IndexError):
-            self._answered.popleft().is_answered.open()
+            self._answered.popleft().answered.open()
 
     def _send_separately(
         self, steps: list[_Step], reports: list[_Report], error: Exception

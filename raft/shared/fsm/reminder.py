@@ -1,4 +1,4 @@
-"""Calls a function shortly after it was asked to, without blocking the thread that asks."""
+"""A timer that calls a function on its own thread, shortly after each request."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Reminder:
         self._is_requested = self._has_thread = False
 
     def request(self) -> None:
-        """Have the function called within the delay."""
+        """Schedule a call of the function, at most `delay` seconds from now."""
         with self._lock:
             if not self._has_thread:
                 start_thread(self._thread_name, self._run)
