@@ -16,7 +16,7 @@ import sys
 import sysconfig
 import threading
 import traceback
-from collections import ChainMap
+from collections import ChainMap, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -140,8 +140,9 @@ def _last_assignment(code: CodeType, name: ast.Name) -> ast.expr | None:
     """Return the value that the function last assigns to a variable above this use of it."""
     assignments = [
         node
-        for node in _find(code, ast.Assign)
-        if node.end_lineno < name.lineno and name.id in map(ast.unparse, node.targets)
+        for node in _find(code, ast.Assign, ast.AnnAssign)
+        for target in (node.targets if isinstance(node, ast.Assign) else [node.target])
+        if node.end_lineno < name.lineno and name.id == ast.unparse(target)
     ]
     return max(assignments, key=lambda node: node.lineno).value if assignments else None
 
@@ -393,8 +394,19 @@ def _passes_step(frame: FrameType, runner: object) -> bool:
 # ---- loops over sets ----
 
 _COMPREHENSIONS = ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp
-_ORDER_KEEPING_CALLS = "enumerate", "iter", "list", "tuple", "zip", "reversed"
-_SET_METHODS = "copy", "union", "difference", "intersection", "symmetric_difference"
+_LOOPS = ast.For, ast.While, *_COMPREHENSIONS
+# These functions and methods return their input's items in an order that depends on the input's.
+_ORDER_KEEPING_CALLS = frozenset(
+    {"enumerate", "iter", "list", "tuple", "zip", "reversed", "map", "filter", "deque", "dict"}
+    | {"fromkeys", "islice", "chain", "batched", "chunked", "tqdm"}
+)
+_ORDER_KEEPING_METHODS = frozenset(
+    {"copy", "union", "difference", "intersection", "symmetric_difference"}
+    | {"keys", "values", "items"}
+)
+# A helper that calls nothing else cannot sort its argument.
+_BATCHING_CALLS = _ORDER_KEEPING_CALLS | {"range", "len", "append"}
+_COLLECTIONS = set, frozenset, list, tuple, deque, dict
 
 
 @dataclass(frozen=True, slots=True)
@@ -404,7 +416,7 @@ class SetLoop:
     frame: FrameType
     line: int
     may_end_early: bool  # it contains `break` or `return`
-    items: list[Any] = field(compare=False)  # the loop's variables now, except for numbers
+    items: list[Any] = field(compare=False)  # the values that may be the loop's current item
 
 
 def find_set_loops() -> list[SetLoop]:
@@ -417,31 +429,76 @@ def find_set_loops() -> list[SetLoop]:
     inner: dict[str, Any] = {}  # up to Python 3.11, a comprehension has a frame of its own
     for frame in _frames():
         code = frame.f_code
-        for node in _find(code, ast.For, *_COMPREHENSIONS):
-            if not _spans(node.body if isinstance(node, ast.For) else [node], frame.f_lineno):
-                continue
-            names = {**frame.f_locals, **inner}
-            for loop in [node] if isinstance(node, ast.For) else node.generators:
-                values = map(names.get, _used_variables(code, loop.target))
-                items = [each for each in values if not issubclass(type(each), int | float | None)]
-                if items and _has_set_order(loop.iter, code, ChainMap(names, frame.f_globals)):
+        for node in _find(code, *_LOOPS):
+            if _spans(node.body if isinstance(node, ast.For) else [node], frame.f_lineno):
+                names = ChainMap({**frame.f_locals, **inner}, frame.f_globals)
+                for items in _items_from_sets(node, code, names):
                     found.append(SetLoop(frame, node.lineno, _has_exit(node), items))
         inner = {} if code.co_name.isidentifier() else {**frame.f_locals, **inner}
     return found
 
 
+def _items_from_sets(node: Any, code: CodeType, names: Mapping[str, Any]) -> Iterator[list[Any]]:
+    """For each set that a loop goes through, yield the values that may be its current item."""
+
+    def values_of(target: ast.AST) -> list[Any]:
+        values = map(names.get, _used_variables(code, target))
+        return [each for each in values if not _is_numeric(each)]
+
+    for loop in [node] if isinstance(node, ast.For) else getattr(node, "generators", ()):
+        if (items := values_of(loop.target)) and _has_set_order(loop.iter, code, names):
+            yield items
+    for owner, is_removed in _positional_reads(node):
+        value: Any = _resolve(owner, names)
+        if type(value) not in (set, list, tuple, deque) or _is_numeric(value):
+            continue
+        has_choice = len(value) + is_removed > 1
+        if has_choice and (type(value) is set or _has_set_order(owner, code, names)):
+            yield [*values_of(node), *value]
+
+
+@lru_cache(maxsize=4096)
+def _positional_reads(loop: ast.AST) -> list[tuple[ast.expr, bool]]:
+    """Return the collections from which a loop takes items by position, as in `todo.pop()`.
+
+    Each comes with True if that removes the item. The reads of an inner loop belong to that loop.
+    """
+    reads, nodes = [], list(ast.iter_child_nodes(loop))
+    for node in nodes:  # the list grows meanwhile
+        match node:
+            case ast.Call(func=ast.Attribute(value=owner, attr="pop" | "popleft")):
+                reads.append((owner, True))
+            case ast.Call(func=ast.Name(id="next"), args=[ast.Call(args=[owner]), *_]):
+                reads.append((owner, False))
+            case ast.Subscript(value=owner, slice=index):
+                # A constant index gives another item each time only if the loop shortens the list.
+                is_variable = any(isinstance(each, ast.Name) for each in ast.walk(index))
+                if is_variable or isinstance(loop, ast.While):
+                    reads.append((owner, False))
+        if not isinstance(node, ast.For | ast.While):
+            nodes += ast.iter_child_nodes(node)
+    return reads
+
+
+def _is_numeric(value: Any) -> bool:
+    """Return True for None, a number, or a collection of these. No hash seed affects them."""
+    members = value if type(value) in _COLLECTIONS else [value]
+    return all(issubclass(type(each), int | float | None) for each in members)
+
+
 def was_raised_in(loop: SetLoop, error: BaseException) -> bool:
     """Return True if `error` has left the function from the inside of `loop`."""
-    nodes = _find(loop.frame.f_code, ast.For, *_COMPREHENSIONS)
+    nodes = _find(loop.frame.f_code, *_LOOPS)
     lines = [line for frame, line in traceback.walk_tb(error.__traceback__) if frame is loop.frame]
     return any(node.lineno == loop.line and _spans([node], at) for node in nodes for at in lines)
 
 
 @lru_cache(maxsize=4096)
-def _used_variables(code: CodeType, target: ast.expr) -> list[str]:
-    """Return the variables of a loop's target that the function reads anywhere."""
+def _used_variables(code: CodeType, target: ast.AST) -> list[str]:
+    """Return the variables that `target` assigns, and that the function reads anywhere."""
     read = {node.id for node in _find(code, ast.Name) if isinstance(node.ctx, ast.Load)}
-    return [node.id for node in ast.walk(target) if isinstance(node, ast.Name) and node.id in read]
+    variables = (node for node in ast.walk(target) if isinstance(node, ast.Name))
+    return [each.id for each in variables if isinstance(each.ctx, ast.Store) and each.id in read]
 
 
 @lru_cache(maxsize=4096)
@@ -466,7 +523,8 @@ def _next_opcode(code: CodeType, offset: int) -> str:
 
 @lru_cache(maxsize=4096)
 def _is_sorted_in_place(code: CodeType, variable: str) -> bool:
-    return f"{variable}.sort" in map(ast.unparse, _find(code, ast.Attribute))
+    is_heap = "heapify" in code.co_names
+    return is_heap or f"{variable}.sort" in map(ast.unparse, _find(code, ast.Attribute))
 
 
 def set_loop_location() -> str | None:
@@ -475,30 +533,76 @@ def set_loop_location() -> str | None:
     return next(locations, None)
 
 
-def _has_set_order(node: ast.expr, code: CodeType, names: Mapping[str, Any]) -> bool:
-    """Return True if an expression is a built-in set, or a sequence in the order of one."""
+def _has_set_order(
+    node: ast.expr, code: CodeType, names: Mapping[str, Any], *, follows_helpers: bool = True
+) -> bool:
+    """Return True if an expression is a built-in set, or a collection in the order of one."""
 
     def check(each: ast.expr) -> bool:
-        return _has_set_order(each, code, names)
+        return _has_set_order(each, code, names, follows_helpers=follows_helpers)
 
     match node:
+        case ast.Call(func=ast.Name(id="set" | "frozenset"), args=[argument]):
+            members = _resolve(argument, names)
+            return not (type(members) in _COLLECTIONS and members and _is_numeric(members))
         case ast.Set() | ast.SetComp() | ast.Call(func=ast.Name(id="set" | "frozenset")):
             return True
-        case ast.Call(func=ast.Name(id=name), args=args) if name in _ORDER_KEEPING_CALLS:
-            return any(map(check, args))
-        case ast.Call(func=ast.Attribute(value=owner, attr=name)) if name in _SET_METHODS:
-            return check(owner)
         case ast.BinOp(left=left, right=right):
             return all(
                 check(each) or ast.unparse(each).endswith(".keys()") for each in (left, right)
             )
-        case ast.ListComp(generators=loops) | ast.GeneratorExp(generators=loops):
-            return any(check(loop.iter) for loop in loops)
-    value = _resolve(node, names)
-    if isinstance(node, ast.Name) and type(value) in (list, tuple):  # as in `list(set(names))`
+        case ast.Call(func=function) if follows_helpers and _returns_set(_resolve(function, names)):
+            return True
+    value: Any = _resolve(node, names)
+    if type(value) not in _COLLECTIONS:
+        return any(map(check, _inputs_in_order(node, names)))
+    if type(value) in (set, frozenset, dict) and _is_numeric(value):
+        return False
+    if isinstance(node, ast.Name) and type(value) not in (set, frozenset):
         is_sorted = _is_sorted_in_place(code, node.id)
         return not is_sorted and (made := _last_assignment(code, node)) is not None and check(made)
-    return (type(value) is set or type(value) is frozenset) and len(value) > 1
+    return type(value) in (set, frozenset) and len(value) > 1
+
+
+def _inputs_in_order(node: ast.expr, names: Mapping[str, Any]) -> list[ast.expr]:
+    """Return the parts of an expression that determine the order of its items."""
+    match node:
+        case ast.ListComp() | ast.DictComp() | ast.GeneratorExp():
+            return [loop.iter for loop in node.generators]
+        case ast.List(elts=items) | ast.Tuple(elts=items):
+            return [each.value for each in items if isinstance(each, ast.Starred)]
+        case ast.Subscript(value=owner, slice=ast.Slice()):
+            return [owner]
+        case ast.Call(func=ast.Attribute(value=owner, attr=name)) if name in _ORDER_KEEPING_METHODS:
+            return [owner]
+        case ast.Call(func=function, args=args) if _keeps_order(function, names):
+            return args
+    return []
+
+
+def _keeps_order(function: ast.expr, names: Mapping[str, Any]) -> bool:
+    """Return True for a function such as `list`, and for a helper that only makes batches."""
+    helper = _resolve(function, names)
+    name = ast.unparse(function).removeprefix("dict.")
+    if isinstance(function, ast.Attribute) and type(_resolve(function.value, names)) is ModuleType:
+        name = function.attr
+    if name in _ORDER_KEEPING_CALLS or type(helper) is not FunctionType:
+        return name in _ORDER_KEEPING_CALLS
+    calls = {ast.unparse(each.func).rpartition(".")[2] for each in _find(helper.__code__, ast.Call)}
+    tests = _find(helper.__code__, ast.In, ast.NotIn)  # the set may only filter another argument
+    return bool(calls) and calls <= _BATCHING_CALLS and not tests
+
+
+def _returns_set(helper: object) -> bool:
+    """Return True if each `return` of a function visibly gives a set, or a list of its members."""
+    if type(helper) is not FunctionType:
+        return False
+    code = helper.__code__
+    values = [each.value for each in _find(code, ast.Return)]
+    return bool(values) and all(
+        each is not None and _has_set_order(each, code, {}, follows_helpers=False)
+        for each in values
+    )
 
 
 # ---- loops that reread an answer ----

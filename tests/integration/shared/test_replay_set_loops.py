@@ -1,5 +1,6 @@
 """Test loops over a set whose calls cannot be told apart, in a process with another hash seed."""
 
+from collections import deque
 from functools import partial
 
 import pytest
@@ -166,3 +167,115 @@ def test_a_list_that_a_step_has_made_of_a_set_of_strings_warns(resume, caplog, m
 
     assert resume(function).state == "done"
     assert caplog.text.count("Pass sorted(...)") == warnings
+
+
+def mail_all(names):
+    mailed.extend(names)
+
+
+def chunks(items, size):
+    for at in range(0, len(items), size):
+        yield items[at : at + size]
+
+
+def unique(names):
+    return list(set(names))
+
+
+def by_pop(names):
+    todo = set(names)
+    while todo:
+        step(mail, User(todo.pop()))
+
+
+def by_next(names):
+    todo = set(names)
+    while todo:
+        name = next(iter(todo))
+        step(mail, User(name))
+        todo.remove(name)
+
+
+def by_queue(names):
+    todo: deque = deque(set(names))
+    while todo:
+        step(mail, User(todo.popleft()))
+
+
+def by_index(names):
+    listed = [*set(names)]
+    for at in range(len(listed)):
+        step(mail, User(listed[at]))
+
+
+def by_slices(names):
+    listed = list(set(names))
+    for at in range(0, len(listed), 2):
+        step(mail_all, listed[at : at + 2])
+
+
+def by_chunks(names):
+    for chunk in chunks(list(set(names)), 2):
+        step(mail_all, chunk)
+
+
+def by_dict(names):
+    users = {name: User(name) for name in set(names)}
+    for user in users.values():
+        step(mail, user)
+
+
+def by_helper(names):
+    for name in unique(names)[:4]:
+        step(mail, User(name))
+
+
+each_loop = pytest.mark.parametrize(
+    "loop", [by_pop, by_next, by_queue, by_index, by_slices, by_chunks, by_dict, by_helper]
+)
+
+
+@each_loop
+def test_a_loop_in_the_order_of_a_set_stops_at_its_first_new_step(resume, loop):
+    assert "Loop over sorted(...)" in resume(partial(loop, NAMES), 1).why
+    assert mailed == NAMES[: 2 if loop in (by_slices, by_chunks) else 1]
+
+
+@each_loop
+def test_such_a_loop_goes_on_if_it_had_finished(resume, loop):
+    assert (resume(lambda: (loop(NAMES), sleep(1))).state, mailed) == ("done", NAMES)
+
+
+@each_loop
+def test_such_a_loop_goes_on_if_its_set_holds_numbers(resume, loop):
+    assert (resume(partial(loop, [1, 2, 3, 4]), 1).state, mailed) == ("done", [1, 2, 3, 4])
+
+
+@each_loop
+def test_check_replay_reports_such_a_loop_only_for_strings(loop):
+    check_replay(loop, [1, 2, 3, 4])
+    with pytest.raises(ReplayError, match="Loop over sorted"):
+        check_replay(loop, list("abcd"))
+
+
+def test_a_loop_goes_on_if_a_helper_sorts_the_set(resume):
+    def in_order(names):
+        return sorted(names)
+
+    def function():
+        for name in in_order(set(NAMES)):
+            step(mail, User(name))
+
+    assert (resume(function, 1).state, mailed) == ("done", NAMES)
+
+
+def test_a_loop_goes_on_if_it_only_looks_things_up_in_a_set_or_its_dict(resume):
+    def function():
+        known = set(NAMES)
+        users = {name: User(name) for name in known}
+        todo = sorted(known)
+        while todo:
+            if (name := todo.pop(0)) in known:
+                step(mail, users.pop(name))
+
+    assert (resume(function, 1).state, mailed) == ("done", NAMES)
