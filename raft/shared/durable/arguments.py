@@ -35,6 +35,7 @@ from raft.shared.durable.data_objects import (
     write_attributes,
 )
 from raft.shared.durable.describing import Describer, is_unrecorded
+from raft.shared.durable.hidden_items import digest_of_strings
 from raft.shared.durable.identity import carries_data, describe_step
 from raft.shared.durable.ownership import Ownership
 from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
@@ -210,6 +211,8 @@ class StepArguments:
 
     digest: bytes
     """Eight bytes that identify the function and its plain arguments, in every process."""
+    hidden: bytes | None = None
+    """A digest of the strings in the objects and the closure that `digest` omits, if any."""
 
     def __init__(
         self, function: object, args: Sequence[Any], named: Mapping[str, Any], caller: object = None
@@ -236,6 +239,9 @@ class StepArguments:
         if function is not None:
             forms.append(describe_step(function, caller))
         self.digest = _digest(forms)
+        closure = [function] if type(function) is FunctionType and carries_data(function) else []
+        if closure or self._others:
+            self.hidden = digest_of_strings(chain(closure, (each[0] for each in self._others)))
 
     @property
     def has_objects(self) -> bool:

@@ -468,6 +468,7 @@ class Attempt(ExecutionContext):
                 f"step '{label}' was recorded with other arguments, or for another function of that"
                 " name. Get changing values, such as the time or the rows of a query, in a step",
             )
+        self._history.compare_hidden_items(name, record, arguments)
         changes = mark.get("changes")
         if changes and not arguments.reapply(changes, self.refuse, self._ownership):
             self._warn(
@@ -505,9 +506,22 @@ class Attempt(ExecutionContext):
             raise self.refuse(StepError(advice))
         self._warn("arguments", advice)
 
+    def _report_repeated_item(self, name: str, arguments: StepArguments) -> None:
+        advice = (
+            f"step '{self._label(name)}' was already recorded for an object with the same"
+            " content, so the calls come in another order than before. Loop over sorted(...)"
+            " instead of a set, and make queries and random choices in a step"
+        )
+        # Otherwise the object may be a harmless choice, such as one of several mirrors.
+        if self._history.has_call(name, arguments) and source.may_use_set():
+            raise self.refuse(StepError(advice))
+        self._warn("arguments", advice)
+
     def _check_new_step(self, name: str, arguments: StepArguments, call: Sequence[Any]) -> None:
         if self._rewound_iterators:
             self._check_iterators(name, arguments)
+        if arguments.hidden and self._history.repeats_hidden_item(name, arguments):
+            self._report_repeated_item(name, arguments)
         self._check_run_limits()
         self._confirm_ownership()
         if self._claim.has_recorded and self._has_begun_step:
@@ -527,7 +541,7 @@ class Attempt(ExecutionContext):
             self._warn(
                 "swapped",
                 f"the items of the loop at {location} may have got each other's results, because"
-                " its set has another order in this process. Loop over sorted(...)",
+                " they have another order in this process. Loop over sorted(...)",
             )
 
     def _check_run_limits(self) -> None:
@@ -545,6 +559,8 @@ class Attempt(ExecutionContext):
 
     def _add_mark(self, packed: bytes, arguments: StepArguments) -> bytes:
         mark = mark_call(arguments.digest)
+        if arguments.hidden:
+            mark["hidden"] = arguments.hidden
         if (changes := arguments.changes(self._code)) is not None:
             mark["changes"] = changes
         if self._transactions.written:

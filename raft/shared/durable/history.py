@@ -20,7 +20,8 @@ from typing import Any, NamedTuple
 
 from raft.encoding.values import dump_value
 from raft.shared.durable import source
-from raft.shared.durable.arguments import hides_item, is_plain_call
+from raft.shared.durable.arguments import StepArguments, hides_item, is_plain_call
+from raft.shared.durable.hidden_items import HiddenItems
 from raft.shared.durable.records import is_marked_result, read_mark, without_mark
 from raft.shared.durable.results import unpack_result
 from raft.shared.fsm.run_commands import CANCEL_STEP
@@ -88,6 +89,7 @@ class History:
         self._unmatched: set[tuple[str, bytes]] = set()  # calls without a record of their own
         # The current loops with unproven records, each with the first outcome of each call site.
         self._reordered_loops: dict[source.SetLoop, dict[object, object]] = {}
+        self._hidden_items: dict[str, HiddenItems] = {}  # by the name of the step
         self.wrong_items_at = ""
         """The `file:line` of a loop over a set that may have ended early, after other items than
         those that were recorded."""
@@ -209,6 +211,26 @@ class History:
                 self.wrong_items_at = source.set_loop_location() or ""
             elif outcome != first:
                 self.swapped_results_at = source.set_loop_location() or ""
+
+    def compare_hidden_items(self, name: str, record: Record, arguments: StepArguments) -> None:
+        """Note if a call has got the record of a call whose objects had other content."""
+        recorded, called = record.mark.get("hidden"), arguments.hidden
+        if recorded and called and recorded != called:
+            items = self._hidden_items.setdefault(name, HiddenItems())
+            result = b"" if source.is_result_discarded() else without_mark(record.packed)
+            if items.lend(recorded, called, result) and not self.swapped_results_at:
+                self.swapped_results_at = source.caller_location()
+
+    def repeats_hidden_item(self, name: str, arguments: StepArguments) -> bool:
+        """Return True if the objects of a new call belong to a record that another call has got."""
+        items, called = self._hidden_items.get(name), arguments.hidden
+        return items is not None and called is not None and items.is_repeated(called)
+
+    def has_call(self, name: str, arguments: StepArguments) -> bool:
+        """Return True if a record has both the plain arguments and the objects of a call."""
+        marks = (self._mark(at) for at, step in enumerate(self.steps) if step[0] == name)
+        calls = ((mark.get("call"), mark.get("hidden")) for mark in marks)
+        return (arguments.digest, arguments.hidden) in calls
 
     def note_error(self, error: BaseException) -> None:
         """Note an error that leaves the function, which the record of another item may cause."""

@@ -51,7 +51,7 @@ def describe_step(function: object, caller: object, depth: int = _MAX_STEP_DEPTH
     is_closure = type(function) is FunctionType and function.__closure__
     if is_closure and depth and not hasattr(function, "__wrapped__"):
         # Without `functools.wraps`, all functions of one decorator have the name of its wrapper.
-        inner = [each for each in _captured(definition) if type(each) is FunctionType]
+        inner = [each for each in captured_values(definition) if type(each) is FunctionType]
         names += [describe_step(each, caller, depth - 1) for each in inner]
     return names
 
@@ -59,7 +59,7 @@ def describe_step(function: object, caller: object, depth: int = _MAX_STEP_DEPTH
 def carries_data(function: object) -> bool:
     """Return True if a callable may hold data that `describe_step` omits, as a closure does."""
     if type(function) is FunctionType:
-        return "<locals>" in function.__qualname__ and bool(_captured(function))
+        return "<locals>" in function.__qualname__ and bool(captured_values(function))
     if type(function) in (MethodType, BuiltinMethodType):
         owner = cast(MethodType, function).__self__
         return not issubclass(type(owner), type | ModuleType | None)
@@ -93,14 +93,15 @@ def _captured_pairs(old: Any, new: Any, depth: int) -> list[tuple[Any, Any]]:
     if type(old) is type(new) is MethodType:
         return [(old.__self__, new.__self__), *_captured_pairs(old.__func__, new.__func__, depth)]
     if type(old) is type(new) is FunctionType:
-        inner = zip(_captured(old), _captured(new), strict=False)
+        inner = zip(captured_values(old), captured_values(new), strict=False)
         return [(old, new), *(pair for a, b in inner for pair in _captured_pairs(a, b, depth - 1))]
     if type(old) is type(new) and "__wrapped__" in _attributes(old).keys() & _attributes(new):
         return _captured_pairs(old.__wrapped__, new.__wrapped__, depth - 1)
     return [(old, new)]
 
 
-def _captured(function: FunctionType) -> list[Any]:
+def captured_values(function: FunctionType) -> list[Any]:
+    """Return the defaults of a function's parameters, and the values in its closure."""
     values = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # the variable has no value yet

@@ -432,8 +432,8 @@ def find_set_loops() -> list[SetLoop]:
         for node in _find(code, *_LOOPS):
             if _spans(node.body if isinstance(node, ast.For) else [node], frame.f_lineno):
                 names = ChainMap({**frame.f_locals, **inner}, frame.f_globals)
-                for items in _items_from_sets(node, code, names):
-                    found.append(SetLoop(frame, node.lineno, _has_exit(node), items))
+                sets = _items_from_sets(node, code, names)
+                found += [SetLoop(frame, node.lineno, _has_exit(node), items) for items in sets]
         inner = {} if code.co_name.isidentifier() else {**frame.f_locals, **inner}
     return found
 
@@ -484,6 +484,20 @@ def _is_numeric(value: Any) -> bool:
     """Return True for None, a number, or a collection of these. No hash seed affects them."""
     members = value if type(value) in _COLLECTIONS else [value]
     return all(issubclass(type(each), int | float | None) for each in members)
+
+
+def may_use_set() -> bool:
+    """Return True if the executing code, or a function that it names, makes or names a set."""
+    for frame in _frames():
+        values = [*frame.f_locals.values(), *map(frame.f_globals.get, frame.f_code.co_names)]
+        helpers = [each for each in values if type(each) is FunctionType]
+        codes = [each.__code__ for each in helpers if each.__module__ != _API_MODULE]
+        if any(type(each) in (set, frozenset) for each in values) or any(
+            {"set", "frozenset"}.intersection(code.co_names) or _find(code, ast.Set, ast.SetComp)
+            for code in (frame.f_code, *codes)
+        ):
+            return True
+    return False
 
 
 def was_raised_in(loop: SetLoop, error: BaseException) -> bool:

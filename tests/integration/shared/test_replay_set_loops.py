@@ -279,3 +279,62 @@ def test_a_loop_goes_on_if_it_only_looks_things_up_in_a_set_or_its_dict(resume):
                 step(mail, users.pop(name))
 
     assert (resume(function, 1).state, mailed) == ("done", NAMES)
+
+
+def without_duplicates(names):
+    """Hide a set from the check of the source."""
+    found = []
+    found.extend(set(names))
+    return found
+
+
+def collect_hidden(call):
+    receipts = {name: call(0, name) for name in without_duplicates(NAMES)}
+    sleep(1)
+    return receipts
+
+
+each_hiding_call = pytest.mark.parametrize(
+    "call", [with_object, with_method, with_partial, with_closure]
+)
+
+
+@each_hiding_call
+@pytest.mark.parametrize("recorded", [1, 2, 3])
+def test_a_loop_over_a_hidden_set_stops_before_it_repeats_an_object(resume, call, recorded):
+    assert "Loop over sorted(...)" in resume(partial(collect_hidden, call), recorded).why
+    assert len(mailed) == len(set(mailed))
+
+
+def test_the_last_item_of_an_emptied_set_is_not_repeated(resume):
+    assert "Loop over sorted(...)" in resume(partial(by_pop, NAMES), 3).why
+    assert mailed == NAMES[:3]
+
+
+@each_hiding_call
+def test_a_finished_loop_over_a_hidden_set_warns_of_swapped_results(resume, call, caplog):
+    assert resume(partial(collect_hidden, call)).state == "done"
+    assert caplog.text.count("may have got each other's results") == 1
+
+
+def test_objects_in_another_order_only_warn_if_no_set_is_in_sight(resume, caplog):
+    def function():
+        for mirror in Name.order:  # like a random choice, which was right with 0.1.0
+            step(mail, User(mirror))
+
+    assert resume(function, 1).state == "done"
+    assert "was already recorded for an object with the same content" in caplog.text
+
+
+def test_an_object_whose_state_goes_round_is_not_taken_for_a_repeated_item(resume, caplog):
+    client = User("a")
+
+    def switch(client):
+        client.name = "b" if client.name == "a" else "a"
+
+    def function():
+        for _ in sorted(set(NAMES)):
+            step(switch, client)
+
+    assert resume(function, 1).state == "done"
+    assert "replay may differ" not in caplog.text
