@@ -27,6 +27,7 @@ from raft.shared.durable.results import MAX_PAYLOAD_BYTES
 from raft.shared.durable.sorted_sets import SortedSet
 
 KIND = "$"
+IDENTITY_KEY = "$same"  # a number that all nodes of one instance share, if it has several
 _MAX_DEPTH = 100  # levels of nesting; also ends a cycle
 _CBOR_MODULES = "builtins", "decimal", "fractions", "ipaddress", "uuid"  # cbor2 knows their types
 _SET_KINDS: dict[type, str] = {
@@ -63,12 +64,13 @@ def enum_name(member: Enum) -> str:
 
 
 class Flattener:
-    """Flattens one value."""
+    """Flattens one value, or all arguments of one call."""
 
     def __init__(self, *, omits_defaults: bool = False) -> None:
         self._omits_defaults = omits_defaults
         self.originals: dict[int, Any] = {}
         """The object behind each node that needs an annotation, by the id of the node."""
+        self._nodes: dict[int, list[dict[str, Any]]] = {}  # by the id of their instance
         self._count = 0
 
     def flatten(self, value: Any, path: str, depth: int = 0) -> Any:
@@ -96,7 +98,16 @@ class Flattener:
         if (node := self._flatten_instance(value, path, depth + 1)) is None:
             return _flatten_leaf(value, path)
         self.originals[id(node)] = value
+        if node[KIND] == "object":
+            self._nodes.setdefault(id(value), []).append(node)
         return node
+
+    def link_repeated_instances(self) -> None:
+        """Mark the nodes of each instance that was flattened twice, so that it is rebuilt once."""
+        repeated = (nodes for nodes in self._nodes.values() if len(nodes) > 1)
+        for number, nodes in enumerate(repeated):
+            for node in nodes:
+                node[IDENTITY_KEY] = number
 
     def _flatten_dict(self, value: dict[Any, Any], path: str, depth: int) -> Any:
         items = [self.flatten(each, f"{path}[{key!r:.40}]", depth) for key, each in value.items()]
@@ -166,7 +177,7 @@ def _flatten_clock_time(value: datetime | time, path: str) -> dict[str, Any]:
 
 def fields_of(node: dict[str, Any]) -> list[str]:
     """Return the names of the declared fields in a node of the kind `object`."""
-    return [name for name in node if name not in (KIND, UNSET_KEY, EXTRA_KEY)]
+    return [name for name in node if name not in (KIND, IDENTITY_KEY, UNSET_KEY, EXTRA_KEY)]
 
 
 def without_nodes(data: Any) -> Any:

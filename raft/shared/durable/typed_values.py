@@ -57,9 +57,8 @@ def _typed_classes(value: Any) -> set[type]:
     return set()
 
 
-def _flatten(what: str, value: Any, hint: Hint, path: str) -> Any:
+def _flatten(flattener: Flattener, what: str, value: Any, hint: Hint, path: str) -> Any:
     """Return the data of a typed value. Raise `ValueError` unless it gives the same value back."""
-    flattener = Flattener()
     try:
         data = flattener.flatten(value, path)
         reader = Unflattener(flattener.originals)
@@ -75,8 +74,8 @@ def _unwrap(data: Any) -> Any:
     return data["value"] if type(data) is dict and data.get(KIND) == _UNCHECKED else data
 
 
-def _rebuild(data: Any, hint: Hint, path: str) -> Any:
-    reader = Unflattener()
+def _rebuild(reader: Unflattener, data: Any, hint: Hint, path: str) -> Any:
+    reader.first_deviation = ""
     try:
         value = reader.rebuild(_unwrap(data), hint, path)
     except MisfitError:
@@ -115,8 +114,9 @@ def pack_typed_result(name: str, value: Any, function: Callable[..., Any] | None
     """
     if not (classes := _typed_classes(value)):
         return None
-    what = f"the result of {name}"
-    data = _flatten(what, value, _result_hint(function, classes), f"{name}(...)")
+    what, flattener = f"the result of {name}", Flattener()
+    data = _flatten(flattener, what, value, _result_hint(function, classes), f"{name}(...)")
+    flattener.link_repeated_instances()
     return add_mark(pack_result(what, data), {_TYPED_MARK: name})
 
 
@@ -130,7 +130,7 @@ def typed_result_owner(packed: bytes) -> str:
 def unpack_typed_result(packed: bytes, function: Callable[..., Any] | None) -> Any:
     """Rebuild a typed result from the annotation of `function`, or raise `MisfitError`."""
     path = f"{typed_result_owner(packed)}(...)"
-    return _rebuild(unpack_result(packed), _result_hint(function, set()), path)
+    return _rebuild(Unflattener(), unpack_result(packed), _result_hint(function, set()), path)
 
 
 def plain_result(packed: bytes) -> Any:
@@ -151,9 +151,11 @@ def flatten_arguments(
     values: dict[Any, Any] = {**dict(enumerate(args)), **named}
     if not (places := [place for place, value in values.items() if _typed_classes(value)]):
         return None
+    flattener = Flattener()
     for place in places:
         name, hint = parameter_hint(function, place)
-        values[place] = _flatten(what, values[place], hint, name)
+        values[place] = _flatten(flattener, what, values[place], hint, name)
+    flattener.link_repeated_instances()
     return [values.pop(at) for at in range(len(args))], values | {_TYPED_KEYWORD: places}
 
 
@@ -187,10 +189,11 @@ def rebuild_arguments(
     """Return stored arguments as `function` gets them, or raise `MisfitError`."""
     if _TYPED_KEYWORD not in named:
         return args, named
+    reader = Unflattener()
 
     def rebuild(place: int | str, data: Any) -> Any:
         name, hint = parameter_hint(function, place)
-        return _rebuild(data, hint, name)
+        return _rebuild(reader, data, hint, name)
 
     return _convert_arguments(args, named, rebuild)
 

@@ -9,7 +9,14 @@ from functools import reduce
 from typing import Any
 
 from raft.shared.durable.annotations import MISSING, Choice, Hint
-from raft.shared.durable.flattening import KIND, LEAF_READERS, enum_name, fields_of, is_url_class
+from raft.shared.durable.flattening import (
+    IDENTITY_KEY,
+    KIND,
+    LEAF_READERS,
+    enum_name,
+    fields_of,
+    is_url_class,
+)
 from raft.shared.durable.models import EXTRA_KEY, UNSET_KEY, MisfitError, Model, model_of
 from raft.shared.durable.recorded_sets import with_recorded_order
 from raft.shared.durable.sorted_sets import SortedSet
@@ -18,11 +25,12 @@ _CONTAINERS: dict[str, type] = {"tuple": tuple, "set": set, "frozenset": frozens
 
 
 class Unflattener:
-    """Rebuilds one value."""
+    """Rebuilds one value, or all arguments of one call."""
 
     def __init__(self, originals: Mapping[int, Any] | None = None) -> None:
         """With the `originals` of a `Flattener`, check that each object gets its own class back."""
         self._originals = originals or {}
+        self._instances: dict[tuple[int, type], Any] = {}  # those that occur in several places
         self.first_deviation = ""
         """Describes the first value that was rebuilt exactly, but that its annotation excludes."""
 
@@ -87,7 +95,10 @@ class Unflattener:
         }
         for key in node.keys() & {UNSET_KEY, EXTRA_KEY}:
             fields[key] = self.rebuild(node[key], Hint(), f"{path}.model_extra")
-        return model.build(fields, path)
+        instance = model.build(fields, path)
+        if IDENTITY_KEY in node:
+            return self._instances.setdefault((node[IDENTITY_KEY], choice.cls), instance)
+        return instance
 
     def _rebuild_named(self, node: dict[str, Any], hint: Hint, path: str) -> Any:
         """Rebuild a member of an enum, or a URL."""

@@ -484,3 +484,32 @@ def test_a_run_whose_values_no_longer_fit_waits_without_cleanup_for_other_code(n
     main.__annotations__["return"] = new
     with pytest.raises(TypeError, match=f"does not fit this code: .*{reason}"):
         driver.run.result()
+
+
+def test_an_instance_in_two_places_comes_back_as_one():
+    leaf = Tree([])
+    main, _ = annotated("Tree", value := Tree([leaf, Tree([]), Tree([leaf])]))
+    driver = start(main, value)
+    driver.finish()
+
+    for tree in driver.run.result(), *main.seen[0]:
+        first, equal, parent = tree.children
+        assert first is parent.children[0]
+        assert first is not equal
+    assert driver.run.look().result["children"][0] == {"children": []}
+
+
+def test_an_instance_in_two_arguments_comes_back_as_one():
+    def main(tree: Tree, chosen: Tree):
+        return [each is chosen for each in tree.children]
+
+    tree = Tree([Tree([]), Tree([])])
+
+    assert start(main, tree, tree.children[1]).finish().result == [False, True]
+
+
+def test_a_retry_of_a_start_may_pass_equal_instances_in_place_of_one():
+    main, _ = annotated("list[Item]", [])
+    function = Driver().shared.durable(main).using(id=1)
+
+    assert function.start([TEA, TEA]).number == function.start([TEA, Item("tea", 900)]).number
