@@ -39,19 +39,27 @@ def pack_data(what: str, value: Value) -> bytes:
     try:
         data = pack(value)
     except ValueError as error:
-        advice = (
-            "Convert a file name that is not valid Unicode with os.fsencode"
-            if "surrogate" in str(error)
-            else "Use numbers, strings, lists and dicts, such as the id of an object in place of"
-            " the object. Convert a QuerySet or a view with list(...), and lazy text with str(...)"
-        )
-        raise ValueError(f"{what} cannot be recorded: {error}. {advice}") from None
+        raise ValueError(f"{what} cannot be recorded: {error}. {_advice_for(error)}") from None
     if len(data) > MAX_PAYLOAD_BYTES:
         raise ValueError(
             f"{what} cannot be recorded: the size is {len(data):,} bytes, and the limit is"
             f" {MAX_PAYLOAD_BYTES:,}. Store the data in a file or database, and pass a reference"
         )
     return data
+
+
+def _advice_for(error: ValueError) -> str:
+    if "surrogate" in str(error):
+        return "Convert a file name that is not valid Unicode with os.fsencode"
+    if f"{__package__}.handles.Run'" in str(error):
+        return (
+            "Call start(...) without step, because a durable function records it by itself. To pass"
+            " a run on, use run.number, and find it again with shared.run(number)"
+        )
+    return (
+        "Use numbers, strings, lists and dicts, such as the id of an object in place of the object."
+        " Convert a QuerySet or a view with list(...), and lazy text with str(...)"
+    )
 
 
 def pack_result(what: str, value: Value) -> bytes:

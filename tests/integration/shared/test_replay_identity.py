@@ -145,3 +145,13 @@ def test_a_second_call_in_one_attempt_does_not_see_the_context_of_the_first():
 
     assert driver.execute(function).state == "done"
     assert seen == [("en", 28)] * 2
+
+
+def test_a_step_that_returns_a_run_is_told_what_to_write():
+    driver = Driver()
+
+    @driver.shared.durable
+    def child():
+        pass
+
+    assert "Call start(...) without step" in driver.execute(lambda: step(child.start)).why
