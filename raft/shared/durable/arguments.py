@@ -16,9 +16,9 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, cycle, groupby, islice, repeat
 from pathlib import PurePath
-from types import BuiltinMethodType, FunctionType, GeneratorType, MethodType, ModuleType
+from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -47,13 +47,10 @@ _ONLY_STR = frozenset({str})
 _TEXT_TYPES = date, time, timedelta, Decimal, UUID, PurePath  # identified by their `str`
 _DATA_TYPES = (Enum, *_TEXT_TYPES, *BUILT_IN_BASES.values())
 _COMPARABLE_TYPES = SCALAR_TYPES | {date, datetime, time, timedelta, Decimal, UUID}
-_DICT_VIEW_TYPES: tuple[type, ...] = type({}.values()), type({}.items())
+_DICT_VIEW_TYPES: tuple[type, ...] = type({}.keys()), type({}.values()), type({}.items())
 # Files and cursors are iterators too, but steps share them for other reasons than to read on.
-_ITERATOR_TYPES = frozenset(
-    {GeneratorType, map, filter, zip, enumerate, chain, islice}
-    | {type(iter(each)) for each in ([0], (), range(0), {0}, {0: 0})}
-    | {type(reversed([0])), type(iter({}.values())), type(iter({}.items()))}
-)
+_ITERATOR_MODULES = "builtins", "itertools", "collections", "_collections", "csv", "_csv"
+_CALLBACK_TYPES = partial, MethodType, BuiltinMethodType
 
 _ALL_CHANGES_LOST = Describer().pack([False, []])
 _ADVICE = (
@@ -122,13 +119,22 @@ def _held_objects(value: Any) -> list[Any]:
     if issubclass(cls, _DICT_VIEW_TYPES):
         # `value.mapping` is only a proxy, and `changes` must recognize a dict that is global.
         return gc.get_referents(value)[:1]
-    if cls not in _ITERATOR_TYPES or (cls is GeneratorType and value.__name__ != "<genexpr>"):
-        return []
-    held = gc.get_referents(value)
-    if cls in (map, zip):  # they keep their iterators in a tuple
-        held = list(next(each for each in held if type(each) is tuple))
-    sources = [each for each in held if type(each) in _ITERATOR_TYPES]
-    return sources or [each for each in held if type(each) in (list, tuple, dict)][:1]
+    if not _is_iterator(cls) or cls is cycle or cls.__dictoffset__:
+        return []  # the containers in a `cycle` or a `csv.DictReader` are its own state
+    held = []
+    for each in gc.get_referents(value):
+        held += gc.get_referents(each) if type(each) is CellType else [each]
+    return [
+        each
+        for each in held
+        if _is_iterator(type(each))
+        or type(each) in _CALLBACK_TYPES
+        or _read_content(each) is not None
+    ]
+
+
+def _is_iterator(cls: type) -> bool:
+    return "__next__" in vars(cls) and cls.__module__ in _ITERATOR_MODULES
 
 
 def _public_data(value: object) -> dict[str, Any]:
@@ -284,19 +290,21 @@ class StepArguments:
             return [self._examine(item, (*path, at)) for at, item in enumerate(content)]
         if type(content) is dict and _ONLY_STR.issuperset(map(type, content)):
             return {key: self._examine(content[key], (*path, key)) for key in sorted(content)}
-        keys = [(_encode(self._examine_key(key, path)), key) for key in content]
+        keys = [(_encode(self._form_of_key(key)), key) for key in content]
         keys.sort(key=operator.itemgetter(0))
+        self._examine_keys(keys, path)
         if type(content) is set:
             return [form for form, _ in keys]
         return [[form, self._examine(content[key], (*path, form))] for form, key in keys]
 
-    def _examine_key(self, key: Any, path: tuple[Any, ...]) -> Any:
+    def _form_of_key(self, key: Any) -> Any:
         """Return the form of a dict key or set member, which is also its place in the path."""
-        if type(key) in SCALAR_TYPES:
-            return key
-        form = StepArguments(None, [key], {}).digest
-        self._snapshots.setdefault(id(key), _Snapshot(key, (*path, [form]), None, form))
-        return form
+        return key if type(key) in SCALAR_TYPES else _Key(None, [key], {}).digest
+
+    def _examine_keys(self, keys: list[tuple[bytes, Any]], path: tuple[Any, ...]) -> None:
+        for form, key in keys:
+            if type(key) not in SCALAR_TYPES:
+                self._examine(key, (*path, [form]))
 
     # ---- recording ----
 
@@ -341,12 +349,21 @@ class StepArguments:
     def iterators(self, caller: object) -> dict[int, object]:
         """Return the arguments that are iterators made by the durable function `caller`, by id.
 
-        A replay creates new iterators, and cannot advance them as the step did.
+        That includes the iterators that they read from. A replay creates new iterators, and cannot
+        advance them as the step did.
         """
+        iterators = [(value, path) for value, path, _ in self._others if _is_iterator(type(value))]
+        arguments = [path for _, path in iterators if len(path) == 1]
+        # `groupby` skips the rest of a group by itself, and `repeat` has only one item.
+        harmless = [
+            path
+            for value, path in iterators
+            if type(value) is repeat or (type(value) is groupby and len(path) > 1)
+        ]
         found = {
             id(value): value
-            for value, path, _ in self._others
-            if type(value) in _ITERATOR_TYPES and len(path) == 1
+            for value, path in iterators
+            if _is_below(path, arguments) and not _is_below(path, harmless)
         }
         for each in _lasting_objects(caller, self._function) if found else ():
             found.pop(id(each), None)
@@ -382,6 +399,16 @@ class StepArguments:
                 is_complete = False
         rebuilder.on_verdict = on_verdict
         return is_complete
+
+
+class _Key(StepArguments):
+    """Computes the digest of one key. It skips the objects in its sets, which may refer back."""
+
+    def _form_of_key(self, key: Any) -> Any:
+        return None if is_data_class(type(key)) else self._examine(key, ())
+
+    def _examine_keys(self, keys: list[tuple[bytes, Any]], path: tuple[Any, ...]) -> None:
+        pass
 
 
 def _is_below(path: tuple[Any, ...], roots: list[tuple[Any, ...]]) -> bool:

@@ -496,7 +496,9 @@ class Attempt(ExecutionContext):
 
     def _check_iterators(self, name: str, arguments: StepArguments) -> None:
         """Stop the run if a new step would read the items that a recorded step has read."""
-        if self._rewound_iterators.keys().isdisjoint(arguments.iterators(self._code)):
+        iterators = arguments.iterators(self._code)
+        shared = [each for key, each in iterators.items() if key in self._rewound_iterators]
+        if not shared or all(map(Ownership(self._code).is_older, shared)):
             return
         advice = (
             f"step '{self._label(name)}' gets an iterator that an earlier step has read, but a"

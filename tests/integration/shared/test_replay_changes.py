@@ -1,8 +1,10 @@
 """Test which objects a replay changes on behalf of a step, and what it leaves in them."""
 
 import functools
+import itertools
 import logging
 import types
+from dataclasses import dataclass, field
 
 import pytest
 
@@ -222,3 +224,57 @@ def test_a_change_through_a_callback_is_repeated(callback):
         return errors
 
     assert Driver().execute(function).result == ["row 2"]
+
+
+@dataclass(eq=False)
+class Invoice:
+    number: int
+    is_paid: bool = False
+    related: set = field(default_factory=set, repr=False)
+
+
+def pay(invoices):
+    for invoice in invoices:
+        invoice.is_paid = True
+
+
+def unpaid(invoices):
+    yield from (each for each in invoices if not each.is_paid)
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        set,
+        frozenset,
+        dict.fromkeys,
+        unpaid,
+        lambda rows: dict.fromkeys(rows).keys(),
+        lambda rows: (rows[at] for at in range(2)),
+        lambda rows: map(dict(enumerate(rows)).get, range(2)),
+        lambda rows: next(itertools.groupby(rows, bool))[1],
+        lambda rows: itertools.takewhile(bool, reversed(tuple(rows))),
+    ],
+)
+def test_a_replay_repeats_changes_to_members_keys_and_the_items_of_any_iterator(wrap):
+    def function():
+        invoices = [Invoice(1), Invoice(2)]
+        step(pay, wrap(invoices))
+        sleep(1)
+        return [each.is_paid for each in invoices]
+
+    driver = Driver()
+    assert (driver.execute(function).result, driver.findings) == ([True, True], [])
+
+
+@pytest.mark.timeout(30)
+def test_objects_may_refer_to_each_other_through_sets():
+    def function():
+        invoices = [Invoice(number) for number in range(8)]
+        for each in invoices:
+            each.related.update(invoices)
+        step(pay, invoices)
+        sleep(1)
+        return all(each.is_paid for each in invoices)
+
+    assert Driver().execute(function).result is True

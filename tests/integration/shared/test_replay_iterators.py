@@ -1,5 +1,6 @@
 """Test generators, iterators and retry libraries in durable functions that are replayed."""
 
+import csv
 import gc
 import importlib.util
 import itertools
@@ -133,3 +134,31 @@ def test_a_library_outside_the_environment_may_catch_everything_around_a_wait(tm
     driver = Driver()
     driver.start(lambda: library.call(lambda: sleep(1), repr))
     assert driver.finish().state == "done"
+
+
+@pytest.mark.parametrize("make", [iter, csv.reader, csv.DictReader, itertools.cycle])
+@pytest.mark.parametrize("wrap", [iter, lambda rest: itertools.chain(itertools.islice(rest, 2))])
+def test_a_rewound_iterator_is_also_found_inside_another(make, wrap):
+    def function():
+        items = make(list("abcde"))
+        step(take_two, wrap(items))
+        sleep(1)
+        step(take_two, wrap(items))
+
+    assert "Pass each step a list" in Driver().execute(function).why
+
+
+def test_steps_may_get_the_groups_of_one_iterator():
+    def function():
+        return [step(list, group) for _, group in itertools.groupby(list("aabcc"))]
+
+    assert check_replay(function) == [["a", "a"], ["b"], ["c", "c"]]
+
+
+def test_steps_may_share_an_iterator_in_a_long_lived_object():
+    settings = {"ids": itertools.count()}
+
+    def function():
+        return [step(next, settings["ids"]) for _ in range(2)]
+
+    assert check_replay(function) == [0, 1]
