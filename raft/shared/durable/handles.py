@@ -400,7 +400,8 @@ class Run(Generic[T]):
             def send() -> bool:
                 if not key:
                     refuse_reused_key("sent another message", "Pass send() an id for each message")
-                return self._send(name, packed, key or step_key())
+                # The step key alone would be the same in a later run with this run's id.
+                return self._send(name, packed, key or f"{attempt.run.number} {step_key()}")
 
             return bool(attempt.step(f"send {name}", send, (self.number, value, key)))
         return self._send(name, packed, key)

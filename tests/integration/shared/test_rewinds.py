@@ -69,3 +69,16 @@ def test_a_child_with_other_arguments_after_a_rewind_names_the_way_out():
     assert children[0].delete(free_id=True)
     rewind(driver)
     assert children[1].look().args == [500]
+
+
+def test_a_new_run_with_a_freed_id_sends_its_own_messages():
+    driver = Driver()
+    ledger = driver.shared.durable(lambda: receive("m"), name="ledger").start()
+    driver.execute(lambda: ledger.send("m"))
+
+    for _ in range(2):
+        driver.run = driver._function.using(id="again").start()
+        driver.finish()
+        assert driver.run.delete(free_id=True)
+
+    assert len(driver.fsm.runs.store.runs[ledger.number].answers) == 3
