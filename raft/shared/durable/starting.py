@@ -83,6 +83,12 @@ class Starter(Generic[P, T]):
         call = Call(self._id, digest, data, self._key)
         if isinstance(context, Attempt):
             number = self._start_child(context, call)
+            if number == context.run.number:
+                _log.warning(
+                    "start() executes nothing, because the run has passed its own id. Give the next"
+                    " run another id, or none function=%s id=%r run=%d",
+                    *(function.name, self._id, number),
+                )
         else:
             number = self._send(call, 0, self._id)
         return self._handle(number, self._id)

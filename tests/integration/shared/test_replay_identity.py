@@ -155,3 +155,12 @@ def test_a_step_that_returns_a_run_is_told_what_to_write():
         pass
 
     assert "Call start(...) without step" in driver.execute(lambda: step(child.start)).why
+
+
+def test_a_run_that_starts_its_own_id_logs_a_warning(caplog):
+    driver = Driver()
+    driver.execute(lambda: driver._function.using(id="poll").start().number)
+    assert "its own id" not in caplog.text
+
+    driver.attempt()
+    assert "its own id" in caplog.text
