@@ -290,7 +290,9 @@ class RunCommandHandler:
             return False
         self.store.delete(number)
         if free_id:
-            self.keyspace.delete_keys(RUN_IDS_PREFIX + run.function, [run.id], number)
+            # Calls that have replaced a run with a key may have given it further ids.
+            ids = None if run.key else [run.id]
+            self.keyspace.delete_keys(RUN_IDS_PREFIX + run.function, ids, number)
         return True
 
     def retry_run(self, number: int, steps_to_keep: int | None) -> bool:

@@ -190,6 +190,18 @@ def test_a_retry_with_an_id_replaces_nothing(machine):
     assert not machine.table.keyspace.namespaces
 
 
+def test_freeing_the_id_of_a_run_frees_those_of_the_calls_that_replaced_it(machine):
+    number = machine.queue(id="a", replace=True)
+    machine.queue(id="b", replace=True)
+    other = machine.queue("other", id="c")
+    machine.drain()
+
+    assert machine.send(c.DeleteRun(number, True))
+
+    assert number not in (machine.queue(id="a"), machine.queue(id="b"))
+    assert machine.queue("other", id="c") == other
+
+
 # ---- deadlocks ----
 
 
