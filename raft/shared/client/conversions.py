@@ -1,4 +1,4 @@
-"""Finds the mappings that silently read differently after they have been stored.
+"""Finds the containers that silently read differently after they have been stored.
 
 The encoder reads the storage of a dict subclass, which for a web form holds lists. Programs may
 rely on those lists, and stored data contains them, so this module only warns.
@@ -26,13 +26,13 @@ observers: list[Callable[[str], object]] = []
 """Called with the advice of each warning, including those that are not logged again."""
 
 
-def find_mappings(value: Any) -> list[Mapping[Any, Any]]:
-    """Return the mappings in `value` that are not exactly dicts.
+def find_custom_containers(value: Any) -> list[Any]:
+    """Return the mappings in `value` that are not exactly dicts, and the sequences with fields.
 
     Raise `ValueError` for a `UserString`. Each of its items is another one, so the encoder would
     recurse until the process crashes.
     """
-    mappings, pending = [], [value]
+    found, pending = [], [value]
     seen: dict[int, object] = {}
     while pending and len(seen) < _MAX_CONTAINERS:
         if (cls := type(item := pending.pop())) in _SCALAR_TYPES or id(item) in seen:
@@ -49,12 +49,18 @@ def find_mappings(value: Any) -> list[Mapping[Any, Any]]:
             with suppress(Exception):  # a user-defined container may raise anything
                 if issubclass(cls, Mapping):
                     children = _stored_dict(item).values()
-                    mappings.append(item)
+                    found.append(item)
                 elif issubclass(cls, Sequence) and not issubclass(cls, _FLAT_TYPES):
                     children = list(item)
+                    if _has_fields(cls):
+                        found.append(item)
         if not _is_flat(children):
             pending += children
-    return mappings
+    return found
+
+
+def _has_fields(cls: type) -> bool:
+    return hasattr(cls, "__dataclass_fields__") or hasattr(cls, "__pydantic_fields_set__")
 
 
 def _is_flat(items: Any) -> bool:
@@ -69,14 +75,19 @@ def _stored_dict(mapping: Mapping[Any, Any]) -> dict[Any, Any]:
     return dict(dict.items(mapping) if isinstance(mapping, dict) else mapping.items())
 
 
-def find_conversion(mappings: list[Mapping[Any, Any]]) -> str:
-    """Return advice for the first mapping that reads differently once stored, or else "".
+def find_conversion(containers: list[Any]) -> str:
+    """Return advice for the first container that reads differently once stored, or else "".
 
     Call this after encoding, because a lookup may change a user-defined mapping.
     """
-    for mapping in mappings:
+    for container in containers:
+        if _has_fields(cls := type(container)):
+            return (
+                f"{cls.__name__} is stored as its items, without its class and fields, because it"
+                " is a sequence or a mapping. Remove that base class, or pass a list or a dict"
+            )
         with suppress(Exception):  # a user-defined mapping may raise anything
-            if advice := _compare_with_dict(mapping):
+            if advice := _compare_with_dict(container):
                 return advice
     return ""
 

@@ -14,7 +14,11 @@ from typing import Any
 from raft.encoding.values import dump_value, load_value
 from raft.errors import InvalidConfigError, RaftError
 from raft.logs import get_logger
-from raft.shared.client.conversions import find_conversion, find_mappings, warn_of_conversion
+from raft.shared.client.conversions import (
+    find_conversion,
+    find_custom_containers,
+    warn_of_conversion,
+)
 from raft.types import check_name, sanitize_for_log
 
 Value = Any
@@ -77,7 +81,7 @@ def pack(value: Value, *, warn: bool = True) -> bytes:
     If `warn` is true, warn of a mapping that will read differently, such as a web form.
     """
     is_simple = survives_encoding(value)
-    mappings = [] if is_simple else find_mappings(value)
+    containers = [] if is_simple else find_custom_containers(value)
     try:
         data = dump_value(value)
         if not is_simple:
@@ -91,12 +95,12 @@ def pack(value: Value, *, warn: bool = True) -> bytes:
         raise
     except RaftError as error:
         rule = "Dict keys and set members must be strings, bytes, floats or 64-bit integers"
-        advice = find_conversion(mappings)
+        advice = find_conversion(containers)
         raise ValueError(
             f"cannot store this {type(value).__name__}, because it could not be read back:"
             f" {error}. {rule}{advice and '. '}{advice}"
         ) from None
-    if mappings and warn and (advice := find_conversion(mappings)):
+    if containers and warn and (advice := find_conversion(containers)):
         warn_of_conversion(advice)
     return data
 

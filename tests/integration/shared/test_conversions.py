@@ -1,6 +1,7 @@
 """Test the values that the encoder would silently change, or cannot encode."""
 
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserString, defaultdict, deque
+from dataclasses import dataclass
 from types import MappingProxyType
 
 import pytest
@@ -106,3 +107,13 @@ def test_a_list_that_contains_itself_is_refused():
 def test_a_user_string_is_refused_instead_of_crashing_the_process(value):
     with pytest.raises(ValueError, match=r"str\(value\)"):
         pack(value)
+
+
+@pytest.mark.parametrize("base", [list, dict])
+def test_a_dataclass_that_is_stored_as_its_items_warns(base):
+    @dataclass
+    class Page(base):
+        cursor: str
+
+    with pytest.raises(ReplayError, match="Page is stored as its items"):
+        check_replay(ignore, Page("next"))
