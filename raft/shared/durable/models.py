@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from raft.shared.durable.annotations import MISSING
 from raft.shared.durable.data_objects import built_in_base, read_attributes, write_attributes
+from raft.shared.durable.sorted_sets import SortedSet
 
 UNSET_KEY = "$unset"  # the fields that are not in Pydantic's `model_fields_set`
 EXTRA_KEY = "$extra"  # the undeclared fields of a model with `extra="allow"`
@@ -183,7 +184,7 @@ class _PydanticModel(Model):
         given = (fields.keys() & self.defaults.keys()) - set(fields.get(UNSET_KEY, ()))
         state: dict[str, Any] = {
             "__dict__": self._with_defaults(fields, path),
-            "__pydantic_fields_set__": given | set(extra or ()),
+            "__pydantic_fields_set__": SortedSet(given | set(extra or ())),
         }
         if not self.cls.__pydantic_root_model__:
             state |= {"__pydantic_extra__": extra, "__pydantic_private__": None}

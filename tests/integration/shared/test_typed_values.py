@@ -513,3 +513,13 @@ def test_a_retry_of_a_start_may_pass_equal_instances_in_place_of_one():
     function = Driver().shared.durable(main).using(id=1)
 
     assert function.start([TEA, TEA]).number == function.start([TEA, Item("tea", 900)]).number
+
+
+def test_the_set_fields_of_a_model_have_a_fixed_order():
+    def main(user: User):
+        user.seen = None
+        return [*user.model_fields_set], len(user.model_copy().model_dump(exclude_unset=True))
+
+    user = User(userName="Ada", **dict.fromkeys("abcdef"))
+
+    assert start(main, user).finish().result == [[*"abcdef", "name", "seen"], 8]
