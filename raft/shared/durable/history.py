@@ -295,5 +295,6 @@ class History:
 def _out_of_order(name: str) -> MismatchError:
     return MismatchError(
         f"the calls of {name!r} come in another order than they were recorded. Loop over"
-        ' sorted(...) instead of a set, and put a new step under `if changed("name")`'
+        " sorted(...) instead of a set, move queries and calls that may fail into steps, and put a"
+        ' new step under `if changed("name")`'
     )
