@@ -30,6 +30,9 @@ MAX_BATCH_ENTRIES = 1024
 """The maximum number of entries in one packed batch."""
 
 _BATCH_HEADER = struct.Struct(">QI")
+# The header and the columns of a batch of one entry. An idle cluster has only such batches, and
+# they are several times faster to process as a row.
+_SINGLE_ENTRY = struct.Struct(">QIQBIIqI")
 _END_OFFSET = struct.Struct(">I")
 _BYTES_BEFORE_TIMESTAMPS = 17  # bytes per entry in the columns that precede the timestamps
 _LOG_TYPES = {kind.value: kind for kind in LogType}
@@ -56,20 +59,44 @@ def pack_entries(logs: Sequence[Log]) -> bytes:
     known, packed = _last_packed[0]
     if known is logs:
         return packed
+    try:
+        packed = _pack_single(logs[0]) if len(logs) == 1 else _pack_columns(logs)
+    except struct.error as exc:
+        raise ValueError(
+            f"field out of range in the batch at index {logs[0].index}: {exc}"
+        ) from exc
+    if type(logs) is tuple:
+        _last_packed[0] = logs, packed
+    return packed
+
+
+def _pack_columns(logs: Sequence[Log]) -> bytes:
     indexes, terms, types, data, extensions, times, checksums = zip(*logs, strict=True)
     if indexes != tuple(range(indexes[0], indexes[0] + len(indexes))):
         raise ValueError(f"the entries starting at index {indexes[0]} are not consecutive")
     pieces = data + extensions
     ends = accumulate(map(len, pieces))
-    try:
-        head = _BATCH_HEADER.pack(indexes[0], len(indexes))
-        columns = _columns_struct(len(indexes)).pack(*terms, *types, *ends, *times, *checksums)
-    except struct.error as exc:
-        raise ValueError(f"field out of range in the batch at index {indexes[0]}: {exc}") from exc
-    packed = b"".join((head, columns, *pieces))
-    if type(logs) is tuple:
-        _last_packed[0] = logs, packed
-    return packed
+    head = _BATCH_HEADER.pack(indexes[0], len(indexes))
+    columns = _columns_struct(len(indexes)).pack(*terms, *types, *ends, *times, *checksums)
+    return b"".join((head, columns, *pieces))
+
+
+def _pack_single(log: Log) -> bytes:
+    index, term, kind, data, extensions, time, checksum = log
+    end = len(data) + len(extensions)
+    head = _SINGLE_ENTRY.pack(index, 1, term, kind, len(data), end, time, checksum)
+    return b"".join((head, data, extensions))
+
+
+def _unpack_single(packed: bytes) -> Log | None:
+    """Return the entry of a well-formed batch of one, or None for any other input."""
+    if len(packed) < (start := _SINGLE_ENTRY.size):
+        return None
+    index, count, term, kind, middle, end, time, checksum = _SINGLE_ENTRY.unpack_from(packed)
+    if count != 1 or kind not in _LOG_TYPES or not middle <= end == len(packed) - start:
+        return None
+    data, extensions = packed[start : start + middle], packed[start + middle :]
+    return log_from_fields((index, term, _LOG_TYPES[kind], data, extensions, time, checksum))
 
 
 def unpack_entries(packed: bytes) -> list[Log]:
@@ -122,6 +149,10 @@ def unpack_entries(packed: bytes) -> list[Log]:
 
 def unpack_and_cache_entries(packed: bytes) -> tuple[Log, ...]:
     """Decode the entries of a message, and cache their encoding for when they are stored."""
+    if (log := _unpack_single(packed)) is not None:
+        single = (log,)
+        _last_packed[0] = single, packed
+        return single
     logs = tuple(unpack_entries(packed))
     if logs:
         (end,) = _END_OFFSET.unpack_from(

@@ -115,3 +115,18 @@ def test_more_entries_than_go_together_are_refused():
 
     with pytest.raises(ProtocolError, match="at most 1024"):
         unpack_entries(packed[:8] + (2**32 - 1).to_bytes(4, "big") + packed[12:])
+
+
+@pytest.mark.parametrize("log", [*SEVERAL, LARGEST])
+def test_a_message_with_one_entry_is_decoded_like_any_batch_even_if_it_is_damaged(log):
+    def outcome(unpack, data):
+        try:
+            return list(unpack(data))
+        except ProtocolError as error:
+            return str(error)
+
+    packed = pack_entries([log])
+    for at in range(len(packed)):
+        changed = [packed[:at] + bytes([byte]) + packed[at + 1 :] for byte in range(256)]
+        for data in packed[:at], *changed:
+            assert outcome(unpack_and_cache_entries, data) == outcome(unpack_entries, data)
