@@ -84,7 +84,8 @@ _GREETING_HEADER = struct.Struct(">8sHI")  # magic, length, CRC32
 _MAX_GREETING = 8 * 1024  # maximum greeting size in bytes; server and cluster ids are short
 _FRAME_HEADER = struct.Struct(">IB")  # payload length, frame type
 _CRC = struct.Struct(">I")
-_FRAME_PREFIX_BYTES = _FRAME_HEADER.size + _CRC.size
+_FRAME_PREFIX = struct.Struct(">IBI")  # the header and the checksum
+_FRAME_PREFIX_BYTES = _FRAME_PREFIX.size
 _INITIAL_BUFFER_BYTES = 16 * 1024  # initial size of the receive buffer, in bytes
 # A receive buffer larger than this many bytes is released once it is empty. The limit leaves room
 # for frames of max_append_bytes.
@@ -330,8 +331,10 @@ class Connection:
             raise TransportError(f"a message of {len(payload)} bytes is too large to send")
         head = _FRAME_HEADER.pack(len(payload), code)
         head += _CRC.pack(zlib.crc32(payload, zlib.crc32(head)))
-        pieces = (head + payload,) if len(payload) <= _MAX_COALESCE_BYTES else (head, payload)
-        self.send_data(*pieces, timeout=timeout)
+        if len(payload) <= _MAX_COALESCE_BYTES:
+            self.send_data(head + payload, timeout=timeout)
+        else:
+            self.send_data(head, payload, timeout=timeout)
 
     def send_data(self, *pieces: bytes, timeout: float | None) -> None:
         """Send raw bytes, pacing large writes to the measured throughput of the link."""
@@ -381,8 +384,9 @@ class Connection:
         retried and resumes where it stopped; any other error leaves the connection unusable.
         """
         self._last_message_size = 0
-        self._fill(_FRAME_PREFIX_BYTES, Deadline(self._runtime, timeout))
-        length, code = _FRAME_HEADER.unpack_from(self._buffer, self._start)
+        if self._end - self._start < _FRAME_PREFIX_BYTES:
+            self._fill(_FRAME_PREFIX_BYTES, Deadline(self._runtime, timeout))
+        length, code, expected = _FRAME_PREFIX.unpack_from(self._buffer, self._start)
         if length > (
             _DEFAULT_MAX_PAYLOAD
             if is_response
@@ -391,17 +395,15 @@ class Connection:
             raise ProtocolError(
                 f"{self.stream.peer} announced a frame over the limit: type {code}, {length} bytes"
             )
-        self._fill_frame(_FRAME_PREFIX_BYTES + length, timeout)
-        begin = self._start + _FRAME_PREFIX_BYTES
-        with memoryview(self._buffer) as view:
-            crc = zlib.crc32(view[self._start : self._start + _FRAME_HEADER.size])
-            crc = zlib.crc32(view[begin : begin + length], crc)
-            expected = _CRC.unpack_from(view, begin - _CRC.size)[0]
-            payload = bytes(view[begin : begin + length])
-        if crc != expected:
+        size = _FRAME_PREFIX_BYTES + length
+        if self._end - self._start < size:
+            self._fill_frame(size, timeout)
+        start = self._start
+        payload = memoryview(self._buffer)[start + _FRAME_PREFIX_BYTES : start + size].tobytes()
+        if zlib.crc32(payload, zlib.crc32(_FRAME_HEADER.pack(length, code))) != expected:
             raise ProtocolError(f"checksum mismatch in a frame from {self.stream.peer}")
         self._last_message_size = length
-        self._consume(_FRAME_PREFIX_BYTES + length)
+        self._consume(size)
         return code, payload
 
     def receive_request(self, timeout: float | None) -> Request:
@@ -495,8 +497,8 @@ class Connection:
     def _receive_some(self, timeout: float | None) -> int:
         if self._end == len(self._buffer):
             self._make_room()
-        with memoryview(self._buffer) as view, view[self._end :] as free:
-            count = self.stream.receive_into(free, timeout)
+        # The view needs no release, because the buffer is only ever replaced, and never resized.
+        count = self.stream.receive_into(memoryview(self._buffer)[self._end :], timeout)
         self._end += count
         return count
 

@@ -115,7 +115,9 @@ class StreamLayer(Protocol):
 
 def _milliseconds(timeout: float | None) -> int | None:
     """Convert a timeout in seconds to milliseconds for `poll`, capped at about 24 days."""
-    return None if timeout is None else math.ceil(min(timeout, _MAX_POLL_SECONDS) * 1000)
+    if timeout is None:
+        return None
+    return math.ceil(min(timeout, _MAX_POLL_SECONDS) * 1000) if timeout > 0 else 0
 
 
 def wait_for(descriptor: int, events: int, timeout: float | None) -> int:
@@ -184,13 +186,14 @@ class SocketStream:
             while True:
                 # Poll before reading. Usually no data has arrived yet, and a failed read would cost
                 # a system call and an exception.
-                if not self._may_have_buffered:
-                    self._wait(select.POLLIN, deadline)
+                if not (self._may_have_buffered or self._poll(select.POLLIN, timeout)):
+                    raise self._timeout_error()
                 count = self._try_receive(buffer)
                 if count is not None:
                     return count
                 if deadline.is_over():  # the socket kept delivering bytes that decoded to no data
                     raise self._timeout_error()
+                timeout = deadline.remaining()
         except RPCTimeoutError:
             raise  # a subclass of OSError, which must not be reported as a lost connection
         except OSError as exc:

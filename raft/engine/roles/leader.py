@@ -462,7 +462,8 @@ class Leader(Role):
             own, members = complete_forwarded_commands(core, committed)
             core.apply_committed(upto, own, wake=not members)
             # The callers on those members wait for the commit index, which new entries carry too.
-            if not self._append_forwarded(self.forwards.on_commit()):
+            held = self.forwards.on_commit()
+            if not (held and self._append_forwarded(held)):
                 for member in members:
                     self.peers.kick(member)
             self._announce_shared_commit(committed, members)
