@@ -53,6 +53,8 @@ class ExecutionContext:
     """True in a step inside such a step, whose key may have belonged to another call before."""
     has_reused_key = False
     """True in a step whose key belonged to a call with other arguments before a rewind."""
+    is_forked = False
+    """True in a process that was forked in this context, or in the step around it."""
 
     function_name = ""
     """The durable function of a direct call."""
@@ -117,7 +119,7 @@ class ExecutionContext:
         context.called_as = self, name, try_number
         context.refusals = self.refusals
         context.is_retry = context.has_counted_key = self.is_retry
-        context.has_reused_key = self.has_reused_key
+        context.has_reused_key, context.is_forked = self.has_reused_key, self.is_forked
         with use_context(context):
             return work()
 
@@ -192,6 +194,14 @@ class ExecutionContext:
 
 
 current_context: ContextVar[ExecutionContext | None] = ContextVar("raft.shared place", default=None)
+
+
+def _note_fork() -> None:
+    if (context := current_context.get()) is not None:
+        context.is_forked = True
+
+
+os.register_at_fork(after_in_child=_note_fork)
 
 
 @contextmanager

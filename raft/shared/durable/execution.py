@@ -56,6 +56,7 @@ from raft.shared.durable.results import StepError
 from raft.shared.durable.retries import StepOptions, retry_delay
 from raft.shared.durable.rewinds import earlier_calls
 from raft.shared.durable.sorted_sets import has_seeded_order, with_sorted_sets
+from raft.shared.durable.stray_calls import refuse_call_in_fork
 from raft.shared.durable.tracing import trace_context_of, tracers
 from raft.shared.durable.transactions import TransactionGuard
 from raft.shared.fsm.commands import ReportRun
@@ -597,6 +598,8 @@ class Attempt(ExecutionContext):
 
     def _proceed(self) -> None:
         """Prepare for the function's next step or wait."""
+        if self.is_forked:
+            refuse_call_in_fork()
         if (hook := self.before_first_step) is not None:
             self.before_first_step = None
             hook()

@@ -354,6 +354,12 @@ def find_passing_error(error: BaseException) -> BaseException | None:
 # ---- steps on other threads ----
 
 
+def is_any_run_executing() -> bool:
+    """Return True if a thread of this process is inside an attempt of a run."""
+    stacks = map(walk_stack, sys._current_frames().values())
+    return any(frame.f_code is call_user_code.__code__ for stack in stacks for frame, _ in stack)
+
+
 def find_thread_starter() -> object:
     """Return the attempt whose function has made `step` the target of this thread or its pool.
 

@@ -16,7 +16,7 @@ from raft.shared.durable.context import CurrentRun, ExecutionContext, current_co
 from raft.shared.durable.finalizers import is_collecting_garbage
 from raft.shared.durable.results import StepError
 from raft.shared.durable.retries import FinalErrors, StepOptions
-from raft.shared.durable.stray_calls import report_stray_call
+from raft.shared.durable.stray_calls import check_direct_call, check_key_in_fork, report_stray_call
 from raft.types import check_name
 
 _log = get_logger(__name__)
@@ -110,6 +110,8 @@ def _run_step(function: Any, args: Any, named: Any, options: StepOptions | None)
         raise
     work = partial(_call, function, args, named, timeout)
     context = _require_context("step")
+    if context.function_name:
+        check_direct_call(context.function_name)
     return context.step(name, work, args, named, function=function, options=options)
 
 
@@ -195,6 +197,8 @@ def step_key() -> str:
             " step(), as in step(charge, order). A thread that the step starts has no key, so read"
             " the key first, and pass it to the thread"
         )
+    if context.is_forked:
+        check_key_in_fork(context)
     if context.has_counted_key and context.key_prefix.endswith("-1"):
         _log.warning(
             "a retried step has inner steps, whose keys count the calls. If this try skips finished"
