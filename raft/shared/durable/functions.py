@@ -169,6 +169,14 @@ class Function(Generic[P, T]):
     def __repr__(self) -> str:
         return f"<durable function {self.name}>"
 
+    def __set_name__(self, owner: type, name: str) -> None:
+        if next(iter(self._signature.parameters), "") == "self":
+            _log.warning(
+                "a durable function is not a method, so its first argument becomes `self`. Move it"
+                " out of %s, or write shared.durable(instance.%s) function=%s",
+                *(owner.__name__, name, self.name),
+            )
+
     def __call__(self, *args: P.args, **named: P.kwargs) -> T:
         """Run the function in the calling thread.
 

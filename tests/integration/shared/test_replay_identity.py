@@ -164,3 +164,12 @@ def test_a_run_that_starts_its_own_id_logs_a_warning(caplog):
 
     driver.attempt()
     assert "its own id" in caplog.text
+
+
+def test_a_durable_method_warns_that_it_does_not_get_its_object(caplog):
+    class Mailer:
+        @Driver().shared.durable
+        def send(self, to):
+            pass
+
+    assert "shared.durable(instance.send)" in caplog.text
