@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
 from pathlib import Path, PurePosixPath
@@ -36,8 +36,12 @@ _SET_KINDS: dict[type, str] = {
 }
 
 
-def _read_clock_time(cls: Any, value: str, zone: str | None = None, fold: int = 0) -> Any:
+def _read_clock_time(
+    cls: Any, value: str, zone: str | None = None, fold: int = 0, name: str = ""
+) -> Any:
     parsed = cls.fromisoformat(value).replace(fold=fold)
+    if name:
+        return parsed.replace(tzinfo=timezone(parsed.utcoffset(), name))
     return parsed.replace(tzinfo=ZoneInfo(zone)) if zone else parsed
 
 
@@ -172,6 +176,8 @@ def _flatten_clock_time(value: datetime | time, path: str) -> dict[str, Any]:
         raise MisfitError(
             f"{path} has a time zone that cannot be rebuilt. Use zoneinfo.ZoneInfo or datetime.UTC"
         )
+    elif isinstance(zone, timezone) and str(zone) != str(timezone(zone.utcoffset(None))):
+        node["name"] = str(zone)  # such as "CET", from `astimezone()`
     return node | {"fold": 1} if value.fold else node
 
 

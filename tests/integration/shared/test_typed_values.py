@@ -7,7 +7,7 @@ import functools
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence  # noqa: F401 - used by annotations in strings
 from dataclasses import dataclass, field, make_dataclass
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Generic, Literal, NamedTuple, TypedDict, TypeVar
@@ -141,6 +141,7 @@ Items = pydantic.RootModel[list[Item]]
 Pair = TypeAliasType("Pair", tuple[T, T], type_params=(T,))
 TEA = Item("tea", 900)
 LEAVES = [
+    datetime(2026, 1, 2, tzinfo=timezone(timedelta(hours=1), "CET")),
     *(Decimal("1.10"), Decimal("-0"), Decimal("Infinity"), 2**70, b"\0", bytearray(b"a")),
     *(datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")), date(2026, 1, 2)),
     *(datetime(2026, 1, 2, tzinfo=UTC), datetime.fromisoformat("2026-01-02T03:04"), time(3, 4)),
