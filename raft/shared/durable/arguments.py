@@ -36,7 +36,7 @@ from raft.shared.durable.data_objects import (
 )
 from raft.shared.durable.describing import Describer, is_unrecorded
 from raft.shared.durable.hidden_items import digest_of_strings
-from raft.shared.durable.identity import carries_data, describe_step
+from raft.shared.durable.identity import captured_values, carries_data, describe_step
 from raft.shared.durable.ownership import Ownership
 from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
 
@@ -345,6 +345,15 @@ class StepArguments:
         return None if snapshot is None else _digest(snapshot.path)
 
     # ---- replaying ----
+
+    def collections(self) -> list[Any]:
+        """Return the built-in collections with several items that the step visibly gets."""
+        values = [each.value for each in self._snapshots.values()]
+        values += [value for _, _, attributes in self._others for value in attributes.values()]
+        if type(self._function) is FunctionType:
+            values += captured_values(self._function)
+        kinds = list, tuple, dict, set, frozenset
+        return [each for each in values if type(each) in kinds and len(each) > 1]
 
     def iterators(self, caller: object) -> dict[int, object]:
         """Return the arguments that are iterators made by the durable function `caller`, by id.

@@ -127,6 +127,18 @@ def _class_advice(search: ClassSearch) -> str:
     )
 
 
+def _may_have_set_order(result: object, values: Sequence[Any], arguments: StepArguments) -> bool:
+    """Return True if a step may have listed something for each member of a set that it got."""
+    if type(result) is list and any(map(has_seeded_order, values)):
+        return True
+    if not (given := arguments.collections()):
+        return False
+    returned = StepArguments(None, [result], {}).collections()
+    sizes = {len(each) for each in returned if type(each) in (list, tuple)}
+    given = [each for each in given if len(each) in sizes]
+    return any(map(has_seeded_order, given)) or source.is_any_made_from_set(given)
+
+
 def _raise_crash(name: str) -> NoReturn:
     """Take the place of a step whose last try has lost its worker."""
     raise StepError(
@@ -486,7 +498,7 @@ class Attempt(ExecutionContext):
         except BaseException as error:
             self._recorded_errors.append((error, label))
             raise
-        if type(result) is list and any(map(has_seeded_order, values)) and is_from_other_seed(mark):
+        if is_from_other_seed(mark) and _may_have_set_order(result, values, arguments):
             self._warn(
                 "arguments",
                 f"step '{label}' has made a list from a set, which has another order in this"
@@ -545,6 +557,7 @@ class Attempt(ExecutionContext):
                 "swapped",
                 f"the items of the loop at {location} may have got each other's results, because"
                 " they have another order in this process. Loop over sorted(...)",
+                location,
             )
 
     def _check_run_limits(self) -> None:

@@ -506,6 +506,18 @@ def may_use_set() -> bool:
     return False
 
 
+def is_any_made_from_set(values: Sequence[object]) -> bool:
+    """Return True if a variable holds one of these collections, and visibly has a set's order."""
+    ids = set(map(id, values))
+    for frame in _frames() if ids else ():
+        names = _names(frame)
+        variables = [name for name, value in frame.f_locals.items() if id(value) in ids]
+        uses = (ast.Name(name, ast.Load(), lineno=frame.f_lineno) for name in variables)
+        if any(_has_set_order(each, frame.f_code, names) for each in uses):
+            return True
+    return False
+
+
 def was_raised_in(loop: SetLoop, error: BaseException) -> bool:
     """Return True if `error` has left the function from the inside of `loop`."""
     nodes = _find(loop.frame.f_code, *_LOOPS)

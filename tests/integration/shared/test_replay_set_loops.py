@@ -315,6 +315,7 @@ def test_the_last_item_of_an_emptied_set_is_not_repeated(resume):
 def test_a_finished_loop_over_a_hidden_set_warns_of_swapped_results(resume, call, caplog):
     assert resume(partial(collect_hidden, call)).state == "done"
     assert caplog.text.count("may have got each other's results") == 1
+    assert f"at={__file__}" in caplog.text
 
 
 def test_objects_in_another_order_only_warn_if_no_set_is_in_sight(resume, caplog):
@@ -338,3 +339,36 @@ def test_an_object_whose_state_goes_round_is_not_taken_for_a_repeated_item(resum
 
     assert resume(function, 1).state == "done"
     assert "replay may differ" not in caplog.text
+
+
+def fetch(names):
+    return {"prices": list(getattr(names, "name", names))}
+
+
+def fetch_in_closure(names):
+    def load():
+        return fetch(names)
+
+    return step(load)
+
+
+@pytest.mark.parametrize(
+    ("call", "warnings"),
+    [
+        (lambda names: step(fetch, names), 1),
+        (lambda names: step(fetch, (each for each in names)), 1),
+        (lambda names: step(fetch, User(names)), 1),
+        (fetch_in_closure, 1),
+        (lambda names: step(fetch, sorted(names)), 0),
+    ],
+)
+@pytest.mark.parametrize("is_dict", [False, True])
+def test_a_list_from_a_set_warns_however_the_step_gets_it(resume, caplog, call, warnings, is_dict):
+    def function():
+        members = set(NAMES)
+        counts = dict.fromkeys(members)
+        call(counts if is_dict else members)
+        sleep(1)
+
+    assert resume(function).state == "done"
+    assert caplog.text.count("Pass sorted(...)") == warnings
