@@ -435,7 +435,7 @@ class Attempt(ExecutionContext):
     def _note_class_search(self, search: ClassSearch) -> None:
         owner = search.recorded.qualname.rpartition(".<locals>.")[0]
         if any(code.co_qualname == owner for code, _ in source.executing_code()):
-            return  # each execution defines the class again, and the newest one was found
+            return  # each execution defines the class again, and finds its own
         self._class_searches.append(search)
         if len(search.found) > 1:
             self._warn("class", _class_advice(search))

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, NoReturn
 from zoneinfo import ZoneInfo
 
 from raft.encoding.values import load_value
+from raft.shared.durable import source
 from raft.shared.durable.data_objects import (
     BUILT_IN_BASES,
     is_data_class,
@@ -39,6 +40,9 @@ VerdictHook = Callable[[StepError], object]
 """Called with a `StepError` just before it is raised, so that catching it cannot save the run."""
 
 _SUBSTITUTE_MARKER = "_substitutes_recorded_class"  # an attribute of the classes that we create
+# How many of the newest, and of the oldest, classes with one name a search returns. Without this
+# limit, overlapping replays would keep all of them alive.
+_MAX_NAMESAKES = 16
 
 
 class _RecordedClass(NamedTuple):
@@ -70,7 +74,11 @@ class _RecordedClass(NamedTuple):
             and (cls.__module__ == self.module or "__main__" in (cls.__module__, self.module))
             and _SUBSTITUTE_MARKER not in vars(cls)
         ][::-1]
-        return [cls for cls in found if class_members(cls)[0] == self.constants] or found
+        if len(found) > 1 and "<locals>" in self.qualname:
+            found = source.defined_in_this_execution(found) or found
+        found = [cls for cls in found if class_members(cls)[0] == self.constants] or found
+        del found[_MAX_NAMESAKES:-_MAX_NAMESAKES]
+        return found
 
 
 class ClassSearch(NamedTuple):
@@ -273,7 +281,6 @@ class Rebuilder:
         bases: list[type] = []
         members: dict[str, Any] = {}
         for each in recorded:
-            # A class that the durable function defines exists once for each of its executions.
             found = [cls] if (cls := each.look_up()) else each.search(nearest)
             if each is recorded[0] and len(found) == 1 and issubclass(found[0], BaseException):
                 return found[0]

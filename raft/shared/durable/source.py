@@ -51,6 +51,17 @@ def executing_code() -> list[tuple[CodeType, dict[str, Any]]]:
     return [(frame.f_code, frame.f_globals) for frame in _frames()]
 
 
+def defined_in_this_execution(classes: Sequence[type]) -> list[type]:
+    """Return the classes that a current call of the function or a helper has defined."""
+    return [
+        cls
+        for frame in _frames()
+        for cls in classes
+        if cls.__qualname__ == f"{frame.f_code.co_qualname}.<locals>.{cls.__name__}"
+        and frame.f_locals.get(cls.__name__) is cls
+    ]
+
+
 def _frames() -> Iterator[FrameType]:
     """Yield the frames of the durable function and its helpers, innermost first."""
     frame: FrameType | None = sys._getframe(1)

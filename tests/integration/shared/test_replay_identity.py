@@ -173,3 +173,37 @@ def test_a_durable_method_warns_that_it_does_not_get_its_object(caplog):
             pass
 
     assert "shared.durable(instance.send)" in caplog.text
+
+
+def raise_new(cls):
+    raise cls
+
+
+def test_a_replayed_error_has_the_class_that_its_own_execution_has_defined():
+    classes = []
+
+    def function():
+        class SkipError(Exception):
+            pass
+
+        classes.append(SkipError)
+        try:
+            step(raise_new, SkipError)
+        except SkipError as error:
+            sleep(1)
+            return type(error) is SkipError
+
+    assert Driver().execute(function).result is True
+
+
+def test_a_replayed_error_does_not_keep_all_classes_of_its_name_alive():
+    classes = [type("Throttled", (Exception,), {}) for _ in range(200)]
+
+    def function():
+        try:
+            step(raise_new, classes[0])
+        except classes[0] as error:
+            sleep(1)
+            return isinstance(error, classes[-1]), len(type(error).__bases__)
+
+    assert Driver().execute(function).result == [True, 32]
