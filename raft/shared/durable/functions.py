@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from datetime import datetime, timedelta, tzinfo
+from datetime import timedelta, tzinfo
 from functools import partial, update_wrapper
 from typing import Any, Generic, ParamSpec, TypedDict, TypeVar
 
@@ -25,7 +25,13 @@ from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import Run
 from raft.shared.durable.identity import is_same_definition, origin_of
 from raft.shared.durable.results import RunNotFoundError, pack_data
-from raft.shared.durable.schedules import Schedule, find_zone, takes_due_keyword, takes_due_time
+from raft.shared.durable.schedules import (
+    Schedule,
+    find_zone,
+    local_time,
+    takes_due_keyword,
+    takes_due_time,
+)
 from raft.shared.durable.source import check_definition
 from raft.shared.durable.starting import Starter
 from raft.shared.durable.steps import recorded_name
@@ -299,9 +305,9 @@ class Function(Generic[P, T]):
         if due and due[0] is not None:
             zone = self.schedule.zone if self.schedule else find_zone("UTC")
             if takes_due_time(self._signature):
-                args = [datetime.fromtimestamp(due[0], zone)]
+                args = [local_time(due[0], zone)]
             elif takes_due_keyword(self._signature):
-                named = {**named, "due": datetime.fromtimestamp(due[0], zone)}
+                named = {**named, "due": local_time(due[0], zone)}
         self._signature.bind(*args, **named)
         return partial(self._function, *args, **named)
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import islice
 from numbers import Number
 from pathlib import PurePath
+from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from raft.errors import InvalidConfigError
@@ -86,8 +87,15 @@ class Schedule:
         return self._cached_minutes
 
     def _minutes(self, begin: float, *, reverse: bool) -> Iterator[float]:
-        at = datetime.fromtimestamp(int(begin), self.zone)
+        at = local_time(int(begin), self.zone)
         return (each.timestamp() for each in _evaluate(self._fields[-5:], at, reverse=reverse))
+
+
+def local_time(timestamp: float, zone: tzinfo) -> datetime:
+    """Like `datetime.fromtimestamp`, which under freezegun cannot express an hour that repeats."""
+    real: Any = next(each for each in datetime.__mro__ if each.__module__ == "datetime")
+    moment: datetime = real.fromtimestamp(timestamp, zone)
+    return moment
 
 
 def _evaluate(fields: Sequence[str], at: datetime, *, reverse: bool = False) -> Iterator[datetime]:
@@ -98,8 +106,16 @@ def _evaluate(fields: Sequence[str], at: datetime, *, reverse: bool = False) -> 
             f"cron= needs a package that is not installed ({error}). Run: pip install"
             " 'raft-threads[cron]'"
         ) from None
+
+    class Times(CronSim):
+        def tick(self, seconds: int = 1) -> None:
+            # With one of freezegun's datetimes, cronsim would never get past an hour that repeats.
+            if type(self.dt).__module__ != "datetime" and self.dt.tzinfo is not None:
+                self.dt = local_time(self.dt.timestamp(), self.dt.tzinfo)
+            super().tick(seconds)
+
     try:
-        return CronSim(" ".join(fields), at, reverse=reverse)
+        return Times(" ".join(fields), at, reverse=reverse)
     except CronSimError as error:
         raise _CronError(str(error)) from None
 

@@ -271,3 +271,18 @@ def test_a_definition_that_replaces_a_schedule_logs_a_warning(caplog, tenant, ev
 def test_a_keyword_only_parameter_called_due_gets_the_due_time():
     function = Driver().shared.durable(lambda *, due=None: due, name="report", every=60)
     assert function.prepare(dump_value([[], {}, 60]))() == datetime.fromtimestamp(60, UTC)
+
+
+@pytest.mark.timeout(20)
+@pytest.mark.parametrize("cron", ["*/30 * * * *", "*/30 * * * sun", "30 */2 * * *", "30 2 * * *"])
+@pytest.mark.parametrize("day", ["2040-03-25", "2040-10-28"])
+def test_freezegun_does_not_change_the_due_times_around_a_change_of_the_clocks(cron, day):
+    midnight = datetime.fromisoformat(day).replace(tzinfo=UTC).timestamp()
+
+    def around():
+        moments = (midnight + 1200 * count for count in range(-12, 12))
+        return [Schedule(None, cron, BERLIN).previous_and_next(each) for each in moments]
+
+    expected = around()
+    with freeze_time(day):
+        assert around() == expected
