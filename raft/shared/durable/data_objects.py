@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from contextlib import suppress
+from datetime import datetime, time, timezone
 from types import GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
@@ -98,3 +99,10 @@ def row_identity(value: object) -> list[str] | None:
     else:
         key = attributes.get(cls._meta.pk.attname) if "_state" in attributes else None
     return None if key is None else [cls.__name__, str(key)]
+
+
+def custom_zone_name(moment: datetime | time) -> str:
+    """Return the name that a fixed time zone was given, such as "CET" by `astimezone()`, or ""."""
+    zone = moment.tzinfo
+    is_named = isinstance(zone, timezone) and str(zone) != str(timezone(zone.utcoffset(None)))
+    return str(zone) if is_named else ""

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from enum import Enum
 from pathlib import PurePath
 from typing import Any
@@ -22,6 +23,7 @@ from raft.shared.durable.data_objects import (
     BUILT_IN_BASES,
     SCALAR_TYPES,
     built_in_base,
+    custom_zone_name,
     hidden_fields,
     is_data_class,
     read_attributes,
@@ -155,6 +157,9 @@ class Describer:
         is_collection = issubclass(cls, Mapping | Sequence) and hasattr(value, "__dict__")
         if built_in_base(cls) or is_data_class(cls) or is_collection:
             return self._describe_object(value)
+        if cls is Decimal:  # CBOR would turn infinity into a float, and drop the sign of zero
+            self._count(len(text := str(value)))
+            return ["decimal", text]
         if cls.__module__ in _CBOR_MODULES:
             with suppress(ValueError):
                 self._count(len(data := pack(value)))
@@ -291,6 +296,8 @@ def class_members(cls: type) -> tuple[dict[str, Any], list[str]]:
 
 
 def _describe_time_or_path(value: date | time | timedelta | PurePath) -> Any:
+    if isinstance(value, datetime) and (name := custom_zone_name(value)):
+        return ["datetime", value.isoformat(), None, name]
     if isinstance(value, PurePath):
         return ["path", str(value).encode(errors="surrogatepass"), hasattr(value, "exists")]
     if isinstance(value, timedelta):

@@ -20,7 +20,7 @@ from zoneinfo import ZoneInfo
 
 from raft.encoding.values import dump_value, load_value
 from raft.errors import RaftError
-from raft.shared.durable.data_objects import SCALAR_TYPES, built_in_base
+from raft.shared.durable.data_objects import SCALAR_TYPES, built_in_base, custom_zone_name
 from raft.shared.durable.models import EXTRA_KEY, UNSET_KEY, MisfitError, model_of
 from raft.shared.durable.recorded_sets import RecordedFrozenSet, RecordedSet
 from raft.shared.durable.results import MAX_PAYLOAD_BYTES
@@ -176,8 +176,8 @@ def _flatten_clock_time(value: datetime | time, path: str) -> dict[str, Any]:
         raise MisfitError(
             f"{path} has a time zone that cannot be rebuilt. Use zoneinfo.ZoneInfo or datetime.UTC"
         )
-    elif isinstance(zone, timezone) and str(zone) != str(timezone(zone.utcoffset(None))):
-        node["name"] = str(zone)  # such as "CET", from `astimezone()`
+    elif name := custom_zone_name(value):
+        node["name"] = name
     return node | {"fold": 1} if value.fold else node
 
 

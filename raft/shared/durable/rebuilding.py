@@ -9,7 +9,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
 from enum import Enum
 from functools import partial
 from pathlib import Path, PurePath
@@ -381,6 +382,11 @@ def _rebuild_simple_value(description: list[Any]) -> Any:
             return date.fromisoformat(text)
         case ["time", text]:
             return time.fromisoformat(text)
+        case ["decimal", text]:
+            return Decimal(text)
+        case ["datetime", text, None, name]:
+            moment = datetime.fromisoformat(text)
+            return moment.replace(tzinfo=timezone(moment.utcoffset() or timedelta(), name))
         case ["datetime", text, zone]:
             moment = datetime.fromisoformat(text)
             return moment.astimezone(ZoneInfo(zone)) if zone else moment

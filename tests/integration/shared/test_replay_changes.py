@@ -5,6 +5,8 @@ import itertools
 import logging
 import types
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
+from decimal import Decimal
 
 import pytest
 
@@ -278,3 +280,21 @@ def test_objects_may_refer_to_each_other_through_sets():
         return all(each.is_paid for each in invoices)
 
     assert Driver().execute(function).result is True
+
+
+CET = timezone(timedelta(hours=1), "CET")
+
+
+@pytest.mark.parametrize(
+    "value", [Decimal("inf"), Decimal("-0.00"), datetime(2026, 1, 2, tzinfo=CET)]
+)
+def test_a_value_that_a_step_has_stored_is_exactly_the_same_in_a_replay(value):
+    def store(row):
+        row["value"] = value
+
+    def function():
+        step(store, row := {})
+        sleep(1)
+        return repr(row["value"])
+
+    assert Driver().execute(function).result == repr(value)
