@@ -471,9 +471,10 @@ def _describe_change(describer: Describer, before: _Snapshot, after: Any) -> lis
     if type(old) is set:
         # `after` is a copy, which may have another order.
         removed, added = old - after, [m for m in set.__iter__(before.value) if m not in old]
+        is_bookkeeping = before.path[-1] == "__pydantic_fields_set__"
         return [
             address,
-            _digest_of_order(before.value),
+            None if is_bookkeeping else _digest_of_order(before.value),
             *([describer.describe(m) for m in each] for each in (removed, added)),
         ]
     removed, assigned = _compare_dicts(old, after)

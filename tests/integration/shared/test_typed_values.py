@@ -524,3 +524,16 @@ def test_the_set_fields_of_a_model_have_a_fixed_order():
     user = User(userName="Ada", **dict.fromkeys("abcdef"))
 
     assert start(main, user).finish().result == [[*"abcdef", "name", "seen"], 8]
+
+
+def test_a_step_may_set_a_field_of_a_model_whose_field_names_have_another_order(monkeypatch):
+    def main():
+        step(setattr, login := Login(), "token", "t")
+        sleep(1)
+        return login.token, [*login.model_fields_set]
+
+    driver = start(main)
+    driver.attempt()
+    monkeypatch.setattr("raft.shared.durable.arguments._digest_of_order", lambda _: b"other")
+
+    assert (driver.finish().result, driver.findings) == (["t", ["token"]], [])
