@@ -221,6 +221,9 @@ class Run(Generic[T]):
     def __repr__(self) -> str:
         return f"<Run {self.number}>"
 
+    def __hash__(self) -> int:
+        return hash(self.number)  # gives a set of runs the same order in each replay
+
     def look(self) -> RunInfo:
         """Return the run's state, steps and last error.
 

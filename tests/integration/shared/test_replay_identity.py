@@ -207,3 +207,16 @@ def test_a_replayed_error_does_not_keep_all_classes_of_its_name_alive():
             return isinstance(error, classes[-1]), len(type(error).__bases__)
 
     assert Driver().execute(function).result == [True, 32]
+
+
+def test_a_set_of_runs_has_the_same_order_in_each_replay():
+    driver, sets = Driver(), []
+    child = driver.shared.durable(lambda: None, name="child")
+
+    def function():
+        sets.append({child.start() for _ in range(20)})
+        sleep(1)
+
+    driver.execute(function)
+
+    assert [run.number for run in sets[0]] == [run.number for run in sets[1]]
