@@ -19,6 +19,10 @@ import pytest
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ.setdefault("RAFT_TEST_SCALE", "3")
 
+# Once a test has used gRPC, its fork handlers abort some children that later tests fork. No child
+# uses its parent's channels, so the handlers are not needed.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+
 from examples.kv.tour import free_address
 from raft import Raft, logs
 from raft.futures import STANDALONE, Future

@@ -22,7 +22,6 @@ def test_only_the_step_in_which_it_was_killed_runs_again_and_has_the_same_key(tm
             env={"PYTHONPATH": str(ROOT)},
             stdout=subprocess.PIPE,
             text=True,
-            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         ) as process:
             for line in process.stdout:
                 said.append(line.strip())
