@@ -18,6 +18,7 @@ import threading
 import traceback
 from collections import ChainMap, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import takewhile
@@ -327,19 +328,31 @@ def is_in_cleanup() -> bool:
     )
 
 
+def _pending_in_exit_stack(frame: FrameType) -> BaseException | None:
+    """Return the error that an `ExitStack` has caught from a callback, and will raise again."""
+    if frame.f_code is not ExitStack.__exit__.__code__ or not frame.f_locals.get("pending_raise"):
+        return None
+    pending: BaseException = frame.f_locals.get("exc", frame.f_locals["exc_details"][1])
+    return pending
+
+
+def _chain_to(error: BaseException, newest: BaseException | None) -> list[BaseException]:
+    """Return `newest` and its contexts up to `error`, or nothing if they do not lead there."""
+    chain: list[BaseException] = []
+    while newest is not None and newest is not error and len(chain) < _MAX_CHAIN:
+        chain.append(newest)
+        newest = newest.__context__
+    return [*chain, error] if newest is error else []
+
+
 def find_passing_error(error: BaseException) -> BaseException | None:
     """Return the exception in flight if the caller is cleanup code that `error` has triggered.
 
     That exception is `error`, or one that was raised while handling it. Cleanup code is a `finally`
     block or an `__exit__` method. Return None in an `except` block, and after it.
     """
-    chain, link = list[BaseException](), sys.exception()
-    while link is not None and link is not error and len(chain) < _MAX_CHAIN:
-        chain.append(link)
-        link = link.__context__
-    if link is not error:
-        return None
-    raised_at = [(each, *at) for each in (*chain, error) for at in walk_tb(each.__traceback__)]
+    chain = _chain_to(error, sys.exception())
+    raised_at = [(each, *at) for each in chain for at in walk_tb(each.__traceback__)]
     in_exit, is_handled = None, False
     for frame in _frames():
         code, now = frame.f_code, frame.f_lineno
@@ -347,6 +360,8 @@ def find_passing_error(error: BaseException) -> BaseException | None:
         # `contextlib` only pass on the decision of other code.
         if code.co_name == "__exit__" and frame.f_globals.get("__name__") != "contextlib":
             is_handled |= _returns_a_value(code)
+        if not is_handled and _chain_to(error, pending := _pending_in_exit_stack(frame)):
+            return pending
         for exception, line in ((e, line) for e, other, line in raised_at if other is frame):
             for statement in _tries(code):
                 if _spans(_guarded(statement), line) and _spans(statement.finalbody, now):

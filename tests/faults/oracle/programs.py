@@ -154,6 +154,9 @@ BLOCKS = {
     "with manager$n():\n    $body",
     "exit_stack": "with contextlib.ExitStack() as stack$n:\n"
     "    stack$n.callback(step, act, $n, $x)\n    $body",
+    "exit_stack_flaky": "with contextlib.ExitStack() as stack$n:\n"
+    "    stack$n.callback(step, act, $n, $x)\n"
+    "    stack$n.callback(step, fail, $n, $x, 'cleanup', $cleanup_fails)\n    $body",
     "reraise": "try:\n    $body\nexcept Exception:\n    raise",
 }
 _EXCEPT = "try:\n    $body\nexcept $caught as error:\n"

@@ -357,12 +357,19 @@ def in_exit_stack(body, cleanup):
         body()
 
 
+def as_first_callback_of_exit_stack(body, cleanup):
+    with ExitStack() as stack:
+        stack.callback(cleanup)
+        stack.callback(body)
+
+
 CLEANUPS = (
     in_finally,
     in_guarded_finally,
     in_finally_with_another_error,
     in_generator,
     in_exit_stack,
+    as_first_callback_of_exit_stack,
 )
 
 
