@@ -5,13 +5,14 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
+from functools import lru_cache, partial
 from math import inf
 from typing import Generic, NamedTuple, TypeVar, cast
 
 from raft.encoding.results import Raised, decode_result
 from raft.encoding.values import digest_value, dump_value
 from raft.errors import InvalidConfigError, RaftError, ResultTimeoutError
+from raft.logs import get_logger
 from raft.runtime import THREADS
 from raft.shared.client import async_bridge
 from raft.shared.client.connection import SharedConnection
@@ -23,6 +24,7 @@ from raft.shared.durable.execution import Attempt
 from raft.shared.durable.models import MisfitError
 from raft.shared.durable.records import unpack_failure
 from raft.shared.durable.results import (
+    MAX_PAYLOAD_BYTES,
     RunFailedError,
     RunNotFoundError,
     StepError,
@@ -53,6 +55,7 @@ from raft.shared.fsm.commands import (
 from raft.shared.fsm.machine import SharedFullError
 from raft.shared.fsm.run_commands import (
     CANCELLED_MESSAGE,
+    MAX_RESULTS,
     MAX_RUN_BYTES,
     MAX_STEPS,
     MESSAGE_SIGNAL_PREFIX,
@@ -62,6 +65,8 @@ from raft.shared.fsm.run_commands import (
 )
 from raft.shared.fsm.run_store import READY, RUNNING, STATES, WAITING, RunRecord
 from raft.types import check_name
+
+_log = get_logger(__name__)
 
 T = TypeVar("T")
 
@@ -204,6 +209,23 @@ def list_records(parts: SharedConnection, function: str, state: str, limit: int)
     return [RunRecord(*row) for row in rows]
 
 
+def _warn_if_full(parent: RunRecord) -> None:
+    """Warn if a run may have had no room for the result that it is about to wait for."""
+    is_large = parent.estimated_size() + MAX_PAYLOAD_BYTES > MAX_RUN_BYTES
+    if is_large or len(parent.answers) >= MAX_RESULTS:
+        _log_full_parent(parent.function, parent.number)
+
+
+@lru_cache(maxsize=256)  # once for each run, and not at each replay
+def _log_full_parent(function: str, number: int) -> None:
+    _log.warning(
+        "run has no room for the results of its children, so each further result costs a replay,"
+        " and may expire before it is read. Let each child handle a batch, and return less"
+        " function=%s run=%d",
+        *(function, number),
+    )
+
+
 class Run(Generic[T]):
     """A handle to a run of a durable function. See `Function.start` and `Function.run`."""
 
@@ -269,8 +291,10 @@ class Run(Generic[T]):
                     )
                 )
             signal = f"{RESULT_SIGNAL_PREFIX}{self.number}"
-            if (starts := task_starts.get()) is not None and signal not in attempt.run.answers:
-                starts.note_result_wait()
+            if signal not in attempt.run.answers:
+                _warn_if_full(attempt.run)
+                if (starts := task_starts.get()) is not None:
+                    starts.note_result_wait()
             packed = attempt.wait(f"result {self.number}", timeout, signal)
         else:
             seconds = inf if timeout is None else check_delay("timeout", timeout)

@@ -34,6 +34,7 @@ from raft.shared.fsm.schedules import ScheduleHandler
 MIN_OWNERSHIP_NS = 2 * 10**9
 """Nanoseconds for which a live worker is sure to keep a run after `ClaimRun` or `RecordStep`."""
 MAX_STEPS = 1000  # limit on the steps of one run, and separately on its signals
+MAX_RESULTS = 10_000  # results of other runs that have room beside those signals, with version 4
 MAX_STARTS = 1000  # limit on the calls in one `StartRuns` command
 MAX_RUN_BYTES = 8 << 20  # size limit of one run, including its steps and signals
 # Prefix of the namespaces that store run ids as keys. A key's version is its run's number.
@@ -54,6 +55,7 @@ CANCELLED_MESSAGE = "the run was cancelled"
 # Finished runs retained per function, counted separately for done and failed. Once version 4 is
 # enabled, the limit no longer applies to failed runs.
 _MAX_FINISHED_RUNS = 10_000
+_MAX_SIGNALS = MAX_STEPS + MAX_RESULTS
 _MAX_MESSAGE_KEY_BYTES = 32  # small enough to count as part of the overhead of a signal
 
 
@@ -206,14 +208,23 @@ class RunCommandHandler:
         run = self.store.runs.get(number)
         if run is None or run.state in FINAL_STATES or name in run.answers:
             return False
-        is_full = len(run.answers) >= MAX_STEPS or run.estimated_size() + len(value) > MAX_RUN_BYTES
         if name and run.awaits == name:
             self._transition(run, READY, answers={**run.answers, name: value})
-        elif is_full:
+        elif self._has_too_many(run, name) or run.estimated_size() + len(value) > MAX_RUN_BYTES:
             return False
         else:
-            self.store.put(run._replace(answers={**run.answers, name: value}))
+            self.store.add_signal(run, name, value)
         return True
+
+    def _has_too_many(self, run: RunRecord, name: str) -> bool:
+        """Return True if a run has as many signals of the kind of `name` as it may have."""
+        if len(run.answers) < MAX_STEPS:
+            return False
+        if not self.store.is_v4_enabled:
+            return True
+        if name.startswith(RESULT_SIGNAL_PREFIX):
+            return len(run.answers) >= _MAX_SIGNALS
+        return sum(not each.startswith(RESULT_SIGNAL_PREFIX) for each in run.answers) >= MAX_STEPS
 
     def cancel_run(self, number: int, result: bytes, error: str, keep: int) -> bool:
         """Mark a run as failed. Its worker finds out when it tries to record the current step."""

@@ -75,8 +75,8 @@ class RunRecord(NamedTuple):
         size = len(self.id) + len(self.data) + len(self.result) + len(self.error)
         for name, _, value in self.steps:
             size += len(name) + len(value)
-        for name, value in self.answers.items():
-            size += len(name) + len(value)
+        if self.answers:
+            size += sum(map(len, self.answers)) + sum(map(len, self.answers.values()))
         if self.key:
             size += KEY_OVERHEAD_BYTES + len(self.key)
         count = len(self.steps) + len(self.answers)
@@ -238,6 +238,11 @@ class RunStore:
         self.bytes += _STEP_OVERHEAD_BYTES + len(step[0]) + len(step[2])
         self.bytes += len(new.error) - len(run.error)
         return new
+
+    def add_signal(self, run: RunRecord, name: str, value: bytes) -> None:
+        """Add a new signal to a stored run, in less time than `put` needs to measure the run."""
+        self.runs[run.number] = run._replace(answers={**run.answers, name: value})
+        self.bytes += _STEP_OVERHEAD_BYTES + len(name) + len(value)
 
     def delete(self, number: int) -> None:
         """Delete a run and its index entries."""

@@ -5,15 +5,17 @@ import threading
 
 import pytest
 
+from raft.encoding.results import pack_answer
 from raft.engine.roles.leadership import user_restore
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.engine.snapshotting.writer import copy_snapshot
 from raft.errors import InvalidConfigError, OperationIDError, OutcomeUnknownError
-from raft.shared import Shared, SharedFullError, SharedMachine, sleep, step
+from raft.shared import Shared, SharedFullError, SharedMachine, receive, sleep, step
 from raft.shared.durable.context import current_context
 from raft.shared.durable.task_starts import TaskStarts, task_starts
 from raft.shared.fsm import commands as c
 from raft.shared.fsm.machine import SharedFSM
+from raft.shared.fsm.run_store import RunRecord
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 from tests.integration.shared.replay_driver import Driver
@@ -271,3 +273,39 @@ def test_a_replay_with_the_calls_in_another_order_gets_the_run_of_each_call():
 
     assert driver.execute(function).state == "done"
     assert (seen, driver.findings) == (["abca", "bcaa"], [])
+
+
+def finish_children(driver):
+    while (row := driver._send(c.ClaimRun(-2, None))) is not True:
+        child = RunRecord(*row)
+        fields = 10**9, 1, "", "", pack_answer(1), ""
+        driver._send(c.ReportRun(child.number, child.version, "done", *fields))
+
+
+def start_parent(driver, children):
+    def function():
+        runs = driver.double.start_many([(1,)] * children)
+        sleep(60)  # longer than the children's results are kept
+        return sum(run.result() for run in runs), receive("note")
+
+    driver.start(function)
+    driver._send(c.RenewWorker(-2, "", {"double": 0}, 10**18, 0, []))
+    driver.attempt()
+    finish_children(driver)
+
+
+def test_a_parent_keeps_the_results_of_more_children_than_it_may_have_messages(driver):
+    start_parent(driver, 1200)
+    assert driver.run.send("note", "hello")
+    assert driver.attempt().result == [1200, "hello"]
+    store = driver.fsm.runs.store
+    assert store.bytes == sum(run.estimated_size() for run in store.runs.values())
+
+
+def test_a_parent_that_cannot_keep_further_results_logs_a_warning(driver, monkeypatch, caplog):
+    monkeypatch.setattr("raft.shared.fsm.run_commands._MAX_SIGNALS", 1100)
+    monkeypatch.setattr("raft.shared.durable.handles.MAX_RESULTS", 1100)
+    start_parent(driver, 1101)
+    assert len(driver.record.answers) == 1100
+    driver.attempt()
+    assert "each further result costs a replay" in caplog.text
