@@ -1,4 +1,4 @@
-"""Finds the containers that silently read differently after they have been stored.
+"""Finds the containers and names that silently read differently after they have been stored.
 
 The encoder reads the storage of a dict subclass, which for a web form holds lists. Programs may
 rely on those lists, and stored data contains them, so this module only warns.
@@ -107,8 +107,22 @@ def _compare_with_dict(mapping: Mapping[Any, Any]) -> str:
     return ""
 
 
+def string_value(name: str) -> str:
+    """Return the characters of a string. For a `(str, Enum)` member, `str()` gives its name."""
+    return str.__str__(name)
+
+
+def warn_if_stored_by_name(name: object) -> None:
+    """Warn of a string whose `str()` differs from its value, where 0.1.0 stored that `str()`."""
+    if type(name) is not str and isinstance(name, str) and str(name) != string_value(name):
+        warn_of_conversion(
+            f"{name!r} as an id or a name is stored as {str(name)!r}, and so differs from"
+            f" {string_value(name)!r}. Pass the same plain string everywhere"
+        )
+
+
 def warn_of_conversion(advice: str) -> None:
-    """Pass advice from `find_conversion` to the observers, and log it if it is new."""
+    """Pass advice to the observers, and log it if it is new."""
     _log_once(advice)
     for observer in observers:
         observer(advice)

@@ -17,6 +17,7 @@ from raft.logs import get_logger
 from raft.shared.client.conversions import (
     find_conversion,
     find_custom_containers,
+    warn_if_stored_by_name,
     warn_of_conversion,
 )
 from raft.types import check_name, sanitize_for_log
@@ -40,6 +41,7 @@ def make_namespace(kind: str, name: str) -> str:
     Raise `ValueError` if the name is invalid.
     """
     check_name(f"the name of a {kind}", name)
+    warn_if_stored_by_name(name)
     return f"{kind}/{name}"
 
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from raft.encoding.values import digest_value
 from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError, OutcomeUnknownError
+from raft.shared.client.conversions import string_value, warn_if_stored_by_name
 from raft.shared.fsm.run_commands import MAX_STARTS
 from raft.types import check_name
 
@@ -27,11 +28,19 @@ class Call(NamedTuple):
         return digest_value([self.digest, self.key]) if self.key else self.digest
 
 
-def check_id(id: object, what: str = "the id of a run") -> str:
-    """Return the id or key of a run as text. Raise `ValueError` if it cannot be one."""
-    key = str(id) if type(id) is int else id
-    check_name(what, key)
-    return str(key)
+def check_id(id: object) -> str:
+    """Return the id of a run as text. Raise `ValueError` if it cannot be one."""
+    text = str(id) if type(id) is int else id
+    check_name("the id of a run", text)
+    warn_if_stored_by_name(text)
+    return str(text)
+
+
+def check_run_key(key: Any) -> str:
+    """Return the key of a run as text. Raise `ValueError` if it cannot be one."""
+    text = str(key) if type(key) is int else key
+    check_name("the key of a run", text)
+    return string_value(text)
 
 
 def id_conflict(function: str, id: str) -> OperationIDError:
@@ -94,7 +103,7 @@ def _one_for_each_call(noun: str, values: object, calls: object, count: int) -> 
             f"start_many() needs one {noun} for each call, but got {len(given)} {noun}s for"
             f" {count} calls"
         )
-    return [check_id(each, f"the {noun} of a run") for each in given]
+    return list(map(check_id if noun == "id" else check_run_key, given))
 
 
 def _iterable(values: object, name: str, expected: str) -> Iterable[Any]:

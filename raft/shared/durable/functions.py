@@ -19,7 +19,7 @@ from raft.logs import get_logger
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import check_count, check_delay, check_seconds
 from raft.shared.durable.async_runs import AsyncFunction
-from raft.shared.durable.call_lists import check_id
+from raft.shared.durable.call_lists import check_id, check_run_key
 from raft.shared.durable.context import ExecutionContext, current_context, use_context
 from raft.shared.durable.execution import Attempt
 from raft.shared.durable.handles import Run
@@ -239,7 +239,7 @@ class Function(Generic[P, T]):
             "" if id == "" else check_id(id),
             check_delay("delay", delay),
             check_count("priority", priority),
-            _key="" if key is OMITTED else check_id(key, "the key of a run"),
+            _key="" if key is OMITTED else check_run_key(key),
             _replaces=bool(replace),
         )
 

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from raft.logs import get_logger
+from raft.shared.client.conversions import string_value
 from raft.shared.client.validation import Value, check_count, check_delay, check_seconds
 from raft.shared.durable.async_steps import run_async_step
 from raft.shared.durable.context import CurrentRun, ExecutionContext, current_context
@@ -264,7 +265,7 @@ def receive(name: str, timeout: float | timedelta | None = None) -> Value:
     """
     check_name("the name of a message", name)
     context = _require_context("receive")
-    packed = context.receive(name, timeout)
+    packed = context.receive(string_value(name), timeout)
     return None if packed is None else context.decode(packed)
 
 

@@ -2,6 +2,7 @@
 
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserString, defaultdict, deque
 from dataclasses import dataclass
+from enum import Enum
 from types import MappingProxyType
 
 import pytest
@@ -10,7 +11,7 @@ from requests.structures import CaseInsensitiveDict
 from werkzeug.datastructures import CombinedMultiDict, ImmutableDict, MultiDict
 
 from raft.encoding.values import dump_value
-from raft.shared import sleep, step
+from raft.shared import receive, sleep, step
 from raft.shared.client import conversions
 from raft.shared.client.validation import pack
 from raft.testing import ReplayError, check_replay
@@ -117,3 +118,27 @@ def test_a_dataclass_that_is_stored_as_its_items_warns(base):
 
     with pytest.raises(ReplayError, match="Page is stored as its items"):
         check_replay(ignore, Page("next"))
+
+
+Tenant = Enum("Tenant", {"ACME": "acme"}, type=str)
+
+
+def test_an_enum_member_as_a_key_or_the_name_of_a_message_stands_for_its_value():
+    driver = Driver()
+    driver.execute(lambda: receive(Tenant.ACME))
+    driver.run.send(Tenant.ACME, 1)
+    assert driver.record.state == "ready"
+    assert driver.finish().result == 1
+
+    function = driver.shared.durable(echo)
+    runs = [function.using(key=key).start(1) for key in (Tenant.ACME, "acme")]
+    assert [run.look().state for run in runs] == ["ready", "waiting"]
+
+
+def test_an_enum_member_as_an_id_or_a_name_is_stored_as_in_0_1_0_with_a_warning(caplog):
+    driver = Driver()
+    assert driver.shared.durable(echo).using(id=Tenant.ACME).start(1).look().id == "Tenant.ACME"
+    conversions._log_once.cache_clear()
+    driver.shared.dict(Tenant.ACME).set("key", 1)
+    assert driver.shared.dict("Tenant.ACME").get("key") == 1
+    assert caplog.text.count("is stored as 'Tenant.ACME'") == 2
