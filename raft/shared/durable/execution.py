@@ -541,12 +541,23 @@ class Attempt(ExecutionContext):
         self._confirm_ownership()
         if self._claim.has_recorded and self._has_begun_step:
             return  # only the first new step can continue a loop of another process
+        self._check_retried_step(name)
         failed_call, has_crashed = self._claim.last_try.call, self.lost_tries > 0
         if self._history.is_in_reordered_loop(
             arguments.digest, call, failed_call, has_crashed=has_crashed
         ):
             raise self.refuse(StepError(_SET_LOOP_ADVICE), source.set_loop_location() or "")
         self._check_finished_set_loops()
+
+    def _check_retried_step(self, name: str) -> None:
+        """Warn if another step takes the place of one that has failed, and so may have acted."""
+        failed, label = failing_step(self.run), self._label(name)
+        if not self._has_begun_step and failed != label and failed.split()[:1] == label.split()[:1]:
+            self._warn(
+                "renamed",
+                f"step '{failed}' has failed, but its retry is '{label}', which has another step"
+                " key. If you have renamed the step, check whether it has acted twice",
+            )
 
     def _check_finished_set_loops(self) -> None:
         if location := self._history.wrong_items_at:

@@ -220,3 +220,13 @@ def test_a_set_of_runs_has_the_same_order_in_each_replay():
     driver.execute(function)
 
     assert [run.number for run in sets[0]] == [run.number for run in sets[1]]
+
+
+@pytest.mark.parametrize(("is_renamed", "kinds"), [(False, []), (True, ["renamed"])])
+def test_a_retry_that_calls_another_step_logs_a_warning(is_renamed, kinds):
+    driver = Driver()
+    act, fail = driver.steps()
+    driver.start(lambda: step(fail, "charge", 1))
+    driver.attempt()
+    driver.deploy(lambda: [step(act if is_renamed else fail, "charge", 1), step(act, "ship")])
+    assert (driver.finish().state, driver.kinds()) == ("done", kinds)
