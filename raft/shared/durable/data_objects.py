@@ -34,14 +34,24 @@ def is_data_class(cls: type) -> bool:
     )
 
 
-def hidden_fields(cls: type) -> set[str]:
-    """Return the fields that a data class omits from its `repr`, as is usual for secrets."""
-    fields = {
+def _declared_fields(cls: type) -> dict[str, Any]:
+    return {
         **getattr(cls, "__dataclass_fields__", {}),
         **getattr(cls, "__pydantic_fields__", {}),
         **{field.name: field for field in getattr(cls, "__attrs_attrs__", ())},
     }
-    return {name for name, field in fields.items() if not field.repr}
+
+
+def field_names(cls: type) -> list[str]:
+    """Return the fields of a data class or a named tuple in order, and none for other classes."""
+    if issubclass(cls, tuple) and type(names := getattr(cls, "_fields", None)) is tuple:
+        return list(map(str, names))
+    return list(_declared_fields(cls)) if is_data_class(cls) else []
+
+
+def hidden_fields(cls: type) -> set[str]:
+    """Return the fields that a data class omits from its `repr`, as is usual for secrets."""
+    return {name for name, field in _declared_fields(cls).items() if not field.repr}
 
 
 def slots_of(cls: type) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from raft.shared.durable.data_objects import (
     SCALAR_TYPES,
     built_in_base,
     custom_zone_name,
+    field_names,
     hidden_fields,
     is_data_class,
     read_attributes,
@@ -286,10 +287,11 @@ def _is_number(value: Any) -> bool:
 def class_members(cls: type) -> tuple[dict[str, Any], list[str]]:
     """Return the public constants of an exception class, and the names of its other members.
 
-    A replay needs them if the class is not imported, or if several classes have its name.
+    A replay needs them if the class is not imported, or if several classes have its name. For any
+    other class, the names are those of its fields, which new code may have changed.
     """
     if not issubclass(cls, BaseException) or cls.__module__ == "builtins":
-        return {}, []
+        return {}, field_names(cls)
     members = {name: each for name, each in vars(cls).items() if not name.startswith("_")}
     constants = {name: each for name, each in members.items() if _is_small_scalar(each)}
     return constants, [name for name in members if name not in constants]

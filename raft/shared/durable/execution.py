@@ -479,7 +479,8 @@ class Attempt(ExecutionContext):
             self._warn(
                 "arguments",
                 f"step '{label}' was recorded with other arguments, or for another function of that"
-                " name. Get changing values, such as the time or the rows of a query, in a step",
+                " name. Get changing values, such as the time or the rows of a query, in a step,"
+                " and sort what comes from a set",
             )
         self._history.compare_hidden_items(name, record, arguments)
         changes = mark.get("changes")

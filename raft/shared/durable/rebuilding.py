@@ -6,22 +6,25 @@ up among those that exist already, and their constructors do not run.
 
 from __future__ import annotations
 
+import operator
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import partial, reduce
 from pathlib import Path, PurePath
 from types import BuiltinFunctionType, SimpleNamespace
 from typing import Any, NamedTuple, NoReturn
 from zoneinfo import ZoneInfo
 
 from raft.encoding.values import load_value
+from raft.logs import get_logger
 from raft.shared.durable import source
 from raft.shared.durable.data_objects import (
     BUILT_IN_BASES,
+    field_names,
     is_data_class,
     slots_of,
     write_attributes,
@@ -36,6 +39,8 @@ from raft.shared.durable.describing import (
 from raft.shared.durable.recorded_sets import with_recorded_order
 from raft.shared.durable.results import StepError
 from raft.shared.durable.stand_ins import KnownFacts, make_stand_in
+
+_log = get_logger(__name__)
 
 VerdictHook = Callable[[StepError], object]
 """Called with a `StepError` just before it is raised, so that catching it cannot save the run."""
@@ -177,8 +182,10 @@ class Rebuilder:
     def _rebuild_enum(self, classes: list[int], value: Any, fallback: Any) -> Any:
         cls = self._find_class(classes)
         if cls is not None and issubclass(cls, Enum):
-            with suppress(ValueError):  # new code has removed the member
-                return cls(value)
+            name = KnownFacts(*fallback[2:]).attributes.get("name")
+            if (member := _find_member(cls, name, value)) is not None:
+                return member
+            _warn_of_changed_class(cls)
         is_plain = any(each.look_up() in (str, int) for each in self._recorded(classes))
         return value if is_plain else self.rebuild(fallback)
 
@@ -192,11 +199,16 @@ class Rebuilder:
     ) -> Any:
         base = BUILT_IN_BASES[base_name] if base_name else None
         cls: Any = self._find_class(classes) if classes else base
+        if classes and cls and not _has_fields(cls, self._class_table[classes[0]].other_members):
+            _warn_of_changed_class(cls)
+            cls = base = None
         if base is None and cls and (is_data_class(cls) or issubclass(cls, Mapping | Sequence)):
             allocator = SimpleNamespace if issubclass(cls, SimpleNamespace) else object
             instance = self.objects[number] = allocator.__new__(cls)
         elif base is None:
             cls, instance = None, self.objects.setdefault(number, self.make_stand_in(classes))
+            for each in items:  # later descriptions may refer to them
+                self.rebuild(each)
         else:
             try:
                 instance = self._rebuild_content(number, base, cls or base, items)
@@ -330,6 +342,34 @@ class Rebuilder:
             with suppress(Exception):  # built-in errors cannot change their class
                 substitute = _substitute(type(error), (type(error),), methods)
                 object.__setattr__(error, "__class__", substitute)
+
+
+def _find_member(cls: type[Enum], name: str | None, value: Any) -> Enum | None:
+    """Return the member with a recorded name. Its value may differ, since `auto()` renumbers."""
+    parts = (name or "").split("|")  # several for a combination of flags
+    if all(part in cls.__members__ for part in parts):
+        return reduce(operator.or_, [cls[part] for part in parts])
+    with suppress(ValueError):  # new code has removed the member
+        if (member := cls(value)).name == name or name is None or type(value) is not int:
+            return member
+    return None
+
+
+def _has_fields(cls: type, recorded: list[str]) -> bool:
+    """Return False if new code may have renamed a field, or has moved one of a named tuple."""
+    current = field_names(cls)
+    if issubclass(cls, tuple):
+        return not recorded or recorded == current
+    return set(recorded) <= set(current) or set(current) <= set(recorded)
+
+
+def _warn_of_changed_class(cls: type) -> None:
+    _log.warning(
+        "replay cannot rebuild an object that a step has put into an argument or an error, because"
+        " its class has changed. Keep the old fields and members until old runs have ended"
+        " class=%s",
+        cls.__qualname__,
+    )
 
 
 def _substitute(like: type | _RecordedClass, bases: tuple[type, ...], members: Any) -> Any:

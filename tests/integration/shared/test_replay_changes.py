@@ -1,10 +1,12 @@
 """Test which objects a replay changes on behalf of a step, and what it leaves in them."""
 
+import enum
 import functools
 import itertools
 import logging
 import types
-from dataclasses import dataclass, field
+from collections import namedtuple
+from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 
@@ -298,3 +300,67 @@ def test_a_value_that_a_step_has_stored_is_exactly_the_same_in_a_replay(value):
         return repr(row["value"])
 
     assert Driver().execute(function).result == repr(value)
+
+
+def receipt(*names):
+    cls = make_dataclass("Kind", [(name, bool, False) for name in names])
+    cls.__module__ = __name__
+    return cls
+
+
+def members(base, names):
+    return base("Kind", names, module=__name__)
+
+
+@pytest.mark.parametrize("is_in_error", [False, True])
+@pytest.mark.parametrize(
+    ("old", "new", "make", "read", "expected"),
+    [
+        (members(enum.Enum, "A B"), members(enum.Enum, "A C B"), lambda c: c.B, "name", "B"),
+        (members(enum.Flag, "A B"), members(enum.Flag, "C A B"), lambda c: ~c(0), "name", "A|B"),
+        (
+            members(enum.Enum, {"A": "a"}),
+            members(enum.Enum, {"B": "a"}),
+            lambda c: c.A,
+            "name",
+            "B",
+        ),
+        (members(enum.Enum, "A B"), members(enum.Enum, "B"), lambda c: c.A, "_value_", None),
+        (receipt("paid", "old"), receipt("paid"), lambda c: c(True), "paid", True),
+        (receipt("paid"), receipt("new", "paid"), lambda c: c(True), "paid", True),
+        (receipt("paid"), receipt("is_paid"), lambda c: c(True), "is_paid", None),
+        (
+            namedtuple("Kind", "net tax"),
+            namedtuple("Kind", "tax net"),
+            lambda c: c(9, 1),
+            "net",
+            None,
+        ),
+    ],
+)
+def test_a_deployment_does_not_change_the_meaning_of_a_recorded_object(
+    monkeypatch, caplog, old, new, make, read, expected, is_in_error
+):
+    def fill(found):
+        if is_in_error:
+            raise LookupError(make(old))
+        found.append(make(old))
+
+    def function():
+        found = []
+        try:
+            step(fill, found)
+        except LookupError as error:
+            found = error.args
+        sleep(1)
+        return getattr(found[0], read)
+
+    driver = Driver()
+    monkeypatch.setitem(globals(), "Kind", old)
+    driver.start(function)
+    driver.attempt()
+    monkeypatch.setitem(globals(), "Kind", new)
+    info = driver.finish()
+
+    assert ("class has changed" in caplog.text) == (expected is None)
+    assert "StepError" in info.why if expected is None else info.result == expected
