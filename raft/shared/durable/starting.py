@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast
 
 from raft.encoding.results import Raised, decode_result
@@ -143,13 +144,15 @@ class Starter(Generic[P, T]):
         if (starts := task_starts.get()) is not None and starts.is_active:
             # A task's retry may have other calls, so each child is identified by its arguments.
             return [self._start_child(attempt, call) for call in calls]
-        numbers: list[int] = []
-        # Steps are cut by count alone, because the size of a call may differ in a replay.
-        for first in range(0, len(calls), MAX_STARTS):
-            group = calls[first : first + MAX_STARTS]
-            names = [digest_value([call.id, call.identity()]) for call in group]
-            send = partial(self._send_children, group, names, attempt.run.number)
-            work, digest = partial(_send_with_step_key, send), digest_value(sorted(names))
+        names = [digest_value([call.id, call.identity()]) for call in calls]
+        digest = digest_value(sorted(names))
+        numbers: dict[int, int] = {}  # of the runs, by the position of their call
+        while pending := {at: name for at, name in enumerate(names) if at not in numbers}:
+            # Steps are cut by count alone, because the size of a call may differ in a replay.
+            group = [(calls[at], names[at]) for at in islice(pending, MAX_STARTS)]
+            work = partial(
+                _send_with_step_key, partial(self._send_children, group, attempt.run.number)
+            )
             started = attempt.step(f"start_many {self._function.name}", work, (digest,))
             if len(started) != len(group):
                 raise attempt.refuse(
@@ -158,12 +161,13 @@ class Starter(Generic[P, T]):
                         f" {len(group)}. Get the list of calls from a step"
                     )
                 )
-            numbers += _in_order_of(names, started)
-        return numbers
+            numbers |= _match_calls(pending, started)
+        return [numbers[at] for at in range(len(calls))]
 
     def _send_children(
-        self, calls: list[Call], names: list[bytes], parent: int, prefix: str
+        self, group: list[tuple[Call, bytes]], parent: int, prefix: str
     ) -> list[tuple[int, bytes]]:
+        calls, names = zip(*group, strict=True)
         named = [call._replace(id=call.id or f"{prefix}-{at}") for at, call in enumerate(calls)]
         return list(zip(self._send_many(named, parent), names, strict=True))
 
@@ -243,17 +247,23 @@ class Starter(Generic[P, T]):
         )
 
 
-def _in_order_of(names: list[bytes], started: list[tuple[int, bytes]]) -> list[int]:
-    """Return each call's own run, even if a replay has the calls in another order, as of a set.
+def _match_calls(pending: dict[int, bytes], started: list[tuple[int, bytes]]) -> dict[int, int]:
+    """Give each started run to its own call, even if a replay has the calls in another order.
 
-    A call that was not recorded, such as one with a timestamp, gets the next of the other runs.
+    `pending` has the names of the calls without a run, by position. A run whose call does not
+    recur, as with a timestamp, goes to the first of the remaining calls.
     """
     positions: dict[bytes, list[int]] = {}
-    for position, (_, name) in reversed(list(enumerate(started))):
+    for position, name in reversed(pending.items()):
         positions.setdefault(name, []).append(position)
-    own = [positions[name].pop() if positions.get(name) else None for name in names]
-    others = iter(sorted(each for unused in positions.values() for each in unused))
-    return [started[next(others) if each is None else each][0] for each in own]
+    numbers, unmatched = {}, []
+    for number, name in started:
+        if positions.get(name):
+            numbers[positions[name].pop()] = number
+        else:
+            unmatched.append(number)
+    remaining = [position for position in pending if position not in numbers]
+    return numbers | dict(zip(remaining, unmatched, strict=False))
 
 
 def _send_with_step_key(send: Callable[[str], T]) -> T:

@@ -275,6 +275,24 @@ def test_a_replay_with_the_calls_in_another_order_gets_the_run_of_each_call():
     assert (seen, driver.findings) == (["abca", "bcaa"], [])
 
 
+@pytest.mark.parametrize("stop_after", [1, 2, 3])
+def test_calls_in_another_order_get_their_runs_across_several_writes(monkeypatch, stop_after):
+    monkeypatch.setattr("raft.shared.durable.starting.MAX_STARTS", 2)
+    driver, order, started = CountingDriver(), list("abcde"), []
+
+    def function():
+        started[:] = driver.double.start_many([(name,) for name in order])
+        sleep(1)
+
+    driver.start(function)
+    driver.attempt(stop_after)
+    order[:] = "ecadb"
+
+    assert driver.finish().state == "done"
+    assert [run.look().args[0] for run in started] == order
+    assert (len(driver.shared.runs("double")), driver.findings) == (5, [])
+
+
 def finish_children(driver):
     while (row := driver._send(c.ClaimRun(-2, None))) is not True:
         child = RunRecord(*row)
