@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterable, Mapping
+from datetime import date, datetime
 from enum import Enum, Flag
 from functools import reduce
 from typing import Any
@@ -156,6 +157,8 @@ def _find_named(cls: Any, text: str) -> Any:
 def _allows(choice: Choice, value: object) -> bool:
     if hasattr(choice.cls, "__required_keys__"):  # a `TypedDict`
         return type(value) is dict
+    if choice.cls is date and isinstance(value, datetime):  # a subclass, but equal to no date
+        return False
     try:
         return isinstance(value, choice.cls) or (choice.cls is float and type(value) is int)
     except TypeError:  # a protocol

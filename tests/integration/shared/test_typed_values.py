@@ -537,3 +537,13 @@ def test_a_step_may_set_a_field_of_a_model_whose_field_names_have_another_order(
     monkeypatch.setattr("raft.shared.durable.arguments._digest_of_order", lambda _: b"other")
 
     assert (driver.finish().result, driver.findings) == (["t", ["token"]], [])
+
+
+def test_a_run_waits_for_other_code_if_a_datetime_field_has_become_a_date():
+    old = deployed(("due", datetime))
+    value = old(datetime(2027, 1, 1, tzinfo=UTC))
+    driver = start(annotated(old, value)[0], value)
+    driver.attempt()
+    driver.deploy(annotated(deployed(("due", date)), None)[0], is_wrapped=False)
+
+    assert "due was recorded as datetime, not as date" in driver.attempt().why
