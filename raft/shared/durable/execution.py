@@ -792,12 +792,27 @@ class Attempt(ExecutionContext):
             history = self._history
             is_known = name in history.changes
             # A cancelled run must get back to where it was, or it might miss its `finally` blocks.
-            is_new = not (is_known or history.is_replaying or history.has_cancel_request)
+            is_old = history.is_replaying or history.has_cancel_request or self._is_retry_due()
+            is_new = not (is_known or is_old)
             if is_new:
                 self._check_run_limits()
+                if self.lost_tries:
+                    self._warn(
+                        "renamed",
+                        f"the run takes the new branch of changed({name!r}) after a crash. If old"
+                        " code has crashed in the next step, check whether that step has acted",
+                    )
                 self._record(CHANGE_PREFIX + name, b"")
             self._changes[name] = is_known or is_new
         return self._changes[name]
+
+    def _is_retry_due(self) -> bool:
+        """Return True if an earlier try has failed in the run's next step, which may have acted."""
+        if self._claim.has_recorded:
+            return False
+        position = failing_step(self.run).partition(" ")[0]  # `repeat` keeps only this
+        next_position = str(len(self._history.steps) + 1)
+        return self._claim.last_try.call is not None or position == next_position
 
     def _raise_if_cancelled(self, awaits: str = "") -> None:
         """Raise `CancelledError` once after `cancel(cleanup=True)`, but never in cleanup code."""

@@ -272,8 +272,9 @@ def receive(name: str, timeout: float | timedelta | None = None) -> Value:
 def changed(name: str) -> bool:
     """Return True if this run should take the new code of the change called `name`.
 
-    Returns False in a run that had already recorded something beyond this place. A run decides once
-    for each name. When the old runs have ended, you can delete the call.
+    Returns False in a run that had already recorded something beyond this place, or is retrying a
+    step there. A run decides once for each name. When the old runs have ended, you can delete the
+    call.
     """
     check_name("the name of a change", name)
     return _require_context("changed").changed(name)

@@ -290,12 +290,11 @@ def test_a_set_that_cannot_be_recorded_says_which_members_are_allowed(driver, me
     assert "set members must be strings, bytes, floats or 64-bit integers" in info.why
 
 
-def test_a_retry_keeps_its_key_if_a_new_branch_calls_a_step_of_another_name(driver):
+def test_a_retry_keeps_its_key_if_new_code_inserts_a_step_of_another_name(driver):
     act, fail = driver.steps()
 
     def new():
-        if changed("fee"):
-            step(act, "fee")
+        step(act, "fee")
         step(fail, "order", 1)
 
     driver.start(lambda: step(fail, "order", 1))

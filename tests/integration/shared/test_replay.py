@@ -722,6 +722,38 @@ def test_an_old_run_keeps_the_old_branch_to_its_end(driver, act):
     assert (driver.finish().state, driver.acts) == ("done", ["charge", "charge"])
 
 
+@pytest.mark.parametrize("tries", [1, 5])
+def test_a_run_that_retries_a_step_beyond_the_place_keeps_the_old_branch(driver, act, fail, tries):
+    def new():
+        return step(act, "new") if changed("v2") else step(fail, "old", 2)
+
+    driver.start(lambda: step(fail, "old", 2), tries=tries)
+    driver.attempt()
+    driver.deploy(new)
+    driver.run.repeat()
+
+    assert (driver.finish().result, driver.acts, driver.findings) == ("old", ["old"] * 3, [])
+    assert len(set(driver.keys)) == 1
+
+
+def test_a_run_that_retries_a_step_before_the_place_takes_the_new_branch(driver, fail):
+    driver.start(lambda: step(fail, "charge", 1))
+    driver.attempt()
+    driver.deploy(lambda: [step(fail, "charge", 1), changed("v2")])
+
+    assert (driver.finish().result, driver.findings) == (["charge", True], [])
+
+
+def test_taking_the_new_branch_after_a_crash_logs_a_warning(driver, act):
+    driver.start(lambda: step(act, "old"))
+    driver.claim()
+    driver._send(RemoveWorker(-1))
+    driver._send(RenewWorker(-1, "", {"f": 0}, 10**18, 0, []))
+    driver.deploy(lambda: changed("v2"))
+
+    assert (driver.finish().result, driver.kinds()) == (True, ["renamed"])
+
+
 @pytest.mark.parametrize("later", [lambda: changed("check"), lambda: True])
 def test_a_new_run_takes_the_new_branch_also_after_the_call_is_deleted(driver, act, later):
     driver.start(define(act, lambda: changed("check")))
