@@ -161,10 +161,13 @@ class Describer:
         if cls is Decimal:  # CBOR would turn infinity into a float, and drop the sign of zero
             self._count(len(text := str(value)))
             return ["decimal", text]
+        if cls is range:
+            return ["range", *map(self._describe, (value.start, value.stop, value.step))]
         if cls.__module__ in _CBOR_MODULES:
             with suppress(ValueError):
                 self._count(len(data := pack(value)))
-                return ["plain", load_value(data)]
+                if type(copy := load_value(data)) is cls:
+                    return ["plain", copy]
         return self._describe_unrecorded(value)
 
     def _number(self, value: object) -> int:

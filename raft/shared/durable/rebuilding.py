@@ -418,6 +418,8 @@ def _rebuild_simple_value(description: list[Any]) -> Any:
             return (Path if is_concrete else PurePath)(data.decode(errors="surrogatepass"))
         case ["timedelta", *parts]:
             return timedelta(*parts)
+        case ["range", *parts]:
+            return range(*parts)
         case ["date", text]:
             return date.fromisoformat(text)
         case ["time", text]:

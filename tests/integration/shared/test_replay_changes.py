@@ -288,7 +288,7 @@ CET = timezone(timedelta(hours=1), "CET")
 
 
 @pytest.mark.parametrize(
-    "value", [Decimal("inf"), Decimal("-0.00"), datetime(2026, 1, 2, tzinfo=CET)]
+    "value", [Decimal("inf"), Decimal("-0.00"), datetime(2026, 1, 2, tzinfo=CET), range(1, 9, 2)]
 )
 def test_a_value_that_a_step_has_stored_is_exactly_the_same_in_a_replay(value):
     def store(row):
