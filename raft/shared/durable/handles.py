@@ -28,6 +28,7 @@ from raft.shared.durable.results import (
     RunFailedError,
     RunNotFoundError,
     StepError,
+    is_success,
     pack_error,
     pack_result,
 )
@@ -352,7 +353,7 @@ class Run(Generic[T]):
         if seconds <= 0.0 or async_bridge.in_event_loop() or is_in_worker():
             return None
         packed = self._parts.long_poll(seconds, "end", self.number, is_consistent=False)
-        return packed if packed and not isinstance(decode_result(packed), Raised) else None
+        return packed if is_success(packed) else None
 
     def _poll_result(self, deadline: float) -> bytes | None:
         if (success := self._poll_local_success(deadline)) is not None:

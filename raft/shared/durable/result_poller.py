@@ -17,6 +17,7 @@ from raft.errors import InvalidConfigError, copy_error
 from raft.runtime import start_thread
 from raft.shared.client.cancellation import Cancellation, QueryCancelled
 from raft.shared.client.connection import SharedConnection
+from raft.shared.durable.results import is_success
 
 POLLER_THREAD_NAME = "raft-shared-results"
 _POLL_TIMEOUT = 60.0  # maximum seconds that one long poll may last
@@ -117,22 +118,28 @@ class ResultPoller:
         """Complete the waits that are over.
 
         A waiter's first read asks the leader, because the run may be new or just repeated. So does
-        a read after a long poll that brought no news, because the node may be cut off.
+        a read after a long poll that brought no news, because the node may be cut off. Otherwise
+        the node's own state is read, but only its successes count: it may be replaying its log.
         """
-        is_consistent = not (is_notified and all(each.was_read for each in waiters))
-        query = partial(self._parts.query_runs, is_consistent=is_consistent)
+        is_local = is_notified and all(each.was_read for each in waiters)
         numbers = list({each.number for each in waiters})
-        try:
-            results = query("results", numbers)
-        except InvalidConfigError:
-            raise
-        except ValueError:  # the node runs 0.1.0
-            results = {number: query("result", number) for number in numbers}
+        results = self._query(numbers, is_consistent=not is_local)
+        if is_local and not all(each is None or is_success(each) for each in results.values()):
+            results = self._query(numbers, is_consistent=True)
         for waiter in waiters:
             if waiter.number in results:  # else the response was full
                 waiter.was_read = True
                 if (packed := results[waiter.number]) is not None or waiter.is_overdue:
                     self._finish(waiter, packed)
+
+    def _query(self, numbers: list[int], *, is_consistent: bool) -> dict[int, bytes | None]:
+        query = partial(self._parts.query_runs, is_consistent=is_consistent)
+        try:
+            return dict(query("results", numbers))
+        except InvalidConfigError:
+            raise
+        except ValueError:  # the node runs 0.1.0
+            return {number: query("result", number) for number in numbers}
 
     def _wait_for_any(self, waiters: list[_Waiter]) -> bool:
         """Block until one of the runs may have ended. Return False if the node did not say so."""

@@ -116,3 +116,8 @@ def unpack_result(packed: bytes) -> Any:
     if isinstance(outcome, Raised):
         raise outcome.error
     return outcome
+
+
+def is_success(packed: bytes | None) -> bool:
+    """Return True if the answer to a query for a run's result says that the run is done."""
+    return bool(packed and not isinstance(decode_result(packed), Raised))

@@ -22,6 +22,7 @@ from raft.shared import (
 from raft.shared.client.async_bridge import _POOL_THREADS, CallPool
 from raft.shared.durable.context import current_context
 from raft.shared.durable.result_poller import ResultPoller
+from raft.shared.durable.results import pack_error
 from raft.shared.durable.task_starts import TaskStarts, task_starts
 from raft.shared.fsm.queries import RUN_QUERIES
 from raft.testing import check_replay
@@ -163,6 +164,27 @@ def test_cancelled_and_expired_waits_leave_nothing_and_spare_the_others(shared, 
         await until_true(lambda: not threads("results") and not long_polls(machine))
 
     complete(main())
+
+
+@pytest.mark.parametrize("stale", [b"", pack_error(ConnectionError("before repeat()"))])
+def test_a_wait_ignores_the_failure_or_absence_that_a_lagging_node_reports(
+    shared, double, machine, monkeypatch, stale
+):
+    query = shared._parts.query_runs
+
+    def query_lagging_node(name, *arguments, is_consistent=True):
+        if name == "results" and not is_consistent:
+            return dict.fromkeys(arguments[0], stale)
+        return query(name, *arguments, is_consistent=is_consistent)
+
+    async def main():
+        task = asyncio.create_task((await double.aio.start(1)).result())
+        await until_true(lambda: long_polls(machine))
+        with shared.work(1):
+            return await task
+
+    monkeypatch.setattr(shared._parts, "query_runs", query_lagging_node)
+    assert complete(main()) == 2
 
 
 def test_closing_the_connection_ends_a_wait(shared, double, machine):
