@@ -22,7 +22,7 @@ from raft.shared.client import async_bridge
 from raft.shared.client.cancellation import call_cancellably
 from raft.shared.client.watcher import Watcher
 from raft.shared.dicts import Counter, SharedDict
-from raft.shared.durable.async_runs import wait_for_result
+from raft.shared.durable.async_runs import AsyncRun, wait_for_result
 from raft.shared.durable.handles import Run
 from raft.shared.fsm.watches import DictChange
 from raft.shared.queues import Queue, RateLimit, Work
@@ -230,6 +230,6 @@ class AsyncShared:
         """Return a rate limiter that allows `most` hits in any window of `per` seconds."""
         return AsyncRateLimit(self._shared.rate_limit(name, most, per=per))
 
-    async def result(self, run: Run[T], timeout: float | None = None) -> T:
+    async def result(self, run: Run[T] | AsyncRun[T], timeout: float | None = None) -> T:
         """Wait for a run's result, as `Run.result` does. Cancellation ends only the wait."""
-        return await wait_for_result(run, timeout)
+        return await wait_for_result(run._run if isinstance(run, AsyncRun) else run, timeout)

@@ -1,7 +1,8 @@
 """Starts and follows runs from asyncio tasks. `Function.aio` is the entry point.
 
 Short calls execute the blocking methods on the connection's `CallPool`, and waits for results share
-its `ResultPoller`. So the number of threads does not depend on the number of tasks.
+its `ResultPoller`. So the number of threads does not depend on the number of tasks. Arguments are
+encoded on the event loop, because other tasks may change them once the calling task is suspended.
 """
 
 from __future__ import annotations
@@ -65,11 +66,11 @@ class AsyncRun(Generic[T]):
 
     async def answer(self, name: str, value: Value = True) -> bool:
         """Answer the run's `wait_for(name)`. See `Run.answer`."""
-        return await _call(self._run._parts, partial(self._run.answer, name, value))
+        return await _call(self._run._parts, self._run._prepare_answer(name, value))
 
     async def send(self, name: str, value: Value = True, *, id: str | int = "") -> bool:
         """Add a message for the run's `receive(name)`. See `Run.send`."""
-        return await _call(self._run._parts, partial(self._run.send, name, value, id=id))
+        return await _call(self._run._parts, self._run._prepare_send(name, value, id))
 
     async def cancel(self, *, cleanup: bool = False) -> bool:
         """Cancel the run. See `Run.cancel`."""
@@ -93,7 +94,8 @@ class AsyncStarter(Generic[P, T]):
 
     async def start(self, /, *args: P.args, **named: P.kwargs) -> AsyncRun[T]:
         """Start a run. See `Function.start`."""
-        return AsyncRun(await _call(self._parts, lambda: self._starter.start(*args, **named)))
+        call = self._starter._pack_call(args, named)
+        return AsyncRun(await _call(self._parts, partial(self._starter._start_packed, call)))
 
     async def start_many(
         self,
@@ -103,7 +105,8 @@ class AsyncStarter(Generic[P, T]):
         keys: Iterable[str | int] | None = None,
     ) -> list[AsyncRun[T]]:
         """Start a run for each tuple of arguments. See `Function.start_many`."""
-        runs = await _call(self._parts, partial(self._starter.start_many, calls, ids, keys=keys))
+        packed = self._starter._pack_calls(calls, ids, keys)
+        runs = await _call(self._parts, partial(self._starter._start_all, packed))
         return [AsyncRun(run) for run in runs]
 
 

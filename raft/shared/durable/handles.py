@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache, partial
@@ -383,8 +384,15 @@ class Run(Generic[T]):
         size limit. It also returns False if `wait_for(name)` has timed out, and the run now sleeps
         or waits for something else. In that case, a later `wait_for(name)` still gets the value.
         """
+        return self._prepare_answer(name, value)()
+
+    def _prepare_answer(self, name: str, value: Value) -> Callable[[], bool]:
+        """Encode an answer, and return the blocking call that stores it."""
         check_name("the name of an answer", name)
-        fields = self.number, ANSWER_SIGNAL_PREFIX + name, pack_result("the answer", value)
+        return partial(self._answer, name, pack_result("the answer", value))
+
+    def _answer(self, name: str, packed: bytes) -> bool:
+        fields = self.number, ANSWER_SIGNAL_PREFIX + name, packed
         is_late = self._has_stopped_waiting(name)
         try:
             is_stored = self._parts.apply_run_command(SignalRun(*fields))
@@ -415,6 +423,10 @@ class Run(Generic[T]):
                 message.
             NotAppliedError: a server is too old for messages.
         """
+        return self._prepare_send(name, value, id)()
+
+    def _prepare_send(self, name: str, value: Value, id: str | int) -> Callable[[], bool]:
+        """Encode a message, and return the blocking call that stores it."""
         check_name("the name of a message", name)
         key = str(id) if type(id) is int else id
         if key != "":
@@ -423,7 +435,7 @@ class Run(Generic[T]):
         if isinstance(attempt := current_context.get(), Attempt):
             if (starts := task_starts.get()) is not None and starts.is_active:
                 digest, work = digest_value([self.number, value]), partial(self._send, name, packed)
-                return bool(starts.start(f"send {name}", digest, str(key), work))
+                return lambda: bool(starts.start(f"send {name}", digest, str(key), work))
 
             def send() -> bool:
                 if not key:
@@ -431,8 +443,8 @@ class Run(Generic[T]):
                 # The step key alone would be the same in a later run with this run's id.
                 return self._send(name, packed, key or f"{attempt.run.number} {step_key()}")
 
-            return bool(attempt.step(f"send {name}", send, (self.number, value, key)))
-        return self._send(name, packed, key)
+            return lambda: bool(attempt.step(f"send {name}", send, (self.number, value, key)))
+        return partial(self._send, name, packed, key)
 
     def _send(self, name: str, packed: bytes, id: str | int) -> bool:
         self._parts.require_version_4("send()")

@@ -76,19 +76,23 @@ class Starter(Generic[P, T]):
             InvalidConfigError: another function with the same name has replaced this one.
             NotAppliedError: the run has a key, and a server is too old for keys.
         """
-        function, context = self._function, current_context.get()
-        function._check_not_replaced()
-        data, digest = function._pack_arguments(args, named, self._extra)
+        return self._start_packed(self._pack_call(args, named))
+
+    def _pack_call(self, args: Any, named: Any) -> Call:
+        self._function._check_not_replaced()
+        data, digest = self._function._pack_arguments(args, named, self._extra)
         if self._replaces and not self._key:
             raise InvalidConfigError(_REPLACE_ADVICE)
-        call = Call(self._id, digest, data, self._key)
-        if isinstance(context, Attempt):
+        return Call(self._id, digest, data, self._key)
+
+    def _start_packed(self, call: Call) -> Run[T]:
+        if isinstance(context := current_context.get(), Attempt):
             number = self._start_child(context, call)
             if number == context.run.number:
                 _log.warning(
                     "start() executes nothing, because the run has passed its own id. Give the next"
                     " run another id, or none function=%s id=%r run=%d",
-                    *(function.name, self._id, number),
+                    *(self._function.name, self._id, number),
                 )
         else:
             number = self._send(call, 0, self._id)
@@ -112,8 +116,10 @@ class Starter(Generic[P, T]):
             OperationIDError: an id was already used with other arguments.
             OutcomeUnknownError: some of the runs may have started.
         """
-        packed, context = self._pack_calls(calls, ids, keys), current_context.get()
-        if isinstance(context, Attempt):
+        return self._start_all(self._pack_calls(calls, ids, keys))
+
+    def _start_all(self, packed: list[Call]) -> list[Run[T]]:
+        if isinstance(context := current_context.get(), Attempt):
             numbers = self._start_children(context, packed)
         else:
             numbers = self._send_many(packed, 0)

@@ -103,6 +103,28 @@ def test_typed_arguments_and_results_are_rebuilt(shared):
         assert complete(main()) == [Point(-1), Point(-2)]
 
 
+def test_a_call_reads_its_arguments_before_its_task_is_suspended(shared, double, monkeypatch):
+    chat = shared.durable(lambda: [wait_for("a"), receive("m")], name="chat")
+    pool_call, value = CallPool.call, []
+
+    async def change_and_call(*arguments):
+        value.append("too late")
+        try:
+            return await pool_call(*arguments)
+        finally:
+            value.clear()
+
+    async def main():
+        run = await chat.aio.start()
+        assert [await run.answer("a", value), await run.send("m", value)] == [True, True]
+        runs = [run, await double.aio.start(value), *await double.aio.start_many([(value,)])]
+        return [await shared.aio.result(each) for each in runs]
+
+    monkeypatch.setattr(CallPool, "call", change_and_call)
+    with shared.work(1):
+        assert complete(main()) == [[[], []], [], []]
+
+
 def test_errors_are_those_of_the_blocking_methods(double):
     async def main():
         with pytest.raises(TypeError, match="missing a required argument"):
