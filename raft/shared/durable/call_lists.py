@@ -30,17 +30,22 @@ class Call(NamedTuple):
 
 def check_id(id: object) -> str:
     """Return the id of a run as text. Raise `ValueError` if it cannot be one."""
-    text = str(id) if type(id) is int else id
-    check_name("the id of a run", text)
+    text = _check_text("the id of a run", id)
     warn_if_stored_by_name(text)
     return str(text)
 
 
-def check_run_key(key: Any) -> str:
+def check_run_key(key: object) -> str:
     """Return the key of a run as text. Raise `ValueError` if it cannot be one."""
-    text = str(key) if type(key) is int else key
-    check_name("the key of a run", text)
-    return string_value(text)
+    return string_value(_check_text("the key of a run", key))
+
+
+def _check_text(what: str, value: object) -> str:
+    text = str(value) if type(value) is int else value
+    if not isinstance(text, str):
+        raise ValueError(f"{what} must be a string or an integer, not {type(text).__name__}")
+    check_name(what, text)
+    return text
 
 
 def id_conflict(function: str, id: str) -> OperationIDError:

@@ -266,7 +266,7 @@ def test_an_id_starts_one_run_whatever_its_key(driver):
 @pytest.mark.parametrize(
     ("start", "error", "text"),
     [
-        (lambda f: f.using(key=None), ValueError, "the key of a run must be a string"),
+        (lambda f: f.using(key=None), ValueError, "must be a string or an integer, not NoneType"),
         (lambda f: f.using(key=""), ValueError, "the key of a run is empty"),
         (lambda f: f.using(replace=True).start(1), InvalidConfigError, "needs a key"),
         (lambda f: f.using(replace=True).start_many([(1,)]), InvalidConfigError, "needs a key"),
