@@ -16,7 +16,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
-from itertools import chain, cycle, groupby, islice, repeat
+from itertools import chain, cycle, groupby, islice, repeat, zip_longest
 from pathlib import PurePath
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -123,7 +123,9 @@ def _held_objects(value: Any) -> list[Any]:
         return []  # the containers in a `cycle` or a `csv.DictReader` are its own state
     held = []
     for each in gc.get_referents(value):
-        held += gc.get_referents(each) if type(each) is CellType else [each]
+        # `zip_longest` puts NULL into its tuple of iterators, so reading that would crash Python.
+        is_holder = type(each) is CellType or (cls is zip_longest and type(each) is tuple)
+        held += gc.get_referents(each) if is_holder else [each]
     return [
         each
         for each in held

@@ -162,3 +162,17 @@ def test_steps_may_share_an_iterator_in_a_long_lived_object():
         return [step(next, settings["ids"]) for _ in range(2)]
 
     assert check_replay(function) == [0, 1]
+
+
+def test_a_step_may_exhaust_zip_longest_and_change_its_items():
+    def mark(pairs):
+        for row, price in pairs:
+            row["price"] = price
+
+    def function():
+        rows = [{}, {}]
+        step(mark, itertools.zip_longest(rows, [3]))
+        sleep(1)
+        return rows
+
+    assert Driver().execute(function).result == [{"price": 3}, {"price": None}]
