@@ -18,7 +18,14 @@ from enum import Enum
 from functools import partial
 from itertools import chain, cycle, groupby, islice, repeat, zip_longest
 from pathlib import PurePath
-from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
+from types import (
+    BuiltinMethodType,
+    CellType,
+    FunctionType,
+    MethodType,
+    MethodWrapperType,
+    ModuleType,
+)
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -50,7 +57,8 @@ _COMPARABLE_TYPES = SCALAR_TYPES | {date, datetime, time, timedelta, Decimal, UU
 _DICT_VIEW_TYPES: tuple[type, ...] = type({}.keys()), type({}.values()), type({}.items())
 # Files and cursors are iterators too, but steps share them for other reasons than to read on.
 _ITERATOR_MODULES = "builtins", "itertools", "collections", "_collections", "csv", "_csv"
-_CALLBACK_TYPES = partial, MethodType, BuiltinMethodType
+_METHOD_TYPES = MethodType, BuiltinMethodType, MethodWrapperType
+_CALLBACK_TYPES = partial, *_METHOD_TYPES
 
 _ALL_CHANGES_LOST = Describer().pack([False, []])
 _ADVICE = (
@@ -114,7 +122,7 @@ def _held_objects(value: Any) -> list[Any]:
     cls = type(value)
     if cls is partial:
         return [value.func, *value.args, *value.keywords.values()]
-    if cls in (MethodType, BuiltinMethodType):
+    if cls in _METHOD_TYPES:
         return [] if _read_content(value.__self__) is None else [value.__self__]
     if issubclass(cls, _DICT_VIEW_TYPES):
         # `value.mapping` is only a proxy, and `changes` must recognize a dict that is global.
@@ -238,8 +246,8 @@ class StepArguments:
             forms = [self._examine_argument(value, at) for at, value in enumerate(args)]
         if named:
             forms.append({key: self._examine_argument(named[key], key) for key in sorted(named)})
-        if type(function) in (MethodType, BuiltinMethodType):
-            owner = function.__self__  # type: ignore[attr-defined]  # both types have it
+        if type(function) in _METHOD_TYPES:
+            owner = function.__self__  # type: ignore[attr-defined]  # these types have it
             form = self._examine_argument(owner, -1)
             # The state of a mutable owner, such as a client's counters, does not identify the call.
             if form is not None and type(owner).__hash__ is not None:

@@ -167,6 +167,20 @@ def test_a_replay_repeats_what_a_step_changed_through_a_dict_view(driver, mappin
     assert driver.findings == []
 
 
+def test_a_replay_repeats_what_a_step_changed_through_a_special_method(driver):
+    def fetch(on_price):
+        on_price("tea", 3)
+
+    def function():
+        prices = {}
+        step(fetch, prices.__setitem__)
+        step(prices.__setitem__, "milk", 2)
+        sleep(1)
+        return prices
+
+    assert (driver.execute(function).result, driver.findings) == ({"tea": 3, "milk": 2}, [])
+
+
 def test_a_replay_does_not_change_a_lasting_dict_again_through_its_view(driver):
     rows = {"a": {"n": 1}}
 
