@@ -65,6 +65,7 @@ from raft.shared.fsm.run_commands import (
     CANCELLED_MESSAGE,
     MAX_RUN_BYTES,
     MAX_STEPS,
+    MESSAGE_SIGNAL_PREFIX,
     MIN_OWNERSHIP_NS,
     message_signal,
 )
@@ -796,15 +797,25 @@ class Attempt(ExecutionContext):
             is_new = not (is_known or is_old)
             if is_new:
                 self._check_run_limits()
-                if self.lost_tries:
-                    self._warn(
-                        "renamed",
-                        f"the run takes the new branch of changed({name!r}) after a crash. If old"
-                        " code has crashed in the next step, check whether that step has acted",
-                    )
+                self._warn_if_place_was_passed(name)
                 self._record(CHANGE_PREFIX + name, b"")
             self._changes[name] = is_known or is_new
         return self._changes[name]
+
+    def _warn_if_place_was_passed(self, change: str) -> None:
+        """Warn if old code may have got beyond a `changed` without leaving a record."""
+        messages = sum(each.startswith(MESSAGE_SIGNAL_PREFIX) for each in self.run.answers)
+        has_unread = messages > self._received.total() and not self._claim.has_recorded
+        if self.lost_tries:
+            doubt = "crashed in the next step. Check whether that step has acted"
+        elif has_unread and self._is_before_last_stop():
+            doubt = "waited in a later receive(). Check that each message reaches the right call"
+        else:
+            return
+        self._warn(
+            "renamed",
+            f"the run takes the new branch of changed({change!r}), but old code may have {doubt}",
+        )
 
     def _is_retry_due(self) -> bool:
         """Return True if an earlier try has failed in the run's next step, which may have acted."""

@@ -38,7 +38,7 @@ class Finding(NamedTuple):
     - `overlap`: two steps execute at the same time.
     - `swapped`: the items of a loop over a set may have got each other's results.
     - `class`: a replayed error may match another `except` clause than the real one.
-    - `renamed`: a retry may call another step than the one that failed or crashed.
+    - `renamed`: new code may have replaced a step or wait that the run had reached.
     """
 
     kind: FindingKind

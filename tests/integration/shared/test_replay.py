@@ -744,6 +744,21 @@ def test_a_run_that_retries_a_step_before_the_place_takes_the_new_branch(driver,
     assert (driver.finish().result, driver.findings) == (["charge", True], [])
 
 
+@pytest.mark.parametrize(("is_before", "kinds"), [(True, ["renamed"]), (False, [])])
+def test_a_new_branch_that_may_take_the_messages_of_old_code_logs_a_warning(
+    driver, is_before, kinds
+):
+    def new():
+        return [is_before and changed("v2"), receive("reply"), changed("v2"), receive("reply")]
+
+    driver.execute(lambda: [receive("reply"), receive("reply")])
+    driver.deploy(new)
+    for text in "email", "phone":
+        driver.run.send("reply", text)
+
+    assert (driver.finish().state, driver.kinds()) == ("done", kinds)
+
+
 def test_taking_the_new_branch_after_a_crash_logs_a_warning(driver, act):
     driver.start(lambda: step(act, "old"))
     driver.claim()
