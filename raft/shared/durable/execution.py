@@ -793,7 +793,9 @@ class Attempt(ExecutionContext):
             history = self._history
             is_known = name in history.changes
             # A cancelled run must get back to where it was, or it might miss its `finally` blocks.
-            is_old = history.is_replaying or history.has_cancel_request or self._is_retry_due()
+            is_old = (
+                history.is_replaying or history.has_cancel_request or self._has_tried_next_step()
+            )
             is_new = not (is_known or is_old)
             if is_new:
                 self._check_run_limits()
@@ -817,7 +819,7 @@ class Attempt(ExecutionContext):
             f"the run takes the new branch of changed({change!r}), but old code may have {doubt}",
         )
 
-    def _is_retry_due(self) -> bool:
+    def _has_tried_next_step(self) -> bool:
         """Return True if an earlier try has failed in the run's next step, which may have acted."""
         if self._claim.has_recorded:
             return False
