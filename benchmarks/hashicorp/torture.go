@@ -116,8 +116,10 @@ func torture(text string) {
 	must(err)
 	snapshots, err := raft.NewFileSnapshotStore(s.Folder, 2, os.Stderr)
 	must(err)
+	// With the default of 2 requests in flight, a leader can deadlock after a follower has rejected
+	// one (hashicorp/raft#612). A long pipeline avoids that, and still tests pipelined requests.
 	transport, err := raft.NewTCPTransportWithConfig(s.Bind, nil, &raft.NetworkTransportConfig{
-		ServerAddressProvider: s, MaxPool: 3, Timeout: 10 * time.Second})
+		ServerAddressProvider: s, MaxPool: 3, MaxRPCsInFlight: 130, Timeout: 10 * time.Second})
 	must(err)
 	machine := &registers{values: map[string]string{}}
 	node, err := raft.NewRaft(config, machine, store, store, snapshots, transport)
