@@ -156,6 +156,23 @@ def test_children_are_one_step_and_start_once_although_the_step_was_not_recorded
     assert seen == [sorted(driver.runs)[1:]] * 3
 
 
+def test_other_calls_before_the_step_is_recorded_stop_with_advice(driver):
+    order = calls(3)
+
+    def parent():
+        driver.double.start_many(order)
+        sleep(1)
+
+    run = driver.start(parent)
+    driver.attempt()
+    run.cancel()
+    run.repeat(after=0)
+    order.reverse()
+
+    assert "Sort what comes from a set" in driver.finish().error
+    assert len(driver.runs) == 4
+
+
 def test_a_retried_step_starts_nothing_twice_if_it_passes_ids(driver):
     _, fail = driver.steps()
 
