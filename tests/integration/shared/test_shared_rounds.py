@@ -33,8 +33,8 @@ class Rounds:
         self.is_in_flight |= bool(batch)
         return "".join(each.request.header.id for each in batch)
 
-    def add(self, sender, command=STEPS):
-        request = ForwardRequest(RPCHeader(sender), ((b"id", command),))
+    def add(self, sender, command=STEPS, count=1):
+        request = ForwardRequest(RPCHeader(sender), ((b"id", command),) * count)
         return self._append(self.queue.add(None, request))
 
     def commit(self):
@@ -66,6 +66,20 @@ def test_workers_that_come_one_after_another_end_up_in_one_round(rounds):
 @pytest.mark.parametrize("command", [START, CLAIM])
 def test_nobody_waits_for_a_host_that_may_have_no_more_work(rounds, command):
     assert [rounds.add("a", command), rounds.add("b"), rounds.commit()] == ["a", "", "b"]
+
+
+def test_the_next_two_rounds_wait_for_a_host_with_many_callers(rounds):
+    assert [rounds.add("a", START, count=3), rounds.commit()] == ["a", ""]
+    for _ in range(2):
+        assert [rounds.add("b", CLAIM), rounds.add("a", START), rounds.commit()] == ["", "ba", ""]
+    assert rounds.add("b", CLAIM) == "b"
+
+
+def test_many_callers_that_do_not_return_delay_a_claim_only_briefly(rounds):
+    began = rounds.now
+    assert [rounds.add("a", START, count=3), rounds.commit()] == ["a", ""]
+    assert [rounds.add("b", CLAIM), rounds.wait()] == ["", "b"]
+    assert rounds.now - began < 0.011
 
 
 def test_any_other_command_goes_at_once_and_keeps_the_order(rounds):

@@ -2,8 +2,9 @@
 
 A round of replication costs about as much for one host's commands as for those of all hosts. A
 worker with short steps sends its next command soon after a result, so workers that have shared one
-round can share the next. The first command therefore waits for the round in flight, and for the
-workers of that round. If they do not come in time, the next rounds do not wait.
+round can share the next. So can the callers of a host that has sent many commands at once. The
+first command therefore waits for the round in flight, and for those workers and callers. If they do
+not come in time, the next rounds do not wait.
 
 A held request has not been checked or appended, so holding it is like a delay in the network.
 """
@@ -19,6 +20,7 @@ from raft.types import ServerID
 
 _MAX_WAIT = 0.01  # seconds to wait for the round in flight, and again for its workers
 _MAX_SKIPPED_WAITS = 255
+_MANY_COMMANDS = 3  # a single caller causes at most two at once: a start, and a worker's claim
 
 
 class Forwarded(NamedTuple):
@@ -36,7 +38,8 @@ class ForwardQueue:
     ) -> None:
         self._parts, self._is_in_flight, self._now = parts, is_in_flight, now
         self._held: list[Forwarded] = []
-        self._expected: set[ServerID] = set()  # the servers whose workers were in the last round
+        self._expected: set[ServerID] = set()  # the servers that the next round waits for
+        self._crowded: set[ServerID] = set()  # the servers with many commands in the last round
         self._until = 0.0
         self._waits_to_skip = self._skip_backoff = 0
 
@@ -81,9 +84,12 @@ class ForwardQueue:
         held, self._held = self._held, []
         if held and (parts := self._parts) is not None:
             self._waits_to_skip = max(0, self._waits_to_skip - 1)
-            self._expected = {
+            busy = {
                 request.header.id
                 for _, request in held
                 if any(parts.is_from_busy_worker(data) for _, data in request.commands)
             }
+            crowded = {each.header.id for _, each in held if len(each.commands) >= _MANY_COMMANDS}
+            # Callers are expected for two rounds, because a late one may arrive alone in between.
+            self._expected, self._crowded = busy | crowded | self._crowded, crowded
         return held
