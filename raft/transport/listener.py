@@ -223,7 +223,7 @@ class _InboundConnection:
         stream = None
         if isinstance(request, InstallSnapshotRequest):
             stream = server.wire.receive_snapshot(connection, request.size, server.timeout)
-        is_entries = isinstance(request, AppendEntriesRequest | ForwardRequest)
+        is_entries = isinstance(request, (AppendEntriesRequest, ForwardRequest))
         cluster_id = connection.peer.cluster_id
         rpc = RPC(request, answer.complete, stream, cluster_id, is_entries, self._deferred.append)
         try:

@@ -120,11 +120,18 @@ def _milliseconds(timeout: float | None) -> int | None:
     return math.ceil(min(timeout, _MAX_POLL_SECONDS) * 1000) if timeout > 0 else 0
 
 
+def _make_poller(descriptor: int, events: int) -> select.poll | None:
+    """Return a poll object for a file descriptor, or None if `select.poll` is missing."""
+    if not hasattr(select, "poll"):
+        return None
+    poller = select.poll()
+    poller.register(descriptor, events)
+    return poller
+
+
 def wait_for(descriptor: int, events: int, timeout: float | None) -> int:
     """Wait for poll events on a file descriptor. Return the ready events, or 0 on timeout."""
-    if hasattr(select, "poll"):
-        poller = select.poll()
-        poller.register(descriptor, events)
+    if (poller := _make_poller(descriptor, events)) is not None:
         ready = poller.poll(_milliseconds(timeout))
         return ready[0][1] if ready else 0
     # eventlet removes `select.poll`, but provides a cooperative `select.select`.
@@ -159,6 +166,9 @@ class SocketStream:
         self._closing = False
         # True if `_try_receive` may have buffered data that `poll` cannot see.
         self._may_have_buffered = False
+        # Reused for every message. A poll object serves one thread at a time, so only
+        # `receive_into` uses it.
+        self._input_poller = _make_poller(sock.fileno(), select.POLLIN)
 
     def secure(self, timeout: float | None) -> frozenset[ServerID] | None:
         """Return None: a plain socket needs no handshake and does not authenticate the peer."""
@@ -186,7 +196,7 @@ class SocketStream:
             while True:
                 # Poll before reading. Usually no data has arrived yet, and a failed read would cost
                 # a system call and an exception.
-                if not (self._may_have_buffered or self._poll(select.POLLIN, timeout)):
+                if not (self._may_have_buffered or self._poll_input(timeout)):
                     raise self._timeout_error()
                 count = self._try_receive(buffer)
                 if count is not None:
@@ -303,6 +313,14 @@ class SocketStream:
         if self._closing:
             raise self._connection_lost_error("closed on this side")
         return ready
+
+    def _poll_input(self, timeout: float | None) -> bool:
+        if self._input_poller is None:
+            return self._poll(select.POLLIN, timeout) != 0
+        ready = self._input_poller.poll(_milliseconds(timeout))
+        if self._closing:
+            raise self._connection_lost_error("closed on this side")
+        return bool(ready)
 
     def _connection_lost_error(self, cause: object) -> ConnectionLostError:
         cause = "closed on this side" if self._closing else cause

@@ -249,7 +249,7 @@ class Role:
             )
         core = self.core
         check_request(core.state.term, request)
-        if isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
+        if isinstance(request, (AppendEntriesRequest, InstallSnapshotRequest)):
             check_leader(core, request)
 
     # ---- internal messages ----
