@@ -28,6 +28,7 @@ from raft.errors import (
     NotAppliedError,
     RaftError,
     RaftShutdownError,
+    RestoreInProgressError,
     ResultTimeoutError,
     TransportShutdownError,
 )
@@ -35,7 +36,7 @@ from raft.futures import Future
 from raft.ipc.node_internals import supported_shared_versions
 from raft.logs import get_logger
 from raft.node import Raft
-from raft.runtime import THREADS, start_thread
+from raft.runtime import THREADS, Deadline, start_thread
 from raft.shared.client import async_bridge
 from raft.shared.client.cancellation import QueryCancelled, call_cancellably
 from raft.shared.client.discovery import (
@@ -66,7 +67,7 @@ _log = get_logger(__name__)
 
 T = TypeVar("T")
 
-_POLL_RETRY_DELAY = 0.1  # seconds to wait before retrying a long poll that failed early
+_POLL_RETRY_DELAY = 0.1  # seconds to wait before retrying a query that failed early
 # Seconds between attempts to release a lease. Also the timeout of a release after `close`, and the
 # duration below which a failed long poll counts as an early failure.
 _RELEASE_RETRY_DELAY = 1.0
@@ -291,11 +292,21 @@ class SharedConnection:
         return result
 
     def query(self, name: str, *arguments: Any, is_consistent: bool = True) -> Any:
-        """Run the named read-only query on the state machine and return its result."""
+        """Run the named read-only query on the state machine and return its result.
+
+        Wait for a restore to be committed, as for a leader: until the connection's timeout.
+        """
         query = V1_PREFIX + dump_value([name, *arguments])
-        return call_cancellably(
-            lambda: self.node.query(query, self.timeout, is_consistent=is_consistent)
-        )
+        deadline = Deadline(THREADS, self.timeout)
+        while True:
+            try:
+                return call_cancellably(
+                    lambda: self.node.query(query, self.timeout, is_consistent=is_consistent)
+                )
+            except RestoreInProgressError:
+                if deadline.is_over():
+                    raise
+                time.sleep(_POLL_RETRY_DELAY)
 
     def is_legacy_namespace_empty(self, part: str) -> bool:
         """Return True if a namespace used by releases before 0.1.0 is empty.

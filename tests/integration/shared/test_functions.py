@@ -16,7 +16,12 @@ from freezegun import freeze_time
 import raft.shared
 from raft.backup import restore_backup, save_backup
 from raft.contrib.http import answer_to
-from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError
+from raft.errors import (
+    InvalidConfigError,
+    NotAppliedError,
+    OperationIDError,
+    RestoreInProgressError,
+)
 from raft.shared import (
     RunFailedError,
     RunNotFoundError,
@@ -381,6 +386,37 @@ def test_a_function_that_kills_its_workers_ends(shared):
 
     with shared.work(), pytest.raises(RunFailedError, match="ended during attempt 2 of 2"):
         run.result(ANSWER)
+
+
+def refuse_reads(monkeypatch, node, count):
+    """Fail the next `count` consistent reads, as a node does until a restore is committed."""
+    read_barrier, refusals = node.read_barrier, iter(range(count))
+
+    def refuse_or_read(*args, **named):
+        if next(refusals, None) is not None:
+            raise RestoreInProgressError("the snapshot restored on this node is not committed yet")
+        return read_barrier(*args, **named)
+
+    monkeypatch.setattr(node, "read_barrier", refuse_or_read)
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+def test_a_wait_for_a_result_outlasts_a_restore(shared, monkeypatch, is_awaited):
+    run = shared.durable(lambda: None, name="sell").start()
+    run.cancel()
+    refuse_reads(monkeypatch, shared._parts.node, 2)
+
+    with pytest.raises(RunFailedError):
+        asyncio.run(shared.aio.result(run)) if is_awaited else run.result()
+
+
+def test_a_read_waits_for_a_restore_only_until_its_timeout(cluster, monkeypatch):
+    node = cluster.leader().node
+    flags = Shared(node, timeout=0.3).dict("flags")
+    refuse_reads(monkeypatch, node, 10**9)
+
+    with pytest.raises(RestoreInProgressError):
+        flags.get("banner")
 
 
 def test_a_worker_has_the_functions_of_all_modules(shared):
