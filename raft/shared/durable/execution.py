@@ -144,7 +144,8 @@ def _raise_crash(name: str) -> NoReturn:
     """Take the place of a step whose last try has lost its worker."""
     raise StepError(
         f"the worker process ended during the last try of step '{name}', or a call held the"
-        " interpreter lock (GIL) for 15 seconds. Check whether the step has acted"
+        " interpreter lock (GIL) for 15 seconds, or the worker's node was unreachable. Check"
+        " whether the step has acted"
     )
 
 
@@ -304,9 +305,10 @@ class Attempt(ExecutionContext):
             self._claim.tries -= 1
             raise StepError(
                 f"the worker process ended during attempt {self.tries} of {self.max_tries},"
-                " or a call held the interpreter lock (GIL) for 15 seconds. Cleanup steps were"
-                " skipped, if there are any: repeat() resumes the run. To clean up after a crash,"
-                " give the step fewer tries than the function, with step.using(tries=...)"
+                " or a call held the interpreter lock (GIL) for 15 seconds, or the worker's node"
+                " was unreachable. The function may not have begun. Cleanup steps were skipped, if"
+                " there are any: repeat() resumes the run. To clean up after a crash, give the step"
+                " fewer tries than the function, with step.using(tries=...)"
             )
         is_plain_retry = run.result and not failing_step(run)
         if is_plain_retry and len(run.steps) == 1 and run.steps[0][0] == CANCEL_STEP:

@@ -535,7 +535,9 @@ def test_a_lost_run_names_the_interpreter_lock(driver):
     driver._send(RemoveWorker(-1))
     driver._send(RenewWorker(-1, "", {"f": 0}, 10**18, 0, []))
 
-    assert "attempt 1 of 1, or a call held the interpreter lock (GIL)" in driver.finish().why
+    why = driver.finish().why
+    assert "attempt 1 of 1, or a call held the interpreter lock (GIL)" in why
+    assert "node was unreachable. The function may not have begun" in why
 
 
 # ---- an answer is a value ----
