@@ -191,9 +191,16 @@ class AsyncQueue(_AsyncWrapper):
 
     @asynccontextmanager
     async def _take(self, wait: float | None) -> AsyncIterator[Work]:
+        # Set while another thread removes the item. That thread goes on if the event loop closes.
+        is_being_removed = False
+
+        def put_back_if_unfinished(work: Work) -> None:
+            if not is_being_removed:
+                work.put_back()
+
         work = await async_bridge.acquire_in_thread(
             partial(self._wrapped.take, wait),
-            Work.put_back,
+            put_back_if_unfinished,
             lambda work, seconds: work._lease.wait_for_release(seconds),
         )
         try:
@@ -204,8 +211,13 @@ class AsyncQueue(_AsyncWrapper):
                 put_back = partial(work.__exit__, type(error), error, None)
                 await async_bridge.release_in_thread(put_back, error)
             raise
-        # If `done` fails, the item is still leased, and a cancelled task would never learn that.
-        await async_bridge.in_thread(work.done, on_abandoned=work.put_back)
+        is_being_removed = True
+        try:
+            # If `done` fails, the item is still leased, and a cancelled task would not learn that.
+            await async_bridge.in_thread(work.done, on_abandoned=work.put_back)
+        except Exception:
+            is_being_removed = False  # the task has the error, so the item is its own again
+            raise
 
 
 class AsyncShared:

@@ -245,6 +245,33 @@ def test_an_item_is_finished_or_back(shared, interrupt_everywhere, monkeypatch, 
     interrupt_everywhere(scenario, check)
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_closed_loop_does_not_put_back_an_item_that_is_being_removed(
+    shared, monkeypatch, is_cancelled
+):
+    async def scenario():
+        try:
+            async with shared.aio.queue("mails", lease=None).take():
+                pass
+        except asyncio.CancelledError:
+            await asyncio.sleep(FOREVER)
+
+    shared.queue("mails").put("hello")
+    loop = Stepper(monkeypatch)
+    task = loop.create_task(scenario())
+    while len(loop.threads) < 2:  # the second thread removes the item, and is held back
+        loop.step()
+    if is_cancelled:
+        task.cancel()
+        loop.turn()
+    loop.close()
+    loop.threads[0].join(ANSWER)  # it has acquired the item, and notices the closed loop
+    loop.finish(task)
+    task.get_coro().close()
+
+    assert len(shared.queue("mails")) == 0
+
+
 @pytest.mark.parametrize(
     "interrupt_everywhere", [each for each in INTERRUPTIONS if "close" not in each], indirect=True
 )
