@@ -10,7 +10,7 @@ import gc
 import hashlib
 import operator
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -76,6 +76,10 @@ def _encode(form: Any) -> bytes:
 
 def _digest(form: Any) -> bytes:
     return hashlib.blake2b(_encode(form), digest_size=8).digest()
+
+
+class ChangeConflictError(Exception):
+    """A recorded change does not fit the state of the object that a replay would apply it to."""
 
 
 class _Snapshot(NamedTuple):
@@ -356,6 +360,10 @@ class StepArguments:
 
     # ---- replaying ----
 
+    def objects(self) -> dict[int, object]:
+        """Return the containers and other objects in the arguments, by id."""
+        return {key: each.value for key, each in self._snapshots.items()}
+
     def collections(self) -> list[Any]:
         """Return the built-in collections with several items that the step visibly gets."""
         values = [each.value for each in self._snapshots.values()]
@@ -393,12 +401,18 @@ class StepArguments:
         changes: bytes,
         on_verdict: VerdictHook | None = None,
         ownership: Ownership | None = None,
+        used_later: Container[int] | None = None,
     ) -> bool:
         """Repeat the recorded `changes`. Return False if any of them is lost.
 
         A change is lost if it could not be recorded, or if what it replaces is not as it was in the
         first execution. Long-lived objects are left alone. If this execution has created one, its
         change counts as lost, because the function may depend on it.
+
+        A replay that reorders calls passes `used_later`: the ids of the objects in the calls that
+        were recorded after this one, but whose changes are already repeated. These objects may only
+        gain keys or members. Any other change to them raises `ChangeConflictError`, and so does a
+        change that does not fit.
         """
         snapshots = {_digest(each.path): each for each in self._snapshots.values()}
         rebuilder = Rebuilder(changes, _ADVICE)
@@ -413,8 +427,10 @@ class StepArguments:
                     _skip_change(rebuilder, before, *change[1:])
                     is_complete &= is_older
                 else:
-                    is_complete &= _apply_change(rebuilder, before, *change)
-            except Exception:  # noqa: BLE001 - the arguments have another structure this time
+                    is_complete &= _apply_change(rebuilder, before, *change, used_later=used_later)
+            except Exception as error:  # the arguments have another structure or content this time
+                if used_later is not None:
+                    raise ChangeConflictError from error
                 is_complete = False
         rebuilder.on_verdict = on_verdict
         return is_complete
@@ -547,11 +563,20 @@ def _skip_change(
 
 
 def _apply_change(
-    rebuilder: Rebuilder, before: _Snapshot, check: Any, removed: list[Any], added: list[Any]
+    rebuilder: Rebuilder,
+    before: _Snapshot,
+    check: Any,
+    removed: list[Any],
+    added: list[Any],
+    *,
+    used_later: Container[int] | None,
 ) -> bool:
-    """Apply a change in place. Return False if all or part of it is lost."""
+    """Apply a change in place, or raise `ChangeConflictError`. Return False if a part is lost."""
     target, old, rebuild = before.value, before.content, rebuilder.rebuild
     base = built_in_base(type(target))
+    is_late = used_later is not None and id(target) in used_later
+    if is_late and (removed or type(old) is list):
+        raise ChangeConflictError
     if type(old) is list:
         items = [
             item
@@ -559,19 +584,23 @@ def _apply_change(
             for item in (old[part[0] : part[1]] if len(part) == 2 else [rebuild(part[0])])
         ]
         if check not in (len(old), _digest(before.form)):
-            return False
+            raise ChangeConflictError
         base.clear(target)
         base.extend(target, items)
         return True
     keys = [rebuild(key) for key in removed]
     if type(old) is set:
+        if used_later is not None and not old.issuperset(keys):
+            raise ChangeConflictError
         set.difference_update(target, keys)
         set.update(target, [rebuild(member) for member in added])
         # The function holds this very set, so one with the recorded order cannot replace it.
         return check in (None, _digest_of_order(target))
     entries = [(rebuild(key), rebuild(value), is_unrecorded(value)) for key, value in added]
     if check != _digest_of_entries(old, [*keys, *(key for key, _, _ in entries)]):
-        return False
+        raise ChangeConflictError
+    if is_late and any(key in old for key, _, _ in entries):
+        raise ChangeConflictError
     # A step may keep a connection in its argument, and open it if it is missing. A stand-in would
     # break that, so an object that could not be recorded only replaces an outdated value.
     known = {key: new for key, new, is_lost in entries if not is_lost or old.get(key) is not None}

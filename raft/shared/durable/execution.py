@@ -24,7 +24,7 @@ from raft.runtime import THREADS, reraise_if_thread_exit
 from raft.shared.client.validation import survives_encoding
 from raft.shared.durable import source
 from raft.shared.durable.answers import AnswerReads, reread_advice
-from raft.shared.durable.arguments import StepArguments
+from raft.shared.durable.arguments import ChangeConflictError, StepArguments
 from raft.shared.durable.claims import Claim, StepRecorder
 from raft.shared.durable.context import (
     CurrentRun,
@@ -42,6 +42,7 @@ from raft.shared.durable.history import (
     Record,
     is_from_other_seed,
     mark_call,
+    out_of_order,
 )
 from raft.shared.durable.models import MisfitError
 from raft.shared.durable.ownership import Ownership
@@ -486,8 +487,7 @@ class Attempt(ExecutionContext):
                 " and sort what comes from a set",
             )
         self._history.compare_hidden_items(name, record, arguments)
-        changes = mark.get("changes")
-        if changes and not arguments.reapply(changes, self.refuse, self._ownership):
+        if mark.get("changes") and not self._repeat_changes(name, record, arguments):
             self._warn(
                 "record",
                 f"step '{label}' has changed an argument, and a replay cannot repeat that change,"
@@ -510,6 +510,15 @@ class Attempt(ExecutionContext):
             )
         self._rewound_iterators |= arguments.iterators(self._code)
         return result
+
+    def _repeat_changes(self, name: str, record: Record, arguments: StepArguments) -> bool:
+        """Repeat a step's changes to its arguments. Return False if any of them is lost."""
+        changes = record.mark["changes"]
+        used_later = self._history.note_changing_call(record.position, arguments)
+        try:
+            return arguments.reapply(changes, self.refuse, self._ownership, used_later)
+        except ChangeConflictError:
+            self.report_mismatch(str(out_of_order(name)))
 
     def _check_iterators(self, name: str, arguments: StepArguments) -> None:
         """Stop the run if a new step would read the items that a recorded step has read."""

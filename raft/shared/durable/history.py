@@ -4,7 +4,8 @@ A call normally takes the next record, which must have its name. The record's ma
 the call's arguments. A call with another digest still *borrows* the record, because it may only
 have passed a timestamp. Misalignment is proven when one digest is both that of a lent record and
 that of a call without a record of its own. The function is then replayed a second time, and calls
-find their records by digest.
+find their records by digest. That is a mismatch if it reorders changes to an argument that may
+build on each other.
 
 In a loop over a set that had another order when it was recorded, a record is *unproven* unless its
 digest matches and covers the loop's item. The run then stops if the loop goes on or may have ended
@@ -90,6 +91,9 @@ class History:
         # The current loops with unproven records, each with the first outcome of each call site.
         self._reordered_loops: dict[source.SetLoop, dict[object, object]] = {}
         self._hidden_items: dict[str, HiddenItems] = {}  # by the name of the step
+        # The objects in the calls that have changed an argument, by id, each with the highest
+        # position of those calls. Holding an object keeps its id unique.
+        self._last_uses: dict[int, tuple[int, object]] = {}
         self.wrong_items_at = ""
         """The `file:line` of a loop over a set that may have ended early, after other items than
         those that were recorded."""
@@ -162,7 +166,7 @@ class History:
         self.forget_finished_loops()
         if not self._unused:
             if digest is not None and (name, digest) in self._lent:
-                raise _out_of_order(name)
+                raise out_of_order(name)
             return None
         position = self._search(name, digest) if self.by_digest else self._next_position()
         recorded_name, _, packed = self.steps[position]
@@ -176,7 +180,7 @@ class History:
             self._lent.add((name, recorded))
             self._unmatched.add((name, digest))
             if (name, digest) in self._lent or (name, recorded) in self._unmatched:
-                raise _out_of_order(name)
+                raise out_of_order(name)
         self._unused.remove(position)
         self._latest = position
         record = Record(position, packed, mark, is_borrowed)
@@ -197,6 +201,21 @@ class History:
             return False
         calls = ((step[0], self._mark(at).get("call")) for at, step in enumerate(self.steps))
         return not self._unmatched.isdisjoint(calls)
+
+    def note_changing_call(self, position: int, arguments: StepArguments) -> set[int] | None:
+        """Return the ids of a call's objects that a later record with changes has used already.
+
+        Return None if this replay takes all records in their order.
+        """
+        if not self.by_digest:
+            return None
+        used_later = set()
+        for key, value in arguments.objects().items():
+            if key in self._last_uses and self._last_uses[key][0] > position:
+                used_later.add(key)
+            else:
+                self._last_uses[key] = position, value
+        return used_later
 
     # ---- loops over sets ----
 
@@ -292,7 +311,8 @@ class History:
         self._cancel_position = None
 
 
-def _out_of_order(name: str) -> MismatchError:
+def out_of_order(name: str) -> MismatchError:
+    """Return the error for calls of the step `name` that cannot be matched to their records."""
     return MismatchError(
         f"the calls of {name!r} come in another order than they were recorded. Loop over"
         " sorted(...) instead of a set, move queries and calls that may fail into steps, and put a"

@@ -77,6 +77,11 @@ def test_an_error_from_the_result_of_another_item_stops_a_loop_over_a_set():
         assert check(oracle, [630], max_reports=0)[0] == {"stopped": 1}
 
 
+def test_a_reordered_loop_never_loses_a_change_to_a_shared_argument():
+    with open_oracle() as oracle:
+        assert check(oracle, [283], max_reports=0)[0] == {"stopped": 1}
+
+
 @pytest.mark.parametrize(
     "handler",
     [

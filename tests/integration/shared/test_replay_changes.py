@@ -364,3 +364,104 @@ def test_a_deployment_does_not_change_the_meaning_of_a_recorded_object(
 
     assert ("class has changed" in caplog.text) == (expected is None)
     assert "StepError" in info.why if expected is None else info.result == expected
+
+
+# ---- calls that a replay makes in another order ----
+
+
+def append_item(state, name):
+    state["items"].append(name)
+
+
+def replace_list(state, name):
+    state["items"] = [*state["items"], name]
+
+
+def add_decimal(state, name):
+    state["total"] += Decimal(ord(name))
+
+
+def fill_replaced_dict(state, name):
+    state["prices"] = state["prices"] or {}
+    state["prices"][name] = 1
+
+
+def add_then_discard(state, name):
+    (state["seen"].add if name == "a" else state["seen"].discard)(1)
+
+
+def add_key(state, name):
+    state["prices"][name] = ord(name)
+
+
+def add_member(state, name):
+    state["seen"].add(ord(name))
+
+
+def new_state():
+    return {"items": [], "total": Decimal(0), "prices": {}, "seen": set()}
+
+
+def state_after(change, names):
+    state = new_state()
+    for name in names:
+        change(state, name)
+    return state
+
+
+def loop_with(change, orders):
+    def function():
+        state = new_state()
+        for name in next(orders):
+            step(str, name)
+            step(change, state, name)
+        sleep(1)
+        return state
+
+    return function
+
+
+@pytest.mark.parametrize(
+    "change", [append_item, replace_list, add_decimal, fill_replaced_dict, add_then_discard]
+)
+def test_changes_that_build_on_each_other_wait_for_the_recorded_order(change):
+    driver = Driver()
+    function = loop_with(change, itertools.chain(["ab"], itertools.repeat("ba")))
+
+    assert "come in another order" in driver.execute(function).why
+
+    driver.deploy(loop_with(change, itertools.repeat("ab")))
+    assert driver.finish().result == state_after(change, "ab")
+
+
+@pytest.mark.parametrize("change", [add_key, add_member])
+def test_new_keys_and_members_are_repeated_in_any_order(change):
+    function = loop_with(change, itertools.chain(["abc"], itertools.repeat("cab")))
+
+    assert Driver().execute(function).result == state_after(change, "abc")
+
+
+def test_changes_to_separate_objects_are_repeated_in_any_order():
+    orders = itertools.chain(["ab"], itertools.repeat("ba"))
+
+    def function():
+        states = {name: new_state() for name in "ab"}
+        for name in next(orders):
+            step(append_item, states[name], name)
+        sleep(1)
+        return [each["items"] for each in states.values()]
+
+    assert Driver().execute(function).result == [["a"], ["b"]]
+
+
+def test_changes_to_the_owner_of_a_method_wait_for_the_recorded_order():
+    orders = itertools.chain(["ab"], itertools.repeat("ba"))
+
+    def function():
+        names = []
+        for name in next(orders):
+            step(names.append, name)
+        sleep(1)
+        return names
+
+    assert "come in another order" in Driver().execute(function).why
