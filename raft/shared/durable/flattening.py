@@ -70,8 +70,9 @@ def enum_name(member: Enum) -> str:
 class Flattener:
     """Flattens one value, or all arguments of one call."""
 
-    def __init__(self, *, omits_defaults: bool = False) -> None:
-        self._omits_defaults = omits_defaults
+    def __init__(self, *, for_comparison: bool = False) -> None:
+        """With `for_comparison`, equal values give equal data, of which only a digest is stored."""
+        self._for_comparison = for_comparison
         self.originals: dict[int, Any] = {}
         """The object behind each node that needs an annotation, by the id of the node."""
         self._nodes: dict[int, list[dict[str, Any]]] = {}  # by the id of their instance
@@ -118,7 +119,10 @@ class Flattener:
         if KIND not in value and all(type(key) is str for key in value):
             return dict(zip(value, items, strict=True))
         keys = [self.flatten(key, f"a key of {path}", depth) for key in value]
-        return {KIND: "dict", "value": [list(pair) for pair in zip(keys, items, strict=True)]}
+        pairs = [list(pair) for pair in zip(keys, items, strict=True)]
+        if self._for_comparison:
+            pairs.sort(key=lambda pair: _set_order(pair[0]))
+        return {KIND: "dict", "value": pairs}
 
     def _flatten_instance(self, value: Any, path: str, depth: int) -> dict[str, Any] | None:
         cls: Any = type(value)
@@ -126,7 +130,7 @@ class Flattener:
             return {KIND: "enum", "value": enum_name(value)}
         if (model := model_of(cls)) is not None:
             fields = model.take_apart(value, path)
-            items = (model.without_defaults(fields) if self._omits_defaults else fields).items()
+            items = (model.identifying_fields(fields) if self._for_comparison else fields).items()
             return {KIND: "object"} | {k: self.flatten(v, f"{path}.{k}", depth) for k, v in items}
         return {KIND: "url", "value": str(value)} if is_url_class(cls) else None
 

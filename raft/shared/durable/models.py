@@ -12,7 +12,7 @@ from copy import deepcopy
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
-from raft.shared.durable.annotations import MISSING
+from raft.shared.durable.annotations import MISSING, Choice, Scope
 from raft.shared.durable.data_objects import built_in_base, read_attributes, write_attributes
 from raft.shared.durable.sorted_sets import SortedSet
 
@@ -101,15 +101,27 @@ class Model:
             raise MisfitError(f"{path}.{name} has no value. Set it, or give the field a default")
         return fields
 
-    def without_defaults(self, fields: dict[str, Any]) -> dict[str, Any]:
-        """Return those of the `take_apart` fields that a deployment cannot have added."""
+    def identifying_fields(self, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return those of the `take_apart` fields that identify a call, and the class's name.
+
+        A field that holds its default is left out, because a deployment may have added it. The name
+        and the tags then keep the classes of a union apart.
+        """
         # Pydantic can tell a default from the same value that was passed.
         optional = fields.get(UNSET_KEY, ()) if _is_pydantic_model(self.cls) else self.defaults
-        return {
+        optional = set(optional) - self._tags
+        return {"$class": self.cls.__qualname__} | {
             name: value
             for name, value in fields.items()
             if name != UNSET_KEY and not (name in optional and self.defaults[name].equals(value))
         }
+
+    @cached_property
+    def _tags(self) -> set[str]:
+        """The fields whose annotation is a `Literal` with a single value."""
+        owner = Choice(self.cls, Scope())
+        choices = {name: owner.field_hint(name).choices for name in self.defaults}
+        return {name for name, each in choices.items() if len(each) == 1 and each[0].literals}
 
     def build(self, fields: dict[str, Any], path: str) -> Any:
         """Return an instance with the recorded fields, and with defaults for those added since."""

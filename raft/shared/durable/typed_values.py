@@ -178,7 +178,7 @@ def comparable_arguments(
     """
 
     def convert(value: Any) -> Any:
-        return Flattener(omits_defaults=True).flatten(value, "") if _typed_classes(value) else value
+        return Flattener(for_comparison=True).flatten(value, "") if _typed_classes(value) else value
 
     return list(map(convert, args)), {name: convert(value) for name, value in named.items()}
 

@@ -384,6 +384,31 @@ def test_a_field_that_was_set_to_its_default_is_another_call():
         starter.start(patch(name=None))
 
 
+def message_class(kind):
+    return pydantic.create_model("Message", order=int, kind=(Literal[kind], kind))
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (message_class("mail"), message_class("sms")),
+        (make_dataclass("Cancel", ["order"]), make_dataclass("Refund", ["order", ("n", int, 0)])),
+    ],
+)
+def test_another_class_of_a_union_is_another_call(first, second):
+    starter = Driver().shared.durable(annotated(first | second, None)[0], name="f").using(id="a")
+    starter.start(first(order=1))
+    with pytest.raises(OperationIDError):
+        starter.start(second(order=1))
+
+
+def test_an_id_ignores_the_order_of_a_dict_with_numbers_as_keys():
+    function = annotated("dict[int, Item]", None)[0]
+    starter = Driver().shared.durable(function, name="f").using(id="a")
+
+    assert starter.start({1: TEA, 2: TEA}).number == starter.start({2: TEA, 1: TEA}).number
+
+
 def test_an_extra_that_has_become_a_field_is_not_replaced_by_the_default():
     old = pydantic.create_model("Event", __config__={"extra": "allow"})
     new = pydantic.create_model("Event", __config__={"extra": "allow"}, coupon=(str, ""))
