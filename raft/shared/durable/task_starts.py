@@ -55,12 +55,15 @@ class TaskStarts:
 
         `name` is the name of the step, and `digest` identifies the child's arguments. For a
         message, `send` stores the message and returns whether it has done so. With `may_replace`,
-        it is normal to get an earlier run.
+        each attempt makes a new call, because other arguments may have replaced its earlier ones.
         """
         with self._lock:
             self._counts[name, digest] += 1
             count = self._counts[name, digest]
-            work = partial(send, id or f"{self._attempt.key_prefix}-{name}-{digest.hex()}-{count}")
+            own_id = f"{self._attempt.key_prefix}-{name}-{digest.hex()}-{count}"
+            if may_replace:
+                own_id += f"-{self._attempt.run.taken}"
+            work = partial(send, id or own_id)
             if self._attempt.run.steps:
                 return self._replay(name, digest, id, work)
         try:

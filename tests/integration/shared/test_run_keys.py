@@ -307,6 +307,20 @@ def test_a_retried_task_tells_its_children_apart_by_their_keys(driver):
     assert len(driver.shared.runs("echo")) == 2
 
 
+def test_the_last_replacing_call_of_a_retried_task_wins(driver):
+    values, runs = ["on", "off", "on"], []
+
+    def task():
+        token = task_starts.set(TaskStarts(current_context.get()))
+        runs.append(driver.echo.using(key="lamp", delay=3600, replace=True).start(values.pop()))
+        task_starts.reset(token)
+        if values:
+            raise ConnectionError
+
+    assert driver.execute(task).state == "done"
+    assert [run.look().args for run in runs] == [["on"]] * 3
+
+
 def test_check_replay_executes_children_with_a_key_in_order(tmp_path):
     shared, acts = Shared(f"unix://{tmp_path}/none"), []
 
