@@ -218,6 +218,11 @@ class AsyncQueue(_AsyncWrapper):
         except Exception:
             is_being_removed = False  # the task has the error, so the item is its own again
             raise
+        except asyncio.CancelledError as error:
+            # The process may exit right after this task, which would end the removing thread.
+            removal = partial(work._lease.wait_for_release, async_bridge.CANCELLED_RELEASE_TIMEOUT)
+            await async_bridge.release_in_thread(removal, error)
+            raise
 
 
 class AsyncShared:

@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 # Seconds that a cancelled task waits for its release. A healthy node answers sooner, so the code
 # that follows the cancellation finds the lock or item free.
-_CANCELLED_RELEASE_TIMEOUT = 1.0
+CANCELLED_RELEASE_TIMEOUT = 1.0
 _POOL_THREADS = 6
 
 _callback_tasks: set[asyncio.Task[object]] = set()  # an event loop refers to tasks only weakly
@@ -255,7 +255,7 @@ async def release_in_thread(release: Callable[[], object], error: object) -> Non
     """
     if isinstance(error, asyncio.CancelledError):
         with suppress(TimeoutError):
-            async with asyncio.timeout(_CANCELLED_RELEASE_TIMEOUT):
+            async with asyncio.timeout(CANCELLED_RELEASE_TIMEOUT):
                 await in_thread(release)
     else:
         await in_thread(release)

@@ -272,6 +272,22 @@ def test_a_closed_loop_does_not_put_back_an_item_that_is_being_removed(
     assert len(shared.queue("mails")) == 0
 
 
+def test_a_cancelled_task_ends_after_its_finished_item_is_removed(shared, monkeypatch):
+    async def scenario():
+        async with shared.aio.queue("mails").take():
+            task.cancel()
+
+    shared.queue("mails").put("hello")
+    loop = Stepper(monkeypatch)
+    task = loop.create_task(scenario())
+    while not task.done():
+        loop.step()
+    remaining = len(shared.queue("mails"))  # the process could exit here
+    loop.finish(task)
+
+    assert (task.cancelled(), remaining) == (True, 0)
+
+
 @pytest.mark.parametrize(
     "interrupt_everywhere", [each for each in INTERRUPTIONS if "close" not in each], indirect=True
 )
