@@ -250,18 +250,22 @@ class StepArguments:
             forms = [self._examine_argument(value, at) for at, value in enumerate(args)]
         if named:
             forms.append({key: self._examine_argument(named[key], key) for key in sorted(named)})
+        omitted: list[object] = []  # data that only `hidden` covers
         if type(function) in _METHOD_TYPES:
             owner = function.__self__  # type: ignore[attr-defined]  # these types have it
             form = self._examine_argument(owner, -1)
             # The state of a mutable owner, such as a client's counters, does not identify the call.
             if form is not None and type(owner).__hash__ is not None:
                 forms.append(form)
+            elif form is not None and is_data_class(type(owner)):
+                omitted.append(owner)
+        elif type(function) is FunctionType and carries_data(function):
+            omitted.append(function)
         if function is not None:
             forms.append(describe_step(function, caller))
         self.digest = _digest(forms)
-        closure = [function] if type(function) is FunctionType and carries_data(function) else []
-        if closure or self._others:
-            self.hidden = digest_of_strings(chain(closure, (each[0] for each in self._others)))
+        if omitted or self._others:
+            self.hidden = digest_of_strings(chain(omitted, (each[0] for each in self._others)))
 
     @property
     def has_objects(self) -> bool:

@@ -237,7 +237,8 @@ class History:
         if recorded and called and recorded != called:
             items = self._hidden_items.setdefault(name, HiddenItems())
             result = b"" if source.is_result_discarded() else without_mark(record.packed)
-            if items.lend(recorded, called, result) and not self.swapped_results_at:
+            outcome = result + record.mark.get("changes", b"")
+            if items.lend(recorded, called, outcome) and not self.swapped_results_at:
                 self.swapped_results_at = source.caller_location()
 
     def repeats_hidden_item(self, name: str, arguments: StepArguments) -> bool:

@@ -465,3 +465,28 @@ def test_changes_to_the_owner_of_a_method_wait_for_the_recorded_order():
         return names
 
     assert "come in another order" in Driver().execute(function).why
+
+
+@dataclass
+class Order:
+    name: str
+    paid: int = 0
+
+    def charge(self):
+        self.paid = ord(self.name)
+
+
+@pytest.mark.parametrize(("stop_after", "finding"), [(1, "arguments"), (None, "swapped")])
+def test_a_replay_notices_that_a_method_belongs_to_another_dataclass(stop_after, finding):
+    driver, orders = Driver(), itertools.chain(["ab"], itertools.repeat("ba"))
+
+    def function():
+        for name in next(orders):
+            step(Order(name).charge)
+        sleep(1)
+
+    driver.start(function)
+    driver.attempt(stop_after)
+    driver.finish()
+
+    assert finding in driver.kinds()
