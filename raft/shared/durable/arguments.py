@@ -37,6 +37,7 @@ from raft.shared.durable.data_objects import (
     delete_attribute,
     hidden_fields,
     is_data_class,
+    is_url_class,
     read_attributes,
     row_identity,
     write_attributes,
@@ -115,7 +116,7 @@ def _form_of_leaf(value: Any) -> Any:
         return value.value
     if issubclass(cls, Enum):
         return value.name
-    if issubclass(cls, _TEXT_TYPES):
+    if issubclass(cls, _TEXT_TYPES) or is_url_class(cls):
         return str(value)
     base = built_in_base(cls)
     return base.__getnewargs__(value)[0] if base in (str, bytes, int, float) else None

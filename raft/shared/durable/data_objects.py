@@ -34,6 +34,11 @@ def is_data_class(cls: type) -> bool:
     )
 
 
+def is_url_class(cls: type) -> bool:
+    """Return True for Pydantic's classes of URLs."""
+    return cls.__module__ == "pydantic.networks" and hasattr(cls, "unicode_string")
+
+
 def _declared_fields(cls: type) -> dict[str, Any]:
     return {
         **getattr(cls, "__dataclass_fields__", {}),

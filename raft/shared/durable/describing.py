@@ -27,6 +27,7 @@ from raft.shared.durable.data_objects import (
     field_names,
     hidden_fields,
     is_data_class,
+    is_url_class,
     read_attributes,
 )
 from raft.shared.durable.stand_ins import StandIn
@@ -161,6 +162,8 @@ class Describer:
         if cls is Decimal:  # CBOR would turn infinity into a float, and drop the sign of zero
             self._count(len(text := str(value)))
             return ["decimal", text]
+        if is_url_class(cls):
+            return ["url", self._classes(cls), self._describe(str(value))]
         if cls is range:
             return ["range", *map(self._describe, (value.start, value.stop, value.step))]
         if cls.__module__ in _CBOR_MODULES:

@@ -20,7 +20,12 @@ from zoneinfo import ZoneInfo
 
 from raft.encoding.values import dump_value, load_value
 from raft.errors import RaftError
-from raft.shared.durable.data_objects import SCALAR_TYPES, built_in_base, custom_zone_name
+from raft.shared.durable.data_objects import (
+    SCALAR_TYPES,
+    built_in_base,
+    custom_zone_name,
+    is_url_class,
+)
 from raft.shared.durable.models import EXTRA_KEY, UNSET_KEY, MisfitError, model_of
 from raft.shared.durable.recorded_sets import RecordedFrozenSet, RecordedSet
 from raft.shared.durable.results import MAX_PAYLOAD_BYTES
@@ -55,11 +60,6 @@ LEAF_READERS: dict[str, Callable[..., Any]] = {
     "bytearray": lambda value: bytearray(value),
 }
 """For each kind of node that needs no annotation, a function that takes the node's other keys."""
-
-
-def is_url_class(cls: type) -> bool:
-    """Return True for Pydantic's classes of URLs."""
-    return cls.__module__ == "pydantic.networks" and hasattr(cls, "unicode_string")
 
 
 def enum_name(member: Enum) -> str:

@@ -17,7 +17,7 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any
 from uuid import UUID
 
-from raft.shared.durable.data_objects import SCALAR_TYPES
+from raft.shared.durable.data_objects import SCALAR_TYPES, is_url_class
 from raft.shared.durable.identity import captured_values
 
 _MAX_LEVELS = 4  # the object, and then enough for the headers of an `email.message.Message`
@@ -32,7 +32,11 @@ def digest_of_strings(objects: Iterable[object]) -> bytes | None:
         for value in level:
             if issubclass(cls := type(value), str):
                 strings.add(str.__getitem__(value, slice(1000)))
-            elif cls is UUID or (issubclass(cls, PurePath) and "pathlib" in cls.__module__):
+            elif (
+                cls is UUID
+                or is_url_class(cls)
+                or (issubclass(cls, PurePath) and "pathlib" in cls.__module__)
+            ):
                 strings.add(str(value))
             elif cls not in SCALAR_TYPES and len(inner) < _MAX_VALUES_PER_LEVEL:
                 inner += islice(_parts_of(value), _MAX_VALUES_PER_LEVEL - len(inner))

@@ -1,7 +1,7 @@
 """Rebuilds errors and other objects from the descriptions that `describing` has recorded.
 
 The log may come from an untrusted backup. So nothing is imported or unpickled: classes are looked
-up among those that exist already, and their constructors do not run.
+up among those that exist already, and their constructors do not run, except for Pydantic's URLs.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from raft.shared.durable.data_objects import (
     BUILT_IN_BASES,
     field_names,
     is_data_class,
+    is_url_class,
     slots_of,
     write_attributes,
 )
@@ -140,6 +141,9 @@ class Rebuilder:
                 return self._rebuild_error(number, classes, details)
             case ["enum", classes, value, fallback]:
                 return self._rebuild_enum(classes, self.rebuild(value), fallback)
+            case ["url", classes, text]:
+                cls = self._find_class(classes)
+                return cls(text) if cls and is_url_class(cls) else self.make_stand_in(classes)
             case ["class", classes]:
                 return self._find_class(classes) or self.make_stand_in(classes)
             case ["unrecorded", classes, *facts]:

@@ -10,13 +10,13 @@ from functools import reduce
 from typing import Any
 
 from raft.shared.durable.annotations import MISSING, Choice, Hint
+from raft.shared.durable.data_objects import is_url_class
 from raft.shared.durable.flattening import (
     IDENTITY_KEY,
     KIND,
     LEAF_READERS,
     enum_name,
     fields_of,
-    is_url_class,
 )
 from raft.shared.durable.models import EXTRA_KEY, UNSET_KEY, MisfitError, Model, model_of
 from raft.shared.durable.recorded_sets import with_recorded_order

@@ -11,6 +11,7 @@ from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 
 import pytest
+from pydantic import HttpUrl
 
 from raft.shared import sleep, step
 from raft.testing import check_replay
@@ -490,3 +491,19 @@ def test_a_replay_notices_that_a_method_belongs_to_another_dataclass(stop_after,
     driver.finish()
 
     assert finding in driver.kinds()
+
+
+def test_a_url_identifies_its_call_and_is_replayed_in_an_argument():
+    orders = itertools.chain(["ab"], itertools.repeat("ba"))
+
+    def follow(url, page):
+        page["url"] = HttpUrl(f"{url}/moved")
+
+    def function():
+        pages = {"a": {}, "b": {}}
+        for name in next(orders):
+            step(follow, HttpUrl(f"http://shop.invalid/{name}"), pages[name])
+        sleep(1)
+        return [page["url"].path for page in pages.values()]
+
+    assert Driver().execute(function).result == ["/a/moved", "/b/moved"]
