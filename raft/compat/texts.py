@@ -17,6 +17,9 @@ NOT_A_VOTER = "not a voter in the configuration"
 METHOD_NOT_OFFERED = "this endpoint does not offer"
 """The prefix of the error for an unknown method. Clients then fall back to an older method."""
 
+NOT_RESTORED_YET = "the FSM was not restored yet"
+"""The `SnapshotError` of a query that meets a pending restore. Shared parts then ask again."""
+
 UNEXPECTED_COMMAND = "unexpected command"
 """The error with which hashicorp/raft rejects an unknown RPC, such as a pre-vote."""
 

@@ -19,6 +19,7 @@ from math import inf
 from typing import Any, NamedTuple, TypeVar, cast
 
 from raft.client import RaftClient
+from raft.compat.texts import NOT_RESTORED_YET
 from raft.encoding.values import dump_value
 from raft.errors import (
     EnqueueTimeoutError,
@@ -30,6 +31,7 @@ from raft.errors import (
     RaftShutdownError,
     RestoreInProgressError,
     ResultTimeoutError,
+    SnapshotError,
     TransportShutdownError,
 )
 from raft.futures import Future
@@ -303,8 +305,9 @@ class SharedConnection:
                 return call_cancellably(
                     lambda: self.node.query(query, self.timeout, is_consistent=is_consistent)
                 )
-            except RestoreInProgressError:
-                if deadline.is_over():
+            except (RestoreInProgressError, SnapshotError) as error:
+                has_failed = isinstance(error, SnapshotError) and str(error) != NOT_RESTORED_YET
+                if has_failed or deadline.is_over():
                     raise
                 time.sleep(_POLL_RETRY_DELAY)
 

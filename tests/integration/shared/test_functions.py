@@ -21,6 +21,7 @@ from raft.errors import (
     NotAppliedError,
     OperationIDError,
     RestoreInProgressError,
+    SnapshotError,
 )
 from raft.shared import (
     RunFailedError,
@@ -408,6 +409,24 @@ def test_a_wait_for_a_result_outlasts_a_restore(shared, monkeypatch, is_awaited)
 
     with pytest.raises(RunFailedError):
         asyncio.run(shared.aio.result(run)) if is_awaited else run.result()
+
+
+def test_a_read_is_retried_if_it_meets_a_restore_in_the_state_machine(cluster, monkeypatch):
+    node = cluster.leader().node
+    flags, query = Shared(node).dict("flags"), node.query
+    flags.set("banner", True)
+    errors = ["the FSM was not restored yet", "the FSM could not be restored"]
+
+    def refuse_or_query(*args, **named):
+        if errors:
+            raise SnapshotError(errors.pop())
+        return query(*args, **named)
+
+    monkeypatch.setattr(node, "query", refuse_or_query)
+
+    with pytest.raises(SnapshotError, match="could not"):
+        flags.get("banner")
+    assert flags.get("banner") is True
 
 
 def test_a_read_waits_for_a_restore_only_until_its_timeout(cluster, monkeypatch):
