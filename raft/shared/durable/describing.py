@@ -162,7 +162,7 @@ class Describer:
         if cls is Decimal:  # CBOR would turn infinity into a float, and drop the sign of zero
             self._count(len(text := str(value)))
             return ["decimal", text]
-        if is_url_class(cls):
+        if is_url_class(cls) and str(cls(str(value))) == str(value):
             return ["url", self._classes(cls), self._describe(str(value))]
         if cls is range:
             return ["range", *map(self._describe, (value.start, value.stop, value.step))]

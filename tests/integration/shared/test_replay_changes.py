@@ -11,7 +11,7 @@ from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 
 import pytest
-from pydantic import HttpUrl
+from pydantic import HttpUrl, create_model
 
 from raft.shared import sleep, step
 from raft.testing import check_replay
@@ -507,3 +507,15 @@ def test_a_url_identifies_its_call_and_is_replayed_in_an_argument():
         return [page["url"].path for page in pages.values()]
 
     assert Driver().execute(function).result == ["/a/moved", "/b/moved"]
+
+
+def test_a_url_that_its_text_does_not_rebuild_is_reported_as_lost():
+    link = create_model("Link", url=HttpUrl, __config__={"url_preserve_empty_path": True})
+    driver = Driver()
+
+    def store(row):
+        row["url"] = link(url="http://shop.invalid").url
+
+    driver.execute(lambda: [step(store, {}), sleep(1)])
+
+    assert driver.kinds() == ["record"]
