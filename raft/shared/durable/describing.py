@@ -30,6 +30,7 @@ from raft.shared.durable.data_objects import (
     is_url_class,
     read_attributes,
 )
+from raft.shared.durable.models import model_of
 from raft.shared.durable.stand_ins import StandIn
 
 PYDANTIC_ERROR = "pydantic_core._pydantic_core", "ValidationError"
@@ -273,8 +274,9 @@ class Describer:
         """Return the positions of a class and its bases in the class table."""
         for base in cls.__mro__[:-1]:
             if base not in self._class_numbers:
+                row = [*_path_of(base), base.__name__, *class_members(base), field_types(base)]
                 self._class_numbers[base] = len(self._class_table)
-                self._class_table.append([*_path_of(base), base.__name__, *class_members(base)])
+                self._class_table.append(row)
         return [self._class_numbers[base] for base in cls.__mro__[:-1]]
 
 
@@ -301,6 +303,14 @@ def class_members(cls: type) -> tuple[dict[str, Any], list[str]]:
     members = {name: each for name, each in vars(cls).items() if not name.startswith("_")}
     constants = {name: each for name, each in members.items() if _is_small_scalar(each)}
     return constants, [name for name in members if name not in constants]
+
+
+def field_types(cls: type) -> dict[str, list[str]]:
+    """Return the names of the classes that each field of a dataclass or model may hold."""
+    with suppress(Exception):  # annotations are user code
+        if field_names(cls) and (model := model_of(cls)) is not None:
+            return model.field_types
+    return {}
 
 
 def _describe_time_or_path(value: date | time | timedelta | PurePath) -> Any:

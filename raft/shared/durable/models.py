@@ -12,7 +12,7 @@ from copy import deepcopy
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
-from raft.shared.durable.annotations import MISSING, Choice, Scope
+from raft.shared.durable.annotations import MISSING, Choice, Hint, Scope
 from raft.shared.durable.data_objects import built_in_base, read_attributes, write_attributes
 from raft.shared.durable.sorted_sets import SortedSet
 
@@ -123,6 +123,12 @@ class Model:
         choices = {name: owner.field_hint(name).choices for name in self.defaults}
         return {name for name, each in choices.items() if len(each) == 1 and each[0].literals}
 
+    @cached_property
+    def field_types(self) -> dict[str, list[str]]:
+        """The names of the classes in the annotation of each field."""
+        owner = Choice(self.cls, Scope())
+        return {name: sorted(_class_names(owner.field_hint(name))) for name in self.defaults}
+
     def build(self, fields: dict[str, Any], path: str) -> Any:
         """Return an instance with the recorded fields, and with defaults for those added since."""
         instance = object.__new__(self.cls)
@@ -205,6 +211,13 @@ class _PydanticModel(Model):
         for name, each in state.items():
             object.__setattr__(instance, name, each)
         return instance
+
+
+def _class_names(hint: Hint, depth: int = 3) -> set[str]:
+    """Return the names of the classes in an annotation. `depth` ends a recursive alias."""
+    inner = [each for choice in hint.choices for each in choice.arguments] if depth else []
+    names = {choice.cls.__name__ for choice in hint.choices if choice.cls is not object}
+    return names.union(*(_class_names(each, depth - 1) for each in inner))
 
 
 def _is_same(value: object, default: object) -> bool:

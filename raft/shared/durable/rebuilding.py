@@ -22,6 +22,7 @@ from zoneinfo import ZoneInfo
 from raft.encoding.values import load_value
 from raft.logs import get_logger
 from raft.shared.durable import source
+from raft.shared.durable.annotations import MISSING
 from raft.shared.durable.data_objects import (
     BUILT_IN_BASES,
     field_names,
@@ -34,9 +35,11 @@ from raft.shared.durable.describing import (
     MAX_MESSAGE_CHARS,
     PYDANTIC_ERROR,
     class_members,
+    field_types,
     is_unrecorded,
     safe_text,
 )
+from raft.shared.durable.models import model_of
 from raft.shared.durable.recorded_sets import with_recorded_order
 from raft.shared.durable.results import StepError
 from raft.shared.durable.stand_ins import KnownFacts, make_stand_in
@@ -60,6 +63,7 @@ class _RecordedClass(NamedTuple):
     name: str
     constants: dict[str, Any]
     other_members: list[str]
+    field_types: Mapping[str, list[str]] = {}
 
     def look_up(self) -> type | None:
         """Return the class if its module is imported and has it under its name."""
@@ -220,8 +224,8 @@ class Rebuilder:
                 cls, instance = None, self._rebuild_content(number, base, base, items)
         # Rebuild the attributes in any case, because later descriptions may refer to them.
         values = {name: self.rebuild(each) for name, each in attributes.items()}
-        if cls is not None:
-            write_attributes(instance, values)
+        if cls is not None and classes:
+            write_attributes(instance, _fit_to_class(cls, self._class_table[classes[0]], values))
         return instance
 
     def _rebuild_content(self, number: int, base: Any, cls: type, items: list[Any]) -> Any:
@@ -360,11 +364,39 @@ def _find_member(cls: type[Enum], name: str | None, value: Any) -> Enum | None:
 
 
 def _has_fields(cls: type, recorded: list[str]) -> bool:
-    """Return False if new code may have renamed a field, or has moved one of a named tuple."""
+    """Return False if new code may have renamed a field, or has moved one of a named tuple.
+
+    Also return False if it has added a field that has no constant default.
+    """
     current = field_names(cls)
     if issubclass(cls, tuple):
         return not recorded or recorded == current
+    if any(each is MISSING for each in _added_defaults(cls, recorded).values()):
+        return False
     return set(recorded) <= set(current) or set(current) <= set(recorded)
+
+
+def _added_defaults(cls: type, recorded: list[str]) -> dict[str, Any]:
+    """Return the constant default, or `MISSING`, of each field that new code has added."""
+    model = model_of(cls) if is_data_class(cls) else None
+    defaults = model.defaults if model else {}
+    return {name: each.constant() for name, each in defaults.items() if name not in recorded}
+
+
+def _fit_to_class(cls: type, recorded: _RecordedClass, values: dict[str, Any]) -> dict[str, Any]:
+    """Return recorded attributes with the fields that `cls` has now, and warn of changed types."""
+    for name, types in field_types(cls).items():
+        if types and not set(types).issuperset(recorded.field_types.get(name, ())):
+            _log.warning(
+                "a field has changed its type, but keeps its old value in an object that a step has"
+                " put into an argument or an error. Allow both types until old runs have ended"
+                " class=%s field=%s",
+                *(cls.__qualname__, name),
+            )
+    removed = set(recorded.other_members) - set(field_names(cls))
+    kept = {name: each for name, each in values.items() if name not in removed}
+    added = _added_defaults(cls, [*recorded.other_members, *kept])
+    return kept | added
 
 
 def _warn_of_changed_class(cls: type) -> None:

@@ -519,3 +519,50 @@ def test_a_url_that_its_text_does_not_rebuild_is_reported_as_lost():
     driver.execute(lambda: [step(store, {}), sleep(1)])
 
     assert driver.kinds() == ["record"]
+
+
+# ---- a stored object whose class a deployment has changed ----
+
+
+def replay_stored_payment(monkeypatch, **new_fields):
+    def deploy(**fields):
+        model = create_model("Payment", __module__=__name__, **fields)
+        monkeypatch.setitem(globals(), "Payment", model)
+
+    def store(row):
+        row["payment"] = globals()["Payment"](state="paid")
+
+    def function():
+        step(store, row := {})
+        sleep(1)
+        return dict(row["payment"])
+
+    deploy(state=str)
+    driver = Driver()
+    driver.start(function)
+    driver.attempt()
+    deploy(**new_fields)
+    return driver.finish()
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"state": str, "currency": (str, "EUR")}, {"state": "paid", "currency": "EUR"}),
+        ({"state": str | None}, {"state": "paid"}),
+        ({}, {}),
+    ],
+)
+def test_a_stored_object_has_the_fields_of_the_new_code(monkeypatch, caplog, fields, expected):
+    assert replay_stored_payment(monkeypatch, **fields).result == expected
+    assert caplog.text == ""
+
+
+def test_a_stored_object_that_lacks_a_required_field_stops_the_run(monkeypatch):
+    assert "StepError" in replay_stored_payment(monkeypatch, state=str, currency=str).why
+
+
+def test_a_stored_object_whose_field_has_another_type_logs_a_warning(monkeypatch, caplog):
+    replay_stored_payment(monkeypatch, state=enum.StrEnum("State", "paid"))
+
+    assert "class=Payment field=state" in caplog.text
