@@ -150,8 +150,9 @@ class Starter(Generic[P, T]):
         if (starts := task_starts.get()) is not None and starts.is_active:
             # A task's retry may have other calls, so each child is identified by its arguments.
             return [self._start_child(attempt, call) for call in calls]
-        names = [digest_value([call.id, call.identity()]) for call in calls]
-        digest = digest_value(sorted(names))
+        digest = digest_value(sorted(digest_value([call.id, call.identity()]) for call in calls))
+        # An id finds its run even if the arguments differ in a replay, as with a timestamp.
+        names = [digest_value([call.id, b"" if call.id else call.identity()]) for call in calls]
         numbers: dict[int, int] = {}  # of the runs, by the position of their call
         while pending := {at: name for at, name in enumerate(names) if at not in numbers}:
             # Steps are cut by count alone, because the size of a call may differ in a replay.

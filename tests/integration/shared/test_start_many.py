@@ -310,6 +310,18 @@ def test_calls_in_another_order_get_their_runs_across_several_writes(monkeypatch
     assert (len(driver.shared.runs("double")), driver.findings) == (5, [])
 
 
+def test_a_call_with_an_id_gets_its_own_run_although_its_arguments_differ():
+    driver, orders = CountingDriver(), ["bca", "abc"]
+
+    def function():
+        ids = orders.pop()
+        runs = driver.double.start_many([(len(orders),)] * 3, ids=list(ids))
+        sleep(1)
+        return "".join(driver.shared.run(run.number).look().id for run in runs)
+
+    assert (driver.execute(function).result, driver.kinds()) == ("bca", ["arguments"])
+
+
 def finish_children(driver):
     while (row := driver._send(c.ClaimRun(-2, None))) is not True:
         child = RunRecord(*row)
