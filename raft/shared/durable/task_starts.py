@@ -37,7 +37,7 @@ class TaskStarts:
         self.is_active = True
         """False from the first step or wait. Later starts are ordinary steps."""
         self._lock = threading.Lock()
-        self._counts: Counter[tuple[str, bytes]] = Counter()
+        self._counts: Counter[tuple[str, bytes, str]] = Counter()
         self._unrecorded: list[_Start] = []
         self._has_warned = False
         attempt.before_first_step = self._record_all
@@ -58,8 +58,8 @@ class TaskStarts:
         each attempt makes a new call, because other arguments may have replaced its earlier ones.
         """
         with self._lock:
-            self._counts[name, digest] += 1
-            count = self._counts[name, digest]
+            self._counts[name, digest, id] += 1
+            count = self._counts[name, digest, id]
             own_id = f"{self._attempt.key_prefix}-{name}-{digest.hex()}-{count}"
             if may_replace:
                 own_id += f"-{self._attempt.run.taken}"

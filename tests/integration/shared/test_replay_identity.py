@@ -127,6 +127,22 @@ def test_a_task_that_gets_the_child_of_an_earlier_try_logs_a_warning(caplog):
     assert children == children[:1] * 2
 
 
+def test_a_start_with_an_id_does_not_renumber_the_other_children_of_a_task():
+    driver, children = Driver(), []
+    charge = driver.shared.durable(lambda customer: None, name="charge")
+
+    def task():
+        task_starts.set(TaskStarts(current_context.get()))
+        if not children:
+            charge.using(id="fee").start("ann")
+        children.append(charge.start("ann").number)
+        if len(children) == 1:
+            raise ConnectionError
+
+    assert copy_context().run(driver.execute, task).state == "done"
+    assert children == children[:1] * 2
+
+
 def test_a_second_call_in_one_attempt_does_not_see_the_context_of_the_first():
     driver, language, seen = Driver(), ContextVar("language", default="en"), []
     act, fail = driver.steps()
