@@ -42,11 +42,11 @@ from raft.shared.durable.data_objects import (
     row_identity,
     write_attributes,
 )
-from raft.shared.durable.describing import Describer, is_unrecorded
+from raft.shared.durable.describing import Describer, field_types, is_unrecorded
 from raft.shared.durable.hidden_items import digest_of_strings
 from raft.shared.durable.identity import captured_values, carries_data, describe_step
 from raft.shared.durable.ownership import Ownership
-from raft.shared.durable.rebuilding import Rebuilder, VerdictHook
+from raft.shared.durable.rebuilding import Rebuilder, VerdictHook, warn_of_changed_types
 
 _MAX_OBJECTS = 20_000  # containers and objects that are examined in the arguments of one step
 _MAX_CHANGE_BYTES = 128 * 1024  # size limit of the changes that one step makes
@@ -354,10 +354,25 @@ class StepArguments:
         describer = Describer(self._address_of)
         try:
             descriptions = [_describe_change(describer, *each) for each in changed]
-            packed = describer.pack([not lost, descriptions])
+            packed = describer.pack([not lost, descriptions, self._types_of_fields(changed)])
         except Exception:  # noqa: BLE001 - too large, or a user-defined `__eq__` has raised
             packed = None
         return packed if packed and len(packed) <= _MAX_CHANGE_BYTES else _ALL_CHANGES_LOST
+
+    def _classes(self) -> set[type]:
+        return {type(each.value) for each in self._snapshots.values()}
+
+    def _types_of_fields(self, changed: list[tuple[_Snapshot, Any]]) -> dict[str, Any]:
+        """Return the `field_types` of the fields that may hold a change, by the class's name."""
+        names = set()
+        for before, after in changed:
+            assigned = _compare_dicts(before.content, after)[1] if type(after) is dict else []
+            names |= {key for key in (*before.path, *assigned) if type(key) is str}
+        return {
+            cls.__qualname__: types
+            for cls in self._classes()
+            if (types := {name: each for name, each in field_types(cls).items() if name in names})
+        }
 
     def _address_of(self, value: object) -> bytes | None:
         snapshot = self._snapshots.get(id(value))
@@ -423,6 +438,10 @@ class StepArguments:
         rebuilder = Rebuilder(changes, _ADVICE)
         rebuilder.objects.update({address: each.value for address, each in snapshots.items()})
         is_complete: bool = rebuilder.descriptions[0]
+        for types in rebuilder.descriptions[2:]:  # absent if the changes could not be recorded
+            for cls in self._classes():
+                if cls.__qualname__ in types:
+                    warn_of_changed_types(cls, types[cls.__qualname__])
         shared = ownership.find_shared() if ownership else set()
         for address, *change in rebuilder.descriptions[1]:
             try:

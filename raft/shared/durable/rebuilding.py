@@ -224,7 +224,13 @@ class Rebuilder:
                 cls, instance = None, self._rebuild_content(number, base, base, items)
         # Rebuild the attributes in any case, because later descriptions may refer to them.
         values = {name: self.rebuild(each) for name, each in attributes.items()}
-        if cls is not None and classes:
+        if cls is None or not classes:
+            return instance
+        added = set(field_names(cls)) - values.keys()
+        if added.intersection(values.get("__pydantic_extra__") or ()):  # its default would hide it
+            _warn_of_changed_class(cls)
+            instance = self.objects[number] = self.make_stand_in(classes)
+        else:
             write_attributes(instance, _fit_to_class(cls, self._class_table[classes[0]], values))
         return instance
 
@@ -383,16 +389,21 @@ def _added_defaults(cls: type, recorded: list[str]) -> dict[str, Any]:
     return {name: each.constant() for name, each in defaults.items() if name not in recorded}
 
 
-def _fit_to_class(cls: type, recorded: _RecordedClass, values: dict[str, Any]) -> dict[str, Any]:
-    """Return recorded attributes with the fields that `cls` has now, and warn of changed types."""
+def warn_of_changed_types(cls: type, recorded: Mapping[str, list[str]]) -> None:
+    """Warn of each field that does not allow all of its recorded `field_types`."""
     for name, types in field_types(cls).items():
-        if types and not set(types).issuperset(recorded.field_types.get(name, ())):
+        if types and not set(types).issuperset(recorded.get(name, ())):
             _log.warning(
-                "a field has changed its type, but keeps its old value in an object that a step has"
-                " put into an argument or an error. Allow both types until old runs have ended"
+                "a field has changed its type, but keeps the old value that a step has put into an"
+                " argument or an error. Allow both types until old runs have ended"
                 " class=%s field=%s",
                 *(cls.__qualname__, name),
             )
+
+
+def _fit_to_class(cls: type, recorded: _RecordedClass, values: dict[str, Any]) -> dict[str, Any]:
+    """Return recorded attributes with the fields that `cls` has now."""
+    warn_of_changed_types(cls, recorded.field_types)
     removed = set(recorded.other_members) - set(field_names(cls))
     kept = {name: each for name, each in values.items() if name not in removed}
     added = _added_defaults(cls, [*recorded.other_members, *kept])

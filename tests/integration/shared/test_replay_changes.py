@@ -524,13 +524,13 @@ def test_a_url_that_its_text_does_not_rebuild_is_reported_as_lost():
 # ---- a stored object whose class a deployment has changed ----
 
 
-def replay_stored_payment(monkeypatch, **new_fields):
+def replay_stored_payment(monkeypatch, extra="ignore", **new_fields):
     def deploy(**fields):
-        model = create_model("Payment", __module__=__name__, **fields)
+        model = create_model("Payment", __module__=__name__, __config__={"extra": extra}, **fields)
         monkeypatch.setitem(globals(), "Payment", model)
 
     def store(row):
-        row["payment"] = globals()["Payment"](state="paid")
+        row["payment"] = globals()["Payment"](state="paid", discount=9)
 
     def function():
         step(store, row := {})
@@ -566,3 +566,30 @@ def test_a_stored_object_whose_field_has_another_type_logs_a_warning(monkeypatch
     replay_stored_payment(monkeypatch, state=enum.StrEnum("State", "paid"))
 
     assert "class=Payment field=state" in caplog.text
+
+
+def test_a_stored_extra_that_has_become_a_field_stops_the_run(monkeypatch):
+    info = replay_stored_payment(monkeypatch, extra="allow", state=str, discount=(int, 0))
+
+    assert "StepError" in info.why
+
+
+@pytest.mark.parametrize("retyped", ["cents", "fees", "untouched"])
+def test_a_change_to_a_field_that_has_another_type_logs_a_warning(caplog, retyped):
+    annotations = dict.fromkeys(["cents", "fees", "untouched"], list[str])
+
+    def fill(bill):
+        bill.cents = ["12"]
+        bill.fees.append("1")
+
+    def function():
+        step(fill, make_dataclass("Bill", annotations.items())([], [], []))
+        sleep(1)
+
+    driver = Driver()
+    driver.start(function)
+    driver.attempt()
+    annotations[retyped] = list[int]
+    driver.finish()
+
+    assert (f"class=Bill field={retyped}" in caplog.text) == (retyped != "untouched")
