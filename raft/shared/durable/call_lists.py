@@ -27,6 +27,10 @@ class Call(NamedTuple):
         """Return a digest that tells this call from a run's other calls, including by its key."""
         return digest_value([self.digest, self.key]) if self.key else self.digest
 
+    def with_default_id(self, id: str) -> Call:
+        """Give a child an id unless it has one. Such an id stands for its key, too."""
+        return self if self.id or not id else self._replace(id=id, digest=self.identity())
+
 
 def check_id(id: object) -> str:
     """Return the id of a run as text. Raise `ValueError` if it cannot be one."""

@@ -175,7 +175,7 @@ class Starter(Generic[P, T]):
         self, group: list[tuple[Call, bytes]], parent: int, prefix: str
     ) -> list[tuple[int, bytes]]:
         calls, names = zip(*group, strict=True)
-        named = [call._replace(id=call.id or f"{prefix}-{at}") for at, call in enumerate(calls)]
+        named = [call.with_default_id(f"{prefix}-{at}") for at, call in enumerate(calls)]
         return list(zip(self._send_many(named, parent), names, strict=True))
 
     def _send_many(self, calls: list[Call], parent: int) -> list[int]:
@@ -227,7 +227,7 @@ class Starter(Generic[P, T]):
     def _send(self, call: Call, parent: int, id: str) -> int:
         """Start one run. `id` is that of the call, or for a child one that the library has made."""
         if call.key:
-            return self._send_many([call._replace(id=id)], parent)[0]
+            return self._send_many([call.with_default_id(id)], parent)[0]
         function, sent_at = self._function, calendar_time()
         number = function._parts.apply_run_command(
             StartRun(function.name, id, call.digest, call.data, *self._options(parent))

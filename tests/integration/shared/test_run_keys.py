@@ -293,6 +293,24 @@ def test_a_rewound_parent_does_not_replace_newer_arguments(driver):
     assert child.look().args == ["after"]
 
 
+@pytest.mark.parametrize("is_many", [False, True])
+def test_a_rewound_parent_does_not_get_the_child_of_another_key(driver, is_many):
+    keys = ["ann"]
+
+    def parent():
+        starter = driver.echo.using(key=keys[-1])
+        starter.start_many([(1,)]) if is_many else starter.start(1)
+        sleep(1)
+
+    run = driver.start(parent)
+    driver.attempt()
+    keys.append("bob")
+    run.cancel()
+    run.repeat(after=0)
+
+    assert "OperationIDError" in driver.finish().why
+
+
 def test_a_retried_task_tells_its_children_apart_by_their_keys(driver):
     keys = ["a", "b"]
 
