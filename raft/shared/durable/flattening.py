@@ -26,7 +26,7 @@ from raft.shared.durable.data_objects import (
     custom_zone_name,
     is_url_class,
 )
-from raft.shared.durable.models import EXTRA_KEY, UNSET_KEY, MisfitError, model_of
+from raft.shared.durable.models import CLASS_KEY, EXTRA_KEY, UNSET_KEY, MisfitError, model_of
 from raft.shared.durable.recorded_sets import RecordedFrozenSet, RecordedSet
 from raft.shared.durable.results import MAX_PAYLOAD_BYTES
 from raft.shared.durable.sorted_sets import SortedSet
@@ -131,7 +131,8 @@ class Flattener:
         if (model := model_of(cls)) is not None:
             fields = model.take_apart(value, path)
             items = (model.identifying_fields(fields) if self._for_comparison else fields).items()
-            return {KIND: "object"} | {k: self.flatten(v, f"{path}.{k}", depth) for k, v in items}
+            node = {KIND: "object", CLASS_KEY: model.checksum}
+            return node | {k: self.flatten(v, f"{path}.{k}", depth) for k, v in items}
         return {KIND: "url", "value": str(value)} if is_url_class(cls) else None
 
 
@@ -187,7 +188,9 @@ def _flatten_clock_time(value: datetime | time, path: str) -> dict[str, Any]:
 
 def fields_of(node: dict[str, Any]) -> list[str]:
     """Return the names of the declared fields in a node of the kind `object`."""
-    return [name for name in node if name not in (KIND, IDENTITY_KEY, UNSET_KEY, EXTRA_KEY)]
+    return [
+        name for name in node if name not in (KIND, CLASS_KEY, IDENTITY_KEY, UNSET_KEY, EXTRA_KEY)
+    ]
 
 
 def without_nodes(data: Any) -> Any:

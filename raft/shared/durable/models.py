@@ -7,6 +7,7 @@ and a second time could change it. Pydantic is recognized by its attributes, and
 from __future__ import annotations
 
 import dataclasses
+import zlib
 from collections.abc import Callable
 from copy import deepcopy
 from functools import cached_property, lru_cache
@@ -18,6 +19,7 @@ from raft.shared.durable.sorted_sets import SortedSet
 
 UNSET_KEY = "$unset"  # the fields that are not in Pydantic's `model_fields_set`
 EXTRA_KEY = "$extra"  # the undeclared fields of a model with `extra="allow"`
+CLASS_KEY = "$c"  # holds `Model.checksum`
 
 
 class MisfitError(TypeError):
@@ -82,6 +84,8 @@ class Model:
         self.cls = cls
         self.defaults = self._read_defaults()
         """The default of each field, in the order of the fields."""
+        self.checksum = zlib.crc32(cls.__qualname__.encode())
+        """Tells the class from the others that an annotation offers, without naming it."""
 
     def _read_defaults(self) -> dict[str, _Default]:
         return {each.name: _default_of(each) for each in dataclasses.fields(self.cls)}
@@ -102,15 +106,15 @@ class Model:
         return fields
 
     def identifying_fields(self, fields: dict[str, Any]) -> dict[str, Any]:
-        """Return those of the `take_apart` fields that identify a call, and the class's name.
+        """Return those of the `take_apart` fields that identify a call.
 
-        A field that holds its default is left out, because a deployment may have added it. The name
-        and the tags then keep the classes of a union apart.
+        A field that holds its default is left out, because a deployment may have added it. Tags
+        stay, because they may be all that tells two classes of the same name apart.
         """
         # Pydantic can tell a default from the same value that was passed.
         optional = fields.get(UNSET_KEY, ()) if _is_pydantic_model(self.cls) else self.defaults
         optional = set(optional) - self._tags
-        return {"$class": self.cls.__qualname__} | {
+        return {
             name: value
             for name, value in fields.items()
             if name != UNSET_KEY and not (name in optional and self.defaults[name].equals(value))

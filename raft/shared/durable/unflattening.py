@@ -18,7 +18,7 @@ from raft.shared.durable.flattening import (
     enum_name,
     fields_of,
 )
-from raft.shared.durable.models import EXTRA_KEY, UNSET_KEY, MisfitError, Model, model_of
+from raft.shared.durable.models import CLASS_KEY, EXTRA_KEY, UNSET_KEY, MisfitError, Model, model_of
 from raft.shared.durable.recorded_sets import with_recorded_order
 from raft.shared.durable.sorted_sets import SortedSet
 
@@ -82,6 +82,11 @@ class Unflattener:
     def _rebuild_object(self, node: dict[str, Any], hint: Hint, path: str) -> Any:
         models = {c: model for c in hint.choices if (model := model_of(c.cls)) is not None}
         self._check_class(node, list(models), hint, path)
+        # A new value must be recognizable by its fields alone, so that its class can be renamed.
+        if not self._originals:
+            models = {
+                c: m for c, m in models.items() if m.checksum == node.get(CLASS_KEY)
+            } or models
         choice = _choose_model(node, models, path)
         names, model = fields_of(node), models[choice]
         # Newer code may have added the field, or the value may be of another class of a union.

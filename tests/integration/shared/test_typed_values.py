@@ -475,6 +475,18 @@ def test_a_deployment_may_add_a_field_with_a_constant_default(new, expected):
     assert list(map(repr, main.seen[0])) == [expected] * 2
 
 
+@pytest.mark.parametrize(("added", "classes"), [(("n", int, 1), ["Item"] * 2), ("required", [])])
+def test_an_object_keeps_its_class_when_a_new_one_fits_its_fields_better(added, classes):
+    driver = start(annotated(Item, TEA)[0], TEA)
+    driver.attempt()
+    union = deployed("sku", "cents", added) | make_dataclass("Refund", ["sku", "cents"])
+    main, _ = annotated(union, None)
+    driver.deploy(main, is_wrapped=False)
+
+    assert ("other code" in driver.finish().why) == (not classes)
+    assert [type(each).__name__ for pair in main.seen for each in pair] == classes
+
+
 @pytest.mark.parametrize(
     ("new", "reason"),
     [
