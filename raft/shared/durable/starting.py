@@ -280,8 +280,9 @@ def _send_with_step_key(send: Callable[[str], T]) -> T:
     except OperationIDError as error:
         error.add_note(
             "The id is the key of the step that starts this child, so each try must make the same"
-            " calls in the same order. Sort what comes from a set, and get changing values, such as"
-            " the time, in a step. If the parent was rewound or started again and needs another"
-            " child, delete its earlier child with free_id=True, and repeat the parent"
+            " calls, with the same keys, in the same order. Sort what comes from a set, and get"
+            " changing values, such as the time, in a step. If the parent was rewound or started"
+            " again and needs another child, delete its earlier child with free_id=True, and repeat"
+            " the parent"
         )
         raise
