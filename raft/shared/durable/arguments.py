@@ -301,6 +301,8 @@ class StepArguments:
         elif (form := _form_of_flat_content(content)) is None:
             self._snapshots[id(value)] = _Snapshot(value, path, content, None)  # breaks cycles
             form = self._examine_content(content, path)
+        if type(content) is dict and not issubclass(type(value), dict):  # a data class
+            form = [type(value).__qualname__, form]
         self._snapshots[id(value)] = _Snapshot(value, path, content, form)
         return form
 

@@ -404,7 +404,7 @@ def digest(*args, **named):
 def test_the_digest_is_the_same_in_every_process():
     arguments = {"b": {"x", "y", "z", None}, "a": [1.5, Color.RED]}, Item("a"), date(2026, 1, 2)
 
-    assert digest(*arguments, to={("a", 1), ("b", 2)}).hex() == "68dbca920a315507"
+    assert digest(*arguments, to={("a", 1), ("b", 2)}).hex() == "b4421aba6afd949a"
 
 
 def test_the_digest_depends_on_plain_data_only():

@@ -3,6 +3,7 @@
 import decimal
 import itertools
 from contextvars import ContextVar, copy_context
+from dataclasses import make_dataclass
 from functools import cache
 from types import SimpleNamespace
 
@@ -68,6 +69,18 @@ def test_two_classes_with_the_name_of_an_error_cause_a_warning():
     driver.execute(function)
 
     assert driver.kinds() == ["class"]
+
+
+def test_objects_of_two_classes_with_the_same_fields_are_different_calls():
+    driver = Driver()
+    send, _ = driver.steps()
+    mail, sms = (make_dataclass(name, ["to"])(1) for name in ("Mail", "Sms"))
+    driver.start(lambda: [step(send, "hello", mail), sleep(1), step(send, "hello", sms)])
+    driver.attempt()
+    driver.deploy(lambda: [step(send, "hello", sms), sleep(1), step(send, "hello", mail)])
+
+    assert "come in another order" in driver.finish().why
+    assert driver.acts == ["hello"]
 
 
 class User:
