@@ -160,6 +160,12 @@ class RaftLog:
         """Return the entry at `index` if it is in memory. Takes no lock."""
         return self._recent.get(index)
 
+    def is_term_compacted(self, index: int) -> bool:
+        """Return True if `term_at` has lost the term at `index` to compaction. Needs no I/O."""
+        if index >= self._boundary.index or index == self._last_compacted.index:
+            return False
+        return not NO_INDEX < self._first_index <= index
+
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`, or 0 for index 0.
 

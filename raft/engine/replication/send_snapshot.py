@@ -98,11 +98,15 @@ def _open_newest_snapshot(context: ReplicationContext) -> tuple[SnapshotMeta, Sn
     """Open the newest readable snapshot that this node's own log builds on.
 
     A newer snapshot that is only stored so far is skipped, because this node may still reject it.
+    An older one is skipped if the log has lost its last term, which the next AppendEntries needs.
     If no snapshot can be opened, request a new one and raise `SnapshotError`.
     """
+    log = context.log
     for meta in context.snapshots.list():
-        if meta.index > context.log.snapshot_boundary().index or not is_snapshot_usable(
-            meta, context.log
+        if (
+            meta.index > log.snapshot_boundary().index
+            or not is_snapshot_usable(meta, log)
+            or log.is_term_compacted(meta.index)
         ):
             continue
         try:

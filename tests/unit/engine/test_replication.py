@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 
-from raft.engine.inbox_messages import LogCorrupted, NewerTermSeen
+from raft.engine.inbox_messages import LogCorrupted, NewerTermSeen, SnapshotNeeded
 from raft.engine.replication.heartbeat import ReplicationContext
 from raft.engine.replication.pipeline import InflightRequest, InflightWindow
 from raft.engine.replication.replicator import PeerReplicator
@@ -690,6 +690,23 @@ def test_a_compacted_log_without_a_snapshot_is_a_failure_that_is_tried_again():
     bench = compacted(1, 1, 2, 2, 3, upto=3, with_snapshot=False)
 
     assert bench.peer.status().failures == 1
+
+
+@pytest.mark.parametrize(("first_entry", "is_sent"), [(2, True), (3, False)])
+def test_an_older_snapshot_is_sent_only_if_entries_can_follow_it(first_entry, is_sent):
+    """The leader has restarted before it compacted its log, and then lost its newest snapshot."""
+    bench = Bench(1, 1, 2, 2, 3, next_index=2, start=False)
+    sink = bench.node.snapshots.create(1, 2, 1, servers("n1", "n2"), 1)
+    RecordedSnapshot([]).persist(sink)
+    sink.close()
+    bench.node.store.delete_range(1, first_entry - 1)
+    bench.log.reload()
+    bench.log.set_snapshot_boundary(EntryID(2, 4))
+
+    bench.start()
+
+    assert bool(bench.transport.open_calls(InstallSnapshotRequest)) == is_sent
+    assert bench.posted == ([] if is_sent else [SnapshotNeeded(TERM)])
 
 
 def test_a_log_compacted_while_the_pipeline_runs_falls_back_to_the_snapshot():
