@@ -20,6 +20,7 @@ NEWER_DISK_ACCESSES = (
     Change("CommitHistory.load", "known + _sample_log(log, stored)", "known"),
     Change("FsmRunner.commit", "if wake: self.wake()", "self._wakeup.open()"),
     Change("Leader.on_commit", "if members:", "if False:"),
+    Change("_new_entries", "request.entries[0].index > core.raft_log.last_index()", "False"),
 )
 
 RECORDED = {
