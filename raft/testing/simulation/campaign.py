@@ -49,8 +49,9 @@ _MIN_SEEDS_FOR_COVERAGE = (
 )
 # Minimum averages per seed that --strict requires.
 _MIN_AVERAGES = {"faults": 10.0, "leader_changes": 2.0, "acknowledged": 200.0}
-# Each fault of --elections lasts for whole elections, so a run has fewer faults and more leaders.
-_MIN_AVERAGES_OF_ELECTIONS = _MIN_AVERAGES | {"faults": 5.0, "leader_changes": 8.0}
+# A trial of --elections or --forgetting lasts for whole elections, so a run has fewer faults and
+# more leaders.
+_MIN_AVERAGES_OF_TRIALS = _MIN_AVERAGES | {"faults": 5.0, "leader_changes": 8.0}
 
 
 class Run(NamedTuple):
@@ -191,7 +192,7 @@ def find_coverage_gaps(results: Iterable[Result], about: Topic = "") -> list[str
     Reports averages below their minimum and, in a large campaign, faults that never occurred.
     """
     runs = list(results)
-    minimums = _MIN_AVERAGES_OF_ELECTIONS if about == "elections" else _MIN_AVERAGES
+    minimums = _MIN_AVERAGES_OF_TRIALS if about in ("elections", "forgetting") else _MIN_AVERAGES
     means = {name: sum(getattr(r, name) for r in runs) / max(len(runs), 1) for name in minimums}
     gaps = [
         f"{name} is {means[name]:.1f} on average, expected at least {minimum:g}"

@@ -109,12 +109,13 @@ def test_a_fault_that_never_struck_is_named():
     assert campaign.find_coverage_gaps(busy) == ["fault rare was never injected in 60 seeds"]
 
 
-def test_a_campaign_of_elections_needs_fewer_faults_but_more_leaders():
+@pytest.mark.parametrize("topic", ["elections", "forgetting"])
+def test_a_campaign_of_long_trials_needs_fewer_faults_but_more_leaders(topic):
     result = replace(run_seed(0, seconds=1.0), faults=9, leader_changes=12, acknowledged=999)
 
-    assert campaign.find_coverage_gaps([result], "elections") == []
+    assert campaign.find_coverage_gaps([result], topic) == []
     assert campaign.find_coverage_gaps([result]) != []
-    assert campaign.find_coverage_gaps([replace(result, leader_changes=3)], "elections") != []
+    assert campaign.find_coverage_gaps([replace(result, leader_changes=3)], topic) != []
 
 
 def test_at_the_end_every_voter_leads_once():
