@@ -50,6 +50,7 @@ from raft.shared.durable.rebuilding import Rebuilder, VerdictHook, warn_of_chang
 
 _MAX_OBJECTS = 20_000  # containers and objects that are examined in the arguments of one step
 _MAX_CHANGE_BYTES = 128 * 1024  # size limit of the changes that one step makes
+_OWNER = -1  # in a path, the position of a method's owner among the arguments
 _MAX_DEPTH = 50  # levels of nesting that are examined
 _ONLY_STR = frozenset({str})
 _TEXT_TYPES = date, time, timedelta, Decimal, UUID, PurePath  # identified by their `str`
@@ -254,7 +255,7 @@ class StepArguments:
         omitted: list[object] = []  # data that only `hidden` covers
         if type(function) in _METHOD_TYPES:
             owner = function.__self__  # type: ignore[attr-defined]  # these types have it
-            form = self._examine_argument(owner, -1)
+            form = self._examine_argument(owner, _OWNER)
             # The state of a mutable owner, such as a client's counters, does not identify the call.
             if form is not None and type(owner).__hash__ is not None:
                 forms.append(form)
@@ -434,7 +435,8 @@ class StepArguments:
         A replay that reorders calls passes `used_later`: the ids of the objects in the calls that
         were recorded after this one, but whose changes are already repeated. These objects may only
         gain keys or members. Any other change to them raises `ChangeConflictError`, and so does a
-        change that does not fit.
+        change that does not fit. The state of a dataclass whose method is the step is only lost,
+        because it may be a client's counter that the function never reads.
         """
         snapshots = {_digest(each.path): each for each in self._snapshots.values()}
         rebuilder = Rebuilder(changes, _ADVICE)
@@ -455,11 +457,17 @@ class StepArguments:
                 else:
                     is_complete &= _apply_change(rebuilder, before, *change, used_later=used_later)
             except Exception as error:  # the arguments have another structure or content this time
-                if used_later is not None:
+                if used_later is not None and not self._is_in_owner(snapshots.get(address)):
                     raise ChangeConflictError from error
                 is_complete = False
         rebuilder.on_verdict = on_verdict
         return is_complete
+
+    def _is_in_owner(self, snapshot: _Snapshot | None) -> bool:
+        """Return True if an object is part of the dataclass or model whose method is the step."""
+        if snapshot is None or snapshot.path[0] != _OWNER:
+            return False
+        return is_data_class(type(getattr(self._function, "__self__", None)))
 
 
 class _Key(StepArguments):

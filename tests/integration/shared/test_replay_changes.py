@@ -593,3 +593,26 @@ def test_a_change_to_a_field_that_has_another_type_logs_a_warning(caplog, retype
     driver.finish()
 
     assert (f"class=Bill field={retyped}" in caplog.text) == (retyped != "untouched")
+
+
+@dataclass
+class CountingClient:
+    calls: int = 0
+
+    def price(self, name):
+        self.calls += 1
+        return ord(name)
+
+
+def test_the_counter_of_a_client_does_not_stop_a_reordered_loop():
+    """Release 0.1.0 finished such a run."""
+    driver, orders = Driver(), itertools.chain(["abc"], itertools.repeat("cab"))
+
+    def function():
+        client = CountingClient()
+        prices = {name: step(client.price, name) for name in next(orders)}
+        sleep(1)
+        return prices
+
+    assert driver.execute(function).result == {"a": 97, "b": 98, "c": 99}
+    assert "record" in driver.kinds()
