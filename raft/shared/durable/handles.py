@@ -339,6 +339,12 @@ class Run(Generic[T]):
         try:
             return unpack_typed_result(packed, function._function)
         except MisfitError as error:
+            # A caller with `except Exception` would otherwise take this for a failure of the run.
+            _log.warning(
+                "run %d has succeeded, but its result does not fit this code: %s",
+                self.number,
+                error,
+            )
             raise TypeError(
                 f"the result of run {self.number} does not fit this code: {error}. look().result"
                 " has it as plain data"

@@ -93,7 +93,8 @@ class Unflattener:
         if unknown := [name for name in names if name not in model.defaults]:
             raise MisfitError(
                 f"{path} was recorded with the field {unknown[0]!r}, which {choice.cls.__name__}"
-                " lacks here. Keep an old field until the old runs have ended"
+                " lacks here. If the field is new, deploy the new code here too. If it is old, keep"
+                " it until the old runs have ended"
             )
         fields = {
             name: self.rebuild(node[name], choice.field_hint(name), f"{path}.{name}")

@@ -524,6 +524,24 @@ def test_a_run_whose_values_no_longer_fit_waits_without_cleanup_for_other_code(n
         driver.run.result()
 
 
+def test_a_step_that_cannot_read_the_result_of_newer_code_warns(caplog):
+    def child() -> Item:
+        return TEA
+
+    def parent():
+        try:
+            return step(finished.run.result)
+        except TypeError as error:
+            return str(error)
+
+    finished = start(child)
+    finished.finish()
+    child.__annotations__["return"] = make_dataclass("Item", [])
+
+    assert "If the field is new, deploy the new code here" in start(parent).finish().result
+    assert f"run {finished.run.number} has succeeded, but its result does not fit" in caplog.text
+
+
 def test_an_instance_in_two_places_comes_back_as_one():
     leaf = Tree([])
     main, _ = annotated("Tree", value := Tree([leaf, Tree([]), Tree([leaf])]))
