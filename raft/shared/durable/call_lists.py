@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set, Sized
 from contextlib import contextmanager
 from typing import Any, NamedTuple
+from uuid import UUID
 
 from raft.encoding.values import digest_value
 from raft.errors import InvalidConfigError, NotAppliedError, OperationIDError, OutcomeUnknownError
@@ -47,7 +48,10 @@ def check_run_key(key: object) -> str:
 def _check_text(what: str, value: object) -> str:
     text = str(value) if type(value) is int else value
     if not isinstance(text, str):
-        raise ValueError(f"{what} must be a string or an integer, not {type(text).__name__}")
+        advice = ". Convert it with str(...)" if isinstance(text, UUID) else ""
+        raise ValueError(
+            f"{what} must be a string or an integer, not {type(text).__name__}{advice}"
+        )
     check_name(what, text)
     return text
 

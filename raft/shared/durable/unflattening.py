@@ -138,6 +138,11 @@ class Unflattener:
             )
         if hint.annotation is MISSING:
             raise MisfitError(f"{subject}, but has no annotation. Annotate it with {name}")
+        if original is MISSING:
+            raise MisfitError(
+                f"{subject}, but is annotated as {hint}. Keep its class in the annotation until the"
+                " old runs have ended"
+            )
         raise MisfitError(
             f"{subject}, but is annotated as {hint}. Annotate it with {name} itself, or with a"
             " union that includes it"

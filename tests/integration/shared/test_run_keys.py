@@ -6,6 +6,7 @@ RAFT_TEST_SEEDS sets the number of random histories.
 import os
 import random
 from collections import Counter, defaultdict
+from uuid import UUID
 
 import pytest
 
@@ -267,6 +268,7 @@ def test_an_id_starts_one_run_whatever_its_key(driver):
     ("start", "error", "text"),
     [
         (lambda f: f.using(key=None), ValueError, "must be a string or an integer, not NoneType"),
+        (lambda f: f.using(id=UUID(int=1)), ValueError, "not UUID. Convert it with str"),
         (lambda f: f.using(key=""), ValueError, "the key of a run is empty"),
         (lambda f: f.using(replace=True).start(1), InvalidConfigError, "needs a key"),
         (lambda f: f.using(replace=True).start_many([(1,)]), InvalidConfigError, "needs a key"),

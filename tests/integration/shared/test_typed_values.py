@@ -524,6 +524,16 @@ def test_a_run_whose_values_no_longer_fit_waits_without_cleanup_for_other_code(n
         driver.run.result()
 
 
+def test_a_run_whose_class_has_left_the_annotation_says_how_to_go_on():
+    def main(item: Item):
+        pass
+
+    driver = start(main, TEA)
+    main.__annotations__["item"] = dict
+
+    assert "Keep its class in the annotation until the old runs have ended" in driver.attempt().why
+
+
 def test_a_step_that_cannot_read_the_result_of_newer_code_warns(caplog):
     def child() -> Item:
         return TEA
