@@ -67,17 +67,21 @@ class ConnectionPool:
     def close_stale(self) -> None:
         """Close stale idle connections to all targets, including targets that are no longer used.
 
-        The pool appears empty during the sweep, so a concurrent caller dials a new connection.
+        Healthy connections stay in the pool throughout. Otherwise a concurrent heartbeat would
+        have to dial, which can take longer than the leader's lease on a busy or distant peer.
         """
         with self._lock:
-            generation = self.generation
-            everything, self._idle = self._idle, {}
-        for target, idle in everything.items():
-            for connection in idle:
-                if _is_reusable(connection):
-                    self.release(target, connection, generation)
-                else:
-                    connection.close()
+            pooled = [(target, each) for target, idle in self._idle.items() for each in idle]
+        for target, connection in pooled:
+            # The check does not block. It may read, so no RPC must take the connection meanwhile.
+            with self._lock:
+                idle = self._idle.get(target, [])
+                if connection not in idle or _is_reusable(connection):
+                    continue
+                idle.remove(connection)
+                if not idle:
+                    del self._idle[target]
+            connection.close()
 
     def clear(self) -> None:
         """Close all idle connections. Connections in use are closed when they are returned."""

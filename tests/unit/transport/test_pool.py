@@ -1,5 +1,7 @@
 """Test when the connection pool keeps, reuses and discards idle connections."""
 
+from concurrent.futures import ThreadPoolExecutor, wait
+
 import pytest
 
 from raft.runtime import THREADS
@@ -62,6 +64,43 @@ def test_what_a_server_closed_that_nobody_calls_any_more_is_swept_out(pool):
 
         assert ("gone", "b:1") not in pool._idle
         assert pool.acquire(TARGET, None) is two
+
+
+def test_a_healthy_connection_can_be_acquired_during_a_sweep(pool, monkeypatch):
+    """Every dial sweeps the pools, and must not make a concurrent heartbeat dial too."""
+    with connected() as (one, _), ThreadPoolExecutor(1) as executor:
+        pool.release(TARGET, one, 0)
+        has_input, acquired = one.has_input, []
+
+        def acquire_meanwhile():
+            monkeypatch.setattr(one, "has_input", has_input)
+            acquired.append(executor.submit(pool.acquire, TARGET, None))
+            wait(acquired, timeout=0.1)  # the caller may have to wait until this check is over
+            return has_input()
+
+        monkeypatch.setattr(one, "has_input", acquire_meanwhile)
+        pool.close_stale()
+
+        assert acquired[0].result(PATIENCE) is one
+
+
+def test_a_sweep_leaves_a_connection_alone_that_was_acquired_meanwhile(pool, monkeypatch):
+    with connected() as (stale, gone), connected() as (busy, far):
+        pool.release(("gone", "b:1"), stale, 0)
+        pool.release(TARGET, busy, 0)
+        gone.close()
+        close = stale.close
+
+        def acquire_meanwhile():
+            monkeypatch.setattr(stale, "close", close)
+            assert pool.acquire(TARGET, None) is busy
+            far.send(7, b"response", PATIENCE)
+            close()
+
+        monkeypatch.setattr(stale, "close", acquire_meanwhile)
+        pool.close_stale()
+
+        assert busy.receive(PATIENCE) == (7, b"response")
 
 
 def test_a_connection_on_which_the_peer_speaks_out_of_turn_is_not_taken(pool):
