@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import random
 import selectors
@@ -28,6 +29,20 @@ from tests.unit.transport.tools import dial, is_closed_by_peer, open_descriptors
 ANSWER = 10.0 * SCALE
 CONNECTIONS = 700  # to each of three listeners
 OPEN_AT_ONCE = 100
+
+
+@pytest.fixture(autouse=True)
+def frozen_heap() -> Iterator[None]:
+    """Hide the objects of earlier tests from the garbage collector.
+
+    Traversing them can pause all nodes for longer than the default timeouts. They are hidden again
+    afterwards, because `Costs` unfreezes everything, including what `conftest.py` has frozen.
+    """
+    gc.collect()
+    gc.freeze()
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture
@@ -103,6 +118,7 @@ class Cluster:
             lambda: next((n for n in self.nodes if n.state() is RaftState.LEADER), None)
         )
         self.leader.barrier().result(ANSWER)
+        self.leader.verify_leader().result(ANSWER)  # heartbeats connect before a flood delays them
 
     def stop(self) -> None:
         """Shut all nodes down."""
