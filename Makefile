@@ -33,15 +33,18 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test coverage simulate bugs mutants oracle torture fuzz stalls races interrupts interop wan crash-images released suites lint format demo bench bench-quick bench-tasks bench-stores bench-parts docs release clean
+.PHONY: help venv test test-slow coverage simulate bugs mutants oracle torture fuzz stalls races interrupts interop wan crash-images released suites lint format demo bench bench-quick bench-tasks bench-stores bench-parts docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 venv: $(VENV)/.installed-dev  ## make .venv with everything, as `test` and `lint` do by themselves
 
-test: $(VENV)/.installed-dev  ## run the tests, JOBS at a time
-	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal $(ARGS)
+test: $(VENV)/.installed-dev  ## run the quick tests, JOBS at a time
+	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal --quick $(ARGS)
+
+test-slow: $(VENV)/.installed-dev  ## run the slow tests, which `test` leaves out
+	$(RUN) -m pytest --numprocesses $(JOBS) --dist worksteal -m slow $(ARGS)
 
 coverage: $(VENV)/.installed-dev  ## run the tests and report what none of them runs, with bounds
 	$(RUN) -m coverage run -m pytest $(ARGS)

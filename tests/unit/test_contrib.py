@@ -66,6 +66,7 @@ def manage(*arguments: str, **environment: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "address", "text"),
     [
@@ -113,6 +114,7 @@ print("the view goes on")
 """
 
 
+@pytest.mark.slow
 def test_django_answers_errors_of_this_library_alone() -> None:
     done = subprocess.run(
         [sys.executable, "-c", _VIEW], cwd=ROOT, capture_output=True, text=True, timeout=9

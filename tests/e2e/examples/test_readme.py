@@ -100,6 +100,7 @@ def test_the_program_with_open_node_runs_as_printed_and_runs_again(tmp_path: Pat
     assert run("program.py", folder=tmp_path).split() == ["6"]
 
 
+@pytest.mark.quick
 @pytest.mark.timeout(60)  # two starts with an election each
 def test_the_first_program_runs_as_printed_and_runs_again(tmp_path: Path) -> None:
     # tests/integration/shared/test_guide.py runs the second and the third program.

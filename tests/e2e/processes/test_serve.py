@@ -112,6 +112,7 @@ def test_an_operator_sees_and_changes_the_cluster(services: dict[str, Host]) -> 
     assert services[third].command("status", "--help").startswith("usage: raft status")
 
 
+@pytest.mark.quick
 @pytest.mark.timeout(120)
 def test_a_backup_brings_back_the_state(services: dict[str, Host]) -> None:
     service = services["n1"]

@@ -14,6 +14,8 @@ from raft.testing.simulation.runtime import Scheduler
 from raft.types import Configuration, Log, LogType
 from tests.faults.simulation.worlds import in_led_cluster
 
+pytestmark = pytest.mark.quick
+
 
 def new_cluster(count):
     """Return a cluster of so many voters that are down; its scheduler is not run."""

@@ -118,6 +118,7 @@ def test_a_campaign_of_long_trials_needs_fewer_faults_but_more_leaders(topic):
     assert campaign.find_coverage_gaps([replace(result, leader_changes=3)], topic) != []
 
 
+@pytest.mark.quick
 def test_at_the_end_every_voter_leads_once():
     scheduler = Scheduler(4)
     world = Scenario(scheduler, seed=4, nodes=3, seconds=0.1)

@@ -5,6 +5,8 @@ import pytest
 from raft.testing.simulation.disk import DiskContent
 from raft.testing.simulation.scenario import replay_command
 
+pytestmark = pytest.mark.quick
+
 
 def test_the_command_that_repeats_a_run_names_its_topic():
     assert replay_command(7, 3, 36.0, about="forgetting").endswith(" --seconds 36 --forgetting")

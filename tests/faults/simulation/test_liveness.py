@@ -10,6 +10,8 @@ from raft.testing.simulation.runtime import SimulationError
 from raft.testing.simulation.scenario import TIMEOUT
 from tests.faults.simulation.worlds import in_led_cluster
 
+pytestmark = pytest.mark.quick
+
 
 def quick(config):
     config.heartbeat_timeout = config.election_timeout = TIMEOUT

@@ -45,6 +45,8 @@ from raft.transport.delivery import CONSUMER_QUEUE_SIZE
 from raft.types import EMPTY_CONFIGURATION
 from tests.faults.simulation.worlds import first_task
 
+pytestmark = pytest.mark.quick
+
 A, B = RPCHeader("a", "a:1"), RPCHeader("b", "b:1")
 VOTE = RequestVoteRequest(A, 2, 0, 0)
 HEARTBEAT = AppendEntriesRequest(A, 2)

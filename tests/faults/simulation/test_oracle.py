@@ -8,6 +8,8 @@ from raft.testing.simulation.machine import MarkedFSM, pack_state
 from raft.testing.simulation.oracle import Oracle
 from raft.types import EMPTY_CONFIGURATION, Log, SnapshotMeta
 
+pytestmark = pytest.mark.quick
+
 
 class World:
     """An oracle and one state machine that reports to it."""

@@ -16,6 +16,8 @@ from raft.testing.simulation.runtime import (
 from raft.util.lockfree import WakeChain
 from tests.faults.simulation.worlds import first_task
 
+pytestmark = pytest.mark.quick
+
 in_world = first_task(lambda scheduler: scheduler.current_task().process)
 SEEDS = pytest.mark.parametrize("seed", range(20))
 

@@ -11,6 +11,8 @@ from tests.faults.simulation.bugs.recorded import NEWER_DISK_ACCESSES, RECORDED
 from tests.faults.simulation.bugs.run import search
 from tests.patching import Change, WrongCheckError
 
+pytestmark = pytest.mark.quick
+
 SOURCE = """
 class Log:
     def save(self):

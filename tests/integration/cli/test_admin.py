@@ -143,6 +143,7 @@ def test_a_comparison_that_left_a_server_out_is_not_quiet(
     assert "--timeout 600" in advice
 
 
+@pytest.mark.slow
 def test_a_health_check_learns_from_the_exit_status_that_there_is_no_leader(
     cluster: Cluster, operator: Operator
 ) -> None:
@@ -284,6 +285,7 @@ def test_a_mistyped_id_gets_the_same_answer_from_each_command(operator: Operator
         assert operator.errors.startswith("raft: there is no server 'n9': the members are ")
 
 
+@pytest.mark.slow
 def test_a_server_moves_and_must_answer_at_its_new_address(
     cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -297,6 +299,7 @@ def test_a_server_moves_and_must_answer_at_its_new_address(
     operator.run("move", "n9", "n9:1", status=EXIT_FAILED)
 
 
+@pytest.mark.slow
 def test_a_server_that_answers_is_not_moved(
     cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -534,6 +537,7 @@ def test_a_new_cluster_takes_any_backup(
         Operator(address, capsys).run("restore", str(tmp_path / "monday.raft"))
 
 
+@pytest.mark.slow
 def test_a_removed_server_says_that_its_backup_may_be_old(
     cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -681,6 +685,7 @@ print(sum(r and b[1] - a[0] == %d for (a, b), r in zip(pairwise(ends), reserved[
 """.replace("%d", str(HEAP))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     platform.libc_ver()[0] != "glibc", reason="only glibc gives threads heaps of their own"
 )

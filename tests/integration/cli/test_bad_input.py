@@ -125,6 +125,7 @@ def run(address, capfd, monkeypatch):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", list(commands(_parser())), ids=" ".join)
 def test_a_bad_value_is_used_or_refused_in_one_line(words, run, address):
     number = Shared(address).durable(lambda: 1, name="sell").start().number

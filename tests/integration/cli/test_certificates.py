@@ -185,6 +185,7 @@ def test_another_user_s_authority_signs_nothing(folder, capsys, name):
     assert not (folder / "servers" / "n9").exists()
 
 
+@pytest.mark.slow
 def test_the_program_runs_and_says_what_it_lacks(tmp_path):
     (tmp_path / "cryptography.py").write_text("raise ImportError")
     command = [sys.executable, "-m", "raft.cli.certificates", "--help"]

@@ -29,6 +29,7 @@ def asking(line: str, said: Path) -> dict[str, str]:
     return asked | {"_ARGCOMPLETE_STDOUT_FILENAME": str(said)}
 
 
+@pytest.mark.slow
 def test_a_shell_completes_commands(tmp_path: Path) -> None:
     environment = os.environ | asking("raft t", tmp_path / "said")
 

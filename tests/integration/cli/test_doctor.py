@@ -252,6 +252,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
             made.stop(machine)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("harm", HARMS, ids=lambda harm: harm.__name__)
 def test_no_host_says_that_nothing_is_wrong(

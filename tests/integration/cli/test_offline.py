@@ -160,6 +160,7 @@ def test_a_foreign_folder_forges_no_lines(
     assert r"cluster: x\x1b[2J\nall is well" in capsys.readouterr().out.splitlines()
 
 
+@pytest.mark.slow
 def test_inspect_names_what_is_damaged(stopped: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (state,) = (stopped / "n1" / "snapshots").glob("*/state.bin")
     state.write_bytes(b"?" * state.stat().st_size)
@@ -206,6 +207,7 @@ def test_inspect_refuses_the_folder_of_a_node_that_runs(
     assert "has no raft.db: specify the data directory" in wrong
 
 
+@pytest.mark.slow
 @in_segments
 def test_a_survivor_goes_on_alone_and_takes_the_others_in_again(
     app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
@@ -233,6 +235,7 @@ def test_a_survivor_goes_on_alone_and_takes_the_others_in_again(
         assert new.call(b"d", ANSWER) == 6
 
 
+@pytest.mark.slow
 def test_nothing_is_recovered_beside_a_majority_that_lives(
     app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -246,6 +249,7 @@ def test_nothing_is_recovered_beside_a_majority_that_lives(
     assert contents(stopped / "n1") == before
 
 
+@pytest.mark.slow
 def test_a_host_that_was_replaced_while_it_was_off_is_told_so_and_not_recovered(
     app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -276,6 +280,7 @@ def test_a_host_that_was_replaced_while_it_was_off_is_told_so_and_not_recovered(
             assert "gone on" not in " ".join(old.explain())
 
 
+@pytest.mark.slow
 def test_a_voter_that_knows_no_other_member_of_today_is_sent_to_one(
     stopped: Path, members: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -320,6 +325,7 @@ def test_nothing_is_recovered_while_a_server_knows_a_leader(
     assert "n2 reports that the cluster has a leader" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_lone_server_at_a_new_address_says_how_the_cluster_learns_it(
     tmp_path: Path, members: dict[str, str]
 ) -> None:
@@ -335,6 +341,7 @@ def test_a_lone_server_at_a_new_address_says_how_the_cluster_learns_it(
         assert "raft move" not in " ".join(node.explain())
 
 
+@pytest.mark.slow
 def test_servers_that_lost_their_data_are_no_majority(
     app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -404,6 +411,7 @@ main.main(sys.argv[1:])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["inspect", "n1"], ["serve", "app", "--socket=unix:///s"]])
 def test_the_log_of_a_command_does_not_control_the_terminal(arguments: list[str]) -> None:
     command = [sys.executable, "-c", LOGGING, *arguments]

@@ -53,6 +53,7 @@ def is_whole(data: bytes) -> bool:
         return data.startswith(b"PK") and meta.size > 0 and data[-22:].startswith(b"PK\5\6")
 
 
+@pytest.mark.slow
 def test_a_backup_goes_through_the_pipes_of_a_shell(cluster: Cluster) -> None:
     def shell(line: str) -> str:
         line = line.replace("raft ", f"'{sys.executable}' -m raft ")

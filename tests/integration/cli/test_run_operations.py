@@ -116,6 +116,7 @@ def test_doctor_names_an_overdue_schedule_whose_function_has_workers(worker, sha
     assert f"It was due at {NEXT_YEAR}-01-01 00:00:00 JST" in finding
 
 
+@pytest.mark.slow
 def test_the_page_offers_to_remove_only_a_schedule_without_a_worker(worker, shared, visitor):
     assert "Remove!" not in buttons(visitor.get("/").text)
     stop(worker, shared)
@@ -145,6 +146,7 @@ def test_the_metrics_report_a_schedule_without_a_worker(worker, shared, node):
     assert age_after(400 * 86400) > 30 * 86400 * 1000
 
 
+@pytest.mark.slow
 def test_a_node_without_the_queries_shows_no_schedules(worker, shared, raft, visitor, monkeypatch):
     stop(worker, shared)
     for name in ("schedules", "mismatches", "lines"):
@@ -166,6 +168,7 @@ def test_doctor_names_a_run_that_waits_for_other_code(shared, raft):
         assert "sell" not in raft("doctor")[1]
 
 
+@pytest.mark.slow
 def test_a_run_that_waits_for_its_key_names_the_run_that_has_it(shared, node, raft, visitor):
     sell = shared.durable(lambda order: 1, name="sell")
     first, second = sell.using(key="ada").start_many([(1,), (2,)])
@@ -236,6 +239,7 @@ def test_an_operator_deletes_the_listed_runs(shared, raft):
     assert [run.number for run in shared.runs()] == [ready.number]
 
 
+@pytest.mark.slow
 def test_the_page_deletes_a_run(shared, visitor):
     run = shared.durable(lambda: 1, name="sell").start()
     run.cancel()
@@ -285,6 +289,7 @@ def test_the_status_names_an_answer_sent_in_place_of_a_message(shared):
         assert "has an answer of that name, which only wait_for() reads" in run.look().why
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["command", "page"])
 def test_an_operator_cancels_a_run_with_cleanup(shared, raft, visitor, way):
     released = []

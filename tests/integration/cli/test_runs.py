@@ -16,6 +16,8 @@ from raft.shared import RunFailedError, Shared, SharedMachine, step, wait_for
 from raft.testing.cluster import Cluster
 from raft.testing.cluster import wait_for as until
 
+pytestmark = pytest.mark.slow
+
 ANSWER = 20.0  # seconds
 APP = """
 import time

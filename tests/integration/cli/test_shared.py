@@ -41,6 +41,7 @@ def run(address: str, capfd: pytest.CaptureFixture[str]) -> Run:
     return run
 
 
+@pytest.mark.slow
 def test_an_operator_sees_who_has_a_lock_and_frees_it(run: Run, address: str) -> None:
     shared = Shared(address)
     shared.dict("flags").set("dark\n", True)
@@ -108,6 +109,7 @@ def test_all_values_of_a_dict_can_be_shown_as_json(run: Run, address: str) -> No
     assert json.loads(run("shared", "dict/empty", "--json")[1]) == {}
 
 
+@pytest.mark.slow
 def test_a_command_runs_under_a_lock_and_its_status_counts(run: Run, address: str) -> None:
     program = "import os, sys; print(int(os.environ['RAFT_LOCK_TOKEN']) > 0); sys.exit(3)"
 
@@ -120,6 +122,7 @@ def test_a_command_runs_under_a_lock_and_its_status_counts(run: Run, address: st
     assert run("lock", "report", "--places", "2", "--", "sh", "-c", "kill -TERM $$")[0] == 143
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "printed"),
     [
@@ -135,6 +138,7 @@ def test_the_command_gets_its_arguments_as_typed(run: Run, line: str, printed: s
     assert run("lock", *line.split()) == (0, f"{printed}\n", "")
 
 
+@pytest.mark.slow
 def test_options_after_the_command_still_work_with_a_warning(run: Run, address: str) -> None:
     with Shared(address).lock("report"):
         status, _, errors = run("lock", "report", "echo", "a", "--wait", "0", "--ttl=30")
@@ -165,6 +169,7 @@ def test_bad_lock_arguments_are_refused_in_one_line(
     assert named in line
 
 
+@pytest.mark.slow
 def test_a_file_that_is_not_executable_differs_from_a_missing_one(run: Run, tmp_path: Path) -> None:
     (tmp_path / "script").write_text("true")
 
@@ -190,6 +195,7 @@ def test_what_a_client_has_stored_forges_no_lines(run: Run, address: str, comman
     assert "\nall is well" not in text
 
 
+@pytest.mark.slow
 def test_no_answer_or_error_of_a_node_controls_the_terminal(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -170,6 +170,7 @@ def test_the_removal_of_a_leader_that_ends_without_an_answer_is_done(
     assert client.remove_server(leader.id) == cluster.leader().node.get_configuration().index()
 
 
+@pytest.mark.slow
 def test_what_is_wanted_while_nobody_leads_is_done_by_the_next_leader(
     cluster: Cluster, client: RaftClient
 ) -> None:

@@ -107,6 +107,7 @@ def test_a_backup_that_was_cut_off_is_refused(backup: Path, rest: int) -> None:
         raise AssertionError("it was opened")
 
 
+@pytest.mark.slow
 def test_metadata_that_unpack_to_gigabytes_take_no_memory(backup: Path) -> None:
     with (
         zipfile.ZipFile(backup, "w", zipfile.ZIP_DEFLATED) as archive,

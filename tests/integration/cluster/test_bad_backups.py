@@ -123,6 +123,7 @@ def test_a_follower_that_alone_cannot_read_a_backup_costs_no_majority() -> None:
         assert cluster.assert_same_state() == leader.fsm.commands()
 
 
+@pytest.mark.slow
 def test_a_leader_deposed_while_its_machine_tries_a_backup_goes_back() -> None:
     with Cluster(3, make_fsm=RefusingFSM) as cluster:
         leader = cluster.leader()

@@ -139,6 +139,7 @@ def at_once(work: Callable[[int], None], count: int) -> None:
         thread.join()
 
 
+@pytest.mark.slow
 def test_a_command_waits_for_a_leader_and_outlives_the_last_one() -> None:
     with Cluster(3) as cluster:
         leader = cluster.leader()

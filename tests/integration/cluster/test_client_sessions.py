@@ -55,6 +55,7 @@ def test_an_early_client_goes_on_in_the_session_of_the_node(
         assert client.call(b"x", ANSWER) == 2
 
 
+@pytest.mark.slow
 def test_more_clients_than_there_is_room_for_push_nobody_out(host: Member, tmp_path: Path) -> None:
     with ExitStack() as stack:
         clients = [stack.enter_context(RaftClient(f"unix://{tmp_path}/s")) for _ in range(80)]

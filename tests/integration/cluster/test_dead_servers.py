@@ -9,6 +9,8 @@ from raft.service.dead_servers import remove_dead_server
 from raft.testing.cluster import SCALE, Cluster
 from tests.integration.cluster.helpers import ANSWER
 
+pytestmark = pytest.mark.slow
+
 AFTER = 0.5 * SCALE
 
 

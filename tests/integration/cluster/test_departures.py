@@ -79,6 +79,7 @@ def test_a_member_with_a_spoiled_entry_gets_it_again_and_is_whole() -> None:
         assert follower.node._core.corruption.is_intact()
 
 
+@pytest.mark.slow
 def test_a_voter_that_was_led_astray_stops_nobody() -> None:
     """Covers conflict truncation: its own looks newer than the others, so it is elected."""
     with Cluster(3) as cluster:
@@ -108,6 +109,7 @@ def test_a_voter_that_was_led_astray_stops_nobody() -> None:
         found.clear()
 
 
+@pytest.mark.slow
 def test_a_limited_rate_slows_a_snapshot_and_nothing_else() -> None:
     """Covers large messages."""
 

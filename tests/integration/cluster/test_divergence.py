@@ -87,6 +87,7 @@ def test_a_restart_mends_no_state() -> None:
         assert f"The state of {odd.id} differs from that of the others" in said
 
 
+@pytest.mark.slow
 def test_who_is_down_is_silent_and_of_two_both_differ(caplog: pytest.LogCaptureFixture) -> None:
     with Cluster(3, make_fsm=DigestFSM) as cluster:
         leader = cluster.leader()
@@ -154,6 +155,7 @@ def test_a_state_machine_without_digest_and_query_of_ours_is_not_asked(make_fsm:
             node.query(b"", ANSWER)
 
 
+@pytest.mark.slow
 def test_a_digest_that_is_a_text_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     class TextFSM(RecordingFSM):
         def digest(self) -> str:
@@ -169,6 +171,7 @@ def test_a_digest_that_is_a_text_is_reported_once(caplog: pytest.LogCaptureFixtu
     assert caplog.text.count("`digest` returned str, not bytes") == 1
 
 
+@pytest.mark.slow
 def test_what_digest_raises_silences_only_that_server(caplog: pytest.LogCaptureFixture) -> None:
     def fail() -> bytes:
         raise ValueError("no digest today")

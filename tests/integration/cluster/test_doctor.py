@@ -92,6 +92,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Raft]]:
         yield start
 
 
+@pytest.mark.slow
 def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
     start: Callable[..., Raft], doctor: Doctor
 ) -> None:
@@ -136,6 +137,7 @@ def test_a_cluster_that_no_server_may_leave(doctor: Doctor) -> None:
             assert "But if one server fails, no command works. Three servers are safe.\n" in said
 
 
+@pytest.mark.slow
 def test_no_quorum(start: Callable[..., Raft], doctor: Doctor) -> None:
     members = {name: free_address() for name in ("n1", "n2", "n3")}
     nodes = {name: start(name, members) for name in members}
@@ -153,6 +155,7 @@ def test_no_quorum(start: Callable[..., Raft], doctor: Doctor) -> None:
     assert said.count("Nothing listens there: start its service.") == 2
 
 
+@pytest.mark.slow
 def test_a_link_that_works_one_way(doctor: Doctor) -> None:
     with Cluster(3) as cluster:
         leader, deaf = cluster.leader(), cluster.followers()[0]
@@ -164,6 +167,7 @@ def test_a_link_that_works_one_way(doctor: Doctor) -> None:
         assert f"{deaf.id} runs, but {leader.id} does not reach it at {deaf.address}." in said
 
 
+@pytest.mark.slow
 def test_another_protocol_version(doctor: Doctor) -> None:
     with Cluster(2) as cluster:
         leader, other = cluster.leader(), cluster.followers()[0]
@@ -180,6 +184,7 @@ def test_another_protocol_version(doctor: Doctor) -> None:
         assert doctor(other.node)[0] == EXIT_NO_LEADER
 
 
+@pytest.mark.slow
 def test_a_transfer_to_a_server_that_is_cut_off(doctor: Doctor) -> None:
     with Cluster(3, configure=setting(election_timeout=3.0 * SCALE)) as cluster:
         leader, target = cluster.leader(), cluster.followers()[0]
@@ -211,6 +216,7 @@ class PoorStore(InmemStore):
         return self.is_nearly_full
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seconds", "is_full", "pattern"),
     [(0.3, False, "disk is slow: the last writes took"), (0.0, True, "disk is nearly full")],
@@ -254,6 +260,7 @@ class PoorFSM(RecordingFSM):
         return super().apply(log)
 
 
+@pytest.mark.slow
 def test_a_state_machine_that_waits(doctor: Doctor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raft.engine.diagnostics.explain._STUCK_APPLY_SECONDS", 0.1)
     with Cluster(1, make_fsm=PoorFSM) as cluster:

@@ -20,6 +20,8 @@ from raftsqlite import SQLiteStore
 from tests.amounts import amount
 from tests.integration.cluster.helpers import ANSWER
 
+pytestmark = pytest.mark.slow
+
 START_STOP_ROUNDS = amount(10, full=100)
 SLOW_SECONDS = 3.0
 SLOW_STEPS = 50_000  # of a loop inside SQLite, between two looks at the clock: about 20 ms

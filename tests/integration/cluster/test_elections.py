@@ -31,6 +31,7 @@ def test_a_single_node_elects_itself_and_applies() -> None:
         assert cluster["n1"].fsm.commands() == [b"test"]
 
 
+@pytest.mark.slow
 def test_a_cut_off_leader_is_replaced_and_its_command_is_gone() -> None:
     """ELE-03, ETC-12, ETC-17, ETC-22, ETC-40: it takes term and log from the new one."""
     with Cluster(3) as cluster:
@@ -56,6 +57,7 @@ def test_a_cut_off_leader_is_replaced_and_its_command_is_gone() -> None:
         assert old.node.current_term() == new.node.current_term()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("with_pre_vote", "without"),
     [

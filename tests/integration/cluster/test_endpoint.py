@@ -175,6 +175,7 @@ def is_interrupted(client: RaftClient, at: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_connected", [False, True])
 def test_a_signal_handler_that_raises_spoils_no_later_call(
     cluster: Cluster, address: str, is_connected: bool
@@ -255,6 +256,7 @@ def test_a_call_that_takes_too_long_is_in_doubt(client: RaftClient) -> None:
         call()
 
 
+@pytest.mark.slow
 def test_commands_count_once_while_leadership_moves(cluster: Cluster, address: str) -> None:
     """The node takes them itself while it leads, and sends them to others while it does not."""
     member = cluster.leader()
@@ -388,6 +390,7 @@ def call_a_process_that_ends(
         return call.exception(ANSWER)
 
 
+@pytest.mark.slow
 def test_a_command_stays_in_doubt_when_the_process_does_not_come_back(
     follower: Member, address: str
 ) -> None:
@@ -427,6 +430,7 @@ print(client.call(b"parent"), flush=True)
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_connects_by_itself(client: RaftClient, address: str) -> None:
     run = [sys.executable, "-W", "ignore", "-c", _CHILD, address]
 
@@ -476,6 +480,7 @@ def test_a_file_that_was_removed_is_made_anew(
     assert not os.path.exists(path)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 def test_a_dead_file_of_another_user_is_replaced() -> None:
     """Somebody has tried the service as root first."""
@@ -790,6 +795,7 @@ def test_an_endpoint_that_hangs_up_is_not_asked_for_ever(address: str) -> None:
     assert count < 50
 
 
+@pytest.mark.slow
 def test_a_process_that_says_nothing_holds_no_caller(address: str) -> None:
     """It hangs: the system accepts connections for it."""
     errors: list[BaseException] = []
@@ -881,6 +887,7 @@ def test_a_port_is_for_those_who_know_the_secret(follower: Member, port: str) ->
             stranger.call(b"a", 0.1)
 
 
+@pytest.mark.slow
 def test_a_port_is_for_the_ids_that_are_named(
     follower: Member, port: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -901,6 +908,7 @@ def test_a_port_is_for_the_ids_that_are_named(
     assert follower.fsm.fsm.commands() == [b"a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_large_requests_and_answers_pass_a_port(
     follower: Member, port: str, tmp_path: Path, has_tls: bool
@@ -935,6 +943,7 @@ def test_strangers_at_a_port_give_way(follower: Member, port: str) -> None:
         assert client.call(b"a", ANSWER) == 1
 
 
+@pytest.mark.slow
 def test_connections_that_are_reset_hold_nobody_up(
     follower: Member, port: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -966,6 +975,7 @@ def test_new_certificates_count_at_once(follower: Member, port: str, tmp_path: P
         assert client.call(b"c", ANSWER) == 2
 
 
+@pytest.mark.slow
 def test_a_connection_that_is_begun_with_old_certificates_is_not_used(
     port: str, tmp_path: Path
 ) -> None:

@@ -22,6 +22,7 @@ def once_in_batches() -> ExactlyOnce:
     return ExactlyOnce(BatchingRecordingFSM())
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("make", [once, once_in_batches])
 def test_no_caller_is_left_in_doubt_when_leaders_are_lost(make: type[ExactlyOnce]) -> None:

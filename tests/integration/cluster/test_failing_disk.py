@@ -65,6 +65,7 @@ def has_stepped_down(member: Member) -> Callable[[], bool]:
     return lambda: not member.is_leader()
 
 
+@pytest.mark.slow
 def test_a_leader_whose_write_fails_leaves_and_another_goes_on() -> None:
     with Cluster(0) as cluster:
         first, store = wilful_leader(cluster)
@@ -83,6 +84,7 @@ def test_a_leader_whose_write_fails_leaves_and_another_goes_on() -> None:
         assert len(cluster.assert_same_state()) in (10, 11)
 
 
+@pytest.mark.slow
 def test_a_leader_whose_write_stalls_leaves_and_another_goes_on() -> None:
     with Cluster(0, configure=setting(disk_stall_timeout=0.3 * SCALE)) as cluster:
         first, store = wilful_leader(cluster)

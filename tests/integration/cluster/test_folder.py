@@ -203,6 +203,7 @@ def test_a_node_that_cannot_start_frees_its_folder_and_its_port(
             open_node(tmp_path / "n1", object(), "n1", members, wait=0.0)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_the_leader_removes_a_dead_server_if_it_may(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,7 @@ with Cluster(3) as cluster:
 """
 
 
+@pytest.mark.slow
 def test_a_cluster_elects_a_leader_if_raft_is_first_imported_under_freeze_time():
     subprocess.run([sys.executable, "-c", FIRST_IMPORT], check=True, timeout=25)
 
@@ -44,6 +45,7 @@ assert len({*results, encode()}) == 1
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["real", "frozen"])
 def test_real_and_frozen_dates_are_encoded_alike(first):
     subprocess.run([sys.executable, "-c", DATES, first], check=True, timeout=25)

@@ -26,6 +26,8 @@ from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from tests.integration.cluster.helpers import ANSWER, HEARTBEAT
 
+pytestmark = pytest.mark.slow
+
 Configure = Callable[[Config], None]
 
 

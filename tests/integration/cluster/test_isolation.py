@@ -29,6 +29,7 @@ def reach_terms_above(cluster: Cluster, member: Member, term: int) -> None:
 # ---- elections ----
 
 
+@pytest.mark.slow
 def test_a_candidate_with_a_short_log_loses_and_is_freed_by_an_election() -> None:
     """ETC-10, ETC-34: without pre-votes. One server hears it all the time, and refuses.
 
@@ -70,6 +71,7 @@ def test_with_pre_votes_a_candidate_disturbs_neither_leader_nor_term(is_heard: b
         assert {m.node.current_term() for m in cluster.running()} == {term}
 
 
+@pytest.mark.slow
 def test_a_server_of_an_older_term_makes_a_majority_with_one_of_a_newer() -> None:
     """ETC-20: the third dies as it comes back."""
     with Cluster(3) as cluster:
@@ -87,6 +89,7 @@ def test_a_server_of_an_older_term_makes_a_majority_with_one_of_a_newer() -> Non
         assert len(cluster.assert_same_state()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "leader_dies", [pytest.param(True, id="ETC-23"), pytest.param(False, id="ETC-24")]
 )

@@ -61,6 +61,7 @@ def refusing(level: None) -> Iterator[None]:
         logging.getLogger(name).removeFilter(refuse)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["stuck", "refusing"])
 def test_a_log_that_fails_stops_neither_elections_nor_writes_nor_shutdown(trouble, request):
     """Whether nobody reads it, or a filter raises."""
@@ -108,6 +109,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.slow
 def test_a_full_pipe_of_stderr_stops_no_cluster():
     child = subprocess.Popen(
         [sys.executable, "-c", FULL_PIPE], stdout=subprocess.PIPE, stderr=subprocess.PIPE

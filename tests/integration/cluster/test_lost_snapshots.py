@@ -32,6 +32,7 @@ def flip_a_bit(folder: Path) -> None:
         state.write_bytes(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", [lose_directory, flip_a_bit])
 def test_a_leader_without_a_snapshot_takes_another_one_for_whom_needs_it(
     harm: object, tmp_path: Path

@@ -73,6 +73,7 @@ def hosts(tmp_path):
     hosts.stop(*hosts.nodes)
 
 
+@pytest.mark.slow
 def test_every_doctor_reports_lost_writes_until_their_file_is_moved(
     hosts, tmp_path, capsys, monkeypatch
 ):

@@ -50,6 +50,7 @@ def test_every_fsm_is_handed_every_configuration() -> None:
         cluster.wait_for(lambda: all(sizes(m) == [1, 2, 3] for m in cluster.members.values()))
 
 
+@pytest.mark.slow
 def test_a_removed_follower_learns_of_it_and_stays_a_follower() -> None:
     """MEM-03, H14: it would campaign for ever otherwise."""
     with Cluster(3) as cluster:

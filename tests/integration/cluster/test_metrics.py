@@ -99,6 +99,7 @@ def drive(cluster, leader):
     cluster.followers()
 
 
+@pytest.mark.slow
 def test_every_metric_is_emitted_with_its_kind_and_labels(tmp_path, monkeypatch):
     """LOG-05 among them: the original's emitter takes its period as an argument, so does ours."""
     monkeypatch.setattr(threads, "Gauges", partial(Gauges, period=0.02 * SCALE))

@@ -100,6 +100,7 @@ def test_an_operator_sees_the_cluster_and_changes_it(
     assert "Nothing was changed: " in press(visitor, "remove", id="n9")
 
 
+@pytest.mark.slow
 def test_the_page_of_any_host_shows_and_changes_all(cluster: Cluster, tmp_path: Path) -> None:
     leader, (follower, other) = cluster.leader(), cluster.followers()
     address = f"unix://{tmp_path}/raft.sock"
@@ -177,6 +178,7 @@ def test_a_server_that_the_majority_needs_cannot_be_removed(
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("token", "origin", "who"),
     [
@@ -216,6 +218,7 @@ def assert_refused(
     assert caplog.text.count(f"rejected {who} path=/do/{next(iter(ACTIONS))} ") == 1
 
 
+@pytest.mark.slow
 def test_it_works_behind_a_proxy_that_names_itself_as_the_host(
     visitor: FlaskClient, cluster: Cluster
 ) -> None:
@@ -233,6 +236,7 @@ def test_it_works_behind_a_proxy_that_names_itself_as_the_host(
     assert (snapshot(form[1]), snapshot("another"), snapshot("")) == (303, 403, 403)
 
 
+@pytest.mark.slow
 def test_a_visit_ends_when_the_operator_wants(visitor: FlaskClient) -> None:
     assert "is the leader" in log_in(visitor)
 
@@ -259,6 +263,7 @@ def test_a_copy_of_the_cookie_ends_with_the_visit(visitor: FlaskClient, logins: 
     assert "is the leader" in log_in(visitor)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("said", [b"", b"GET /readyz HT"], ids=["silent", "half a request"])
 def test_idle_connections_keep_nobody_from_the_page(
     client: RaftClient, tmp_path: Path, said: bytes
@@ -302,6 +307,7 @@ def test_strangers_get_nothing_to_guess_by_and_send_nothing_large(visitor: Flask
     assert large.status_code == 413
 
 
+@pytest.mark.slow
 def test_a_new_token_ends_all_visits(
     client: RaftClient, visitor: FlaskClient, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -381,6 +387,7 @@ def open_page(client: RaftClient, browser: Browser) -> Iterator[Browser]:
         yield browser
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_a_browser_runs_the_page_and_nothing_that_a_name_brings(
     client: RaftClient, open_page: Browser
@@ -397,6 +404,7 @@ def test_a_browser_runs_the_page_and_nothing_that_a_name_brings(
     assert open_page.run("window.taken") is None
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_a_script_that_gets_into_the_page_does_not_run(
     client: RaftClient, browser: Browser
@@ -418,6 +426,7 @@ def test_a_script_that_gets_into_the_page_does_not_run(
         browser.wait_for("window.taken == 2")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_an_operator_needs_no_mouse(client: RaftClient, cluster: Cluster, browser: Browser) -> None:
     leader, (other, lost) = cluster.leader(), cluster.followers()
@@ -449,6 +458,7 @@ def test_an_operator_needs_no_mouse(client: RaftClient, cluster: Cluster, browse
         assert cluster.leader() is other
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_a_screen_reader_hears_once_what_is_wrong(
     client: RaftClient, cluster: Cluster, open_page: Browser
@@ -477,6 +487,7 @@ def test_a_screen_reader_hears_once_what_is_wrong(
     assert open_page.run("find('old').checkVisibility() && find('live').inert")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_the_page_fits_every_window(
     client: RaftClient, open_page: Browser, monkeypatch: pytest.MonkeyPatch

@@ -100,6 +100,7 @@ def press(visitor: FlaskClient, page: str, label: str, **more: str) -> str:
     return words(visitor.post(action, data=fields | more, follow_redirects=True).text)
 
 
+@pytest.mark.slow
 def test_the_page_says_that_it_is_up_then_what_an_application_has_then_the_servers(
     visitor: FlaskClient, runs: Runs
 ) -> None:
@@ -113,6 +114,7 @@ def test_the_page_says_that_it_is_up_then_what_an_application_has_then_the_serve
     ), text
 
 
+@pytest.mark.slow
 def test_each_run_says_why_it_is_not_further_and_offers_what_can_work(
     visitor: FlaskClient, runs: Runs
 ) -> None:
@@ -143,6 +145,7 @@ def test_each_run_says_why_it_is_not_further_and_offers_what_can_work(
     assert "Result 'payment of 900 for order 17'" in read(visitor, runs["finish"])
 
 
+@pytest.mark.slow
 def test_a_ready_run_says_what_it_lacks(visitor: FlaskClient, shared: Shared) -> None:
     go_on = threading.Event()
     single = shared.durable(lambda: go_on.wait(ANSWER), name="single", most=1)
@@ -177,6 +180,7 @@ def test_a_run_leads_to_its_child_and_names_the_code_that_it_waits_for(
     assert f'href="/runs/{run.number}"' in visitor.get(f"/runs/{parent.number}").text
 
 
+@pytest.mark.slow
 def test_runs_are_listed_by_function_and_state_and_found_by_id(
     visitor: FlaskClient, runs: Runs
 ) -> None:
@@ -196,6 +200,7 @@ def test_runs_are_listed_by_function_and_state_and_found_by_id(
     assert [visitor.get(f"/runs/{n}").status_code for n in (17, 1 << 70, "x")] == [404, 404, 403]
 
 
+@pytest.mark.slow
 def test_an_operator_cancels_and_repeats_a_run(visitor: FlaskClient, shared: Shared) -> None:
     with shop(shared) as runs:
         run = runs["wait"]
@@ -234,12 +239,14 @@ def test_a_lock_is_taken_from_the_owner_that_was_shown_and_from_no_other(
     assert "'dict/prices' is not a lock" in press(visitor, page, "Free", id="dict/prices")
 
 
+@pytest.mark.slow
 def test_jobs_are_shown(visitor: FlaskClient, shared: Shared) -> None:
     shared.dict("raft jobs").set("cleanup", [480_000, "failed", 3600.0])
 
     assert re.search(r"Jobs .* cleanup 2024-10-0\d [\d:]+ \S+ failed", read(visitor, "/"))
 
 
+@pytest.mark.slow
 def test_lists_have_an_end(
     visitor: FlaskClient, shared: Shared, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,6 +272,7 @@ def test_lists_have_an_end(
     assert "the 3 most recently updated of 5 runs" in read(visitor, "/runs", most=10**9)
 
 
+@pytest.mark.slow
 def test_what_an_application_writes_stays_text(visitor: FlaskClient, shared: Shared) -> None:
     shared.queue(NASTY).put(1)
     shared.dict(NASTY).set("a", 1)
@@ -283,6 +291,7 @@ def test_what_an_application_writes_stays_text(visitor: FlaskClient, shared: Sha
         assert len(page) < 50_000
 
 
+@pytest.mark.slow
 def test_a_stranger_sees_and_changes_nothing_of_an_application(
     client: RaftClient, runs: Runs
 ) -> None:
@@ -319,6 +328,7 @@ def test_a_form_leads_back_to_its_view_and_nowhere_else(client: RaftClient) -> N
 # ---- in trouble ----
 
 
+@pytest.mark.slow
 def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(tmp_path: Path) -> None:
     address = f"unix://{tmp_path}/raft.sock"
     with Cluster(2, make_fsm=SharedMachine) as cluster:
@@ -363,6 +373,7 @@ def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
     assert re.search("The shared state cannot be read: .* Servers n1", text)
 
 
+@pytest.mark.slow
 def test_a_node_of_an_earlier_release_shows_what_it_can(
     visitor: FlaskClient, shared: Shared, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -376,6 +387,7 @@ def test_a_node_of_an_earlier_release_shows_what_it_can(
     assert "Workers" in read(visitor, "/runs", function="sell")
 
 
+@pytest.mark.slow
 def test_a_node_without_functions_says_so(
     visitor: FlaskClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -385,6 +397,7 @@ def test_a_node_without_functions_says_so(
         assert "too old for durable functions" in read(visitor, path)
 
 
+@pytest.mark.slow
 def test_the_page_names_the_server_that_holds_functions_back(tmp_path: Path) -> None:
     address = f"unix://{tmp_path}/raft.sock"
     with cluster_of(with_parts, 1) as cluster:

@@ -54,6 +54,7 @@ def test_a_follower_knows_the_members_alone():
         assert leader.address in follower.node.stats()["peers"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pre_vote_disabled", [False, True])
 def test_who_finds_no_majority_says_what_became_of_its_requests(pre_vote_disabled):
     with Cluster(3, configure=setting(pre_vote_disabled=pre_vote_disabled)) as cluster:

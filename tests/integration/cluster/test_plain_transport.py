@@ -79,6 +79,7 @@ def test_it_has_no_capability() -> None:
         assert not isinstance(transport, contract)
 
 
+@pytest.mark.slow
 def test_requests_of_its_queue_reach_the_node(nodes: list[Raft]) -> None:
     nodes[0].bootstrap_cluster(Configuration([Server(name, f"{name}:1") for name in IDS])).result(
         ANSWER

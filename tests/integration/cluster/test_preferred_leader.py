@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from raft import Config
 from raft.testing.cluster import Cluster, Member
 from tests.integration.cluster.helpers import ANSWER, apply_count
+
+pytestmark = pytest.mark.slow
 
 
 def prefer(member: Member, priority: int) -> None:

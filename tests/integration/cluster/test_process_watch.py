@@ -114,6 +114,7 @@ assert client.stats()["shared"] == "true"
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Guests, OwnFarewell])
 def test_a_state_machine_beside_the_parts_hears_who_has_gone(
     kind: type[RecordingFSM], tmp_path: Path
@@ -141,6 +142,7 @@ with open_node(sys.argv[1], RecordingFSM(), "n1", {"n1": "127.0.0.1:0"}) as node
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("greets", [True, False], ids=["idle", "silent"])
 def test_clients_leave_the_node_files_for_its_own_work(tmp_path: Path, greets: bool) -> None:
     raise_open_file_limit()

@@ -157,6 +157,7 @@ def add_replica(cluster, make_fsm):
 # ---- the user's own version ----
 
 
+@pytest.mark.slow
 def test_all_go_by_the_old_rules_until_the_last_voter_has_the_program():
     with cluster_of(old) as cluster:
         leader = cluster.leader()
@@ -179,6 +180,7 @@ def test_a_new_cluster_begins_with_the_newest_rules():
         assert cluster.leader().node.apply(b"x").result(ANSWER) == 1
 
 
+@pytest.mark.slow
 def test_a_silent_voter_holds_the_version_back_until_it_is_removed():
     with cluster_of(old) as cluster:
         call(cluster.leader())
@@ -197,6 +199,7 @@ def test_a_silent_voter_holds_the_version_back_until_it_is_removed():
         wait_for(lambda: call(cluster["n1"]) == 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_snapshot", [False, True])
 def test_a_host_that_goes_back_too_late_waits_votes_and_goes_on_later(has_snapshot):
     with cluster_of(new) as cluster:
@@ -224,6 +227,7 @@ def test_a_host_that_goes_back_too_late_waits_votes_and_goes_on_later(has_snapsh
         cluster.assert_same_state()
 
 
+@pytest.mark.slow
 def test_all_go_back_by_a_backup_of_before():
     with cluster_of(old) as cluster:
         call(cluster.leader(), b"before")
@@ -310,6 +314,7 @@ def test_a_cluster_is_recovered_with_its_versions_and_not_by_an_older_program():
 # ---- sessions and shared parts ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "lacking"), [(Plain, "raft.sessions.ExactlyOnce"), (old, "raft.shared")]
 )
@@ -329,6 +334,7 @@ def test_a_replica_with_an_older_program_waits_and_stops_nobody(program, lacking
         cluster.assert_same_state()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [Plain, old])
 def test_the_parts_come_server_by_server_and_count_when_the_last_voter_has_them(program):
     with cluster_of(program) as cluster:
@@ -376,6 +382,7 @@ def test_a_leader_of_an_early_release_gets_no_first_command_of_the_parts(monkeyp
         assert leader.node.last_index() == last
 
 
+@pytest.mark.slow
 def test_the_next_version_of_the_parts_begins_at_its_first_use_once_all_voters_know_it():
     with cluster_of(with_parts) as cluster:
         leader = cluster.leader()
@@ -440,6 +447,7 @@ def test_a_leader_that_has_not_applied_a_restore_does_not_count_on_a_version(mon
         assert other.fsm.fsm.fsm.given == [["before", 0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ahead", "version"), [(0, 1), (10**13, 2)])
 def test_tokens_rise_over_a_restore_and_close_the_way_back_only_if_they_must(ahead, version):
     def token():

@@ -33,6 +33,7 @@ def recover(member: Member, configuration: Configuration) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "count",
     [
@@ -78,6 +79,7 @@ def test_a_cluster_recovered_with_its_own_configuration_goes_on(tmp_path: Path, 
         assert len({m.node.cluster_id() for m in members}) == 1
 
 
+@pytest.mark.slow
 def test_a_server_left_behind_is_refused() -> None:
     """Covers the cluster id check: the server has a known address but another cluster's id."""
     with Cluster(3) as cluster:

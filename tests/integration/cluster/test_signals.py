@@ -10,6 +10,8 @@ import pytest
 
 from raft.testing.cluster import SCALE
 
+pytestmark = pytest.mark.slow
+
 PREAMBLE = """
 import faulthandler, random, signal, sys
 from raft import *

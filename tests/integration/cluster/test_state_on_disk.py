@@ -151,6 +151,7 @@ def test_a_snapshot_that_ends_with_entries_of_the_node_causes_no_restore(host):
     assert host.account.calls == ["close"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot", [False, True])
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_a_lost_or_older_file_is_brought_up_to_date(host, snapshot, is_lost):
@@ -334,6 +335,7 @@ def test_a_migration_that_fails_halts_the_node_until_it_is_fixed():
     assert host.balance() == 300
 
 
+@pytest.mark.slow
 def test_a_leader_applies_no_entry_before_its_own_disk_has_it():
     class SlowStore(InmemStore):
         may_write = threading.Event()

@@ -109,6 +109,7 @@ def test_fsm_code_that_restores_its_own_cluster_is_told_so_before_anything_happe
         Restoring.given[1].close()
 
 
+@pytest.mark.slow
 def test_an_fsm_that_blocks_delays_answers_but_no_heartbeat_and_no_shutdown(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -285,6 +286,7 @@ print(node.apply(b"x").result(5), flush=True)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["", "sys.exit(3)", "raise SystemExit(3)"])
 def test_an_interpreter_that_ends_with_a_live_node_does_not_hang(ending: str) -> None:
     done = subprocess.run(

@@ -80,6 +80,7 @@ def apply_range(leader: Member, first: int, last: int) -> None:
         future.result(ANSWER)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fresh", [False, True])
 @pytest.mark.parametrize("monotonic", [False, True])
 @pytest.mark.parametrize("offset", [0, 1, 2, 100, 1000, 10 * ROOM])
@@ -340,6 +341,7 @@ def test_only_a_leader_restores() -> None:
             follower.node.restore(meta, io.BytesIO(data), ANSWER)
 
 
+@pytest.mark.slow
 def test_leadership_lost_while_copying_leaves_the_cluster_as_it_was() -> None:
     """Covers user restore: what only the old leader has stored is removed there, too."""
     with Cluster(3) as cluster:

@@ -181,6 +181,7 @@ def test_a_silent_cache_may_count_as_empty(
     assert caplog.text.count("cache unavailable, treating it as empty") == 1
 
 
+@pytest.mark.slow
 def test_a_node_is_asked_again_after_a_while(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = RaftCache(address)
     cache.set("a", 1)

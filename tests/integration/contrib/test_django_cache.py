@@ -212,6 +212,7 @@ call_command("check")
 """
 
 
+@pytest.mark.slow
 def test_django_names_caches_that_share_a_place() -> None:
     done = subprocess.run([sys.executable, "-c", _CHECK], capture_output=True, text=True)
 

@@ -5,7 +5,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 
+
+@pytest.mark.slow
 def test_a_rollback_never_loses_a_recorded_step_silently(tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "tests.integration.contrib.django_databases", tmp_path / "db"],

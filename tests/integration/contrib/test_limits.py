@@ -29,6 +29,7 @@ def storage(address: str) -> RaftStorage:
     return RaftStorage(address.replace("unix", "raft"))
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_run_is_not_healthy(tmp_path: Path) -> None:
     assert RaftStorage(f"raft://{tmp_path}/raft.sock").check() is False
 
@@ -60,6 +61,7 @@ def test_strategies_count_apart(storage: RaftStorage) -> None:
         assert each.hit(TWO, "ann")
 
 
+@pytest.mark.slow
 def test_a_fixed_window_begins_anew_where_an_early_release_kept_times(
     address: str, storage: RaftStorage
 ) -> None:

@@ -57,6 +57,7 @@ class TestOwnMachine:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_each_test_of_the_guide_and_of_others_has_a_fresh_node(tmp_path: Path) -> None:
     guide = (ROOT / "docs/testing.md").read_text()

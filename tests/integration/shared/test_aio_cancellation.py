@@ -200,6 +200,7 @@ def assert_no_leases(shared):
     assert leases(shared) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])  # the semaphore takes two leases
 def test_no_lock_stays_behind(shared, interrupt_everywhere, kind):
     async def scenario():
@@ -209,6 +210,7 @@ def test_no_lock_stays_behind(shared, interrupt_everywhere, kind):
     interrupt_everywhere(scenario, partial(assert_no_leases, shared))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["done", "error", "failed removal"])
 def test_an_item_is_finished_or_back(shared, interrupt_everywhere, monkeypatch, ending):
     mails, finished = shared.queue("mails"), []
@@ -375,6 +377,7 @@ WAITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", [cancel, close])
 @pytest.mark.parametrize("wait", WAITS)
 def test_an_endless_wait_ends_its_thread_and_leaves_the_node(either_shared, machine, wait, action):

@@ -109,6 +109,7 @@ def use(shared: Shared, pick: Any) -> None:
             _ = 1 / pick((0, 1))  # half of them fail, and come back
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RAFT_TEST_SEEDS", "10"))))
 def test_what_is_accepted_can_be_read_everywhere(seed: int) -> None:
     chance = random.Random(seed)

@@ -145,6 +145,7 @@ def test_errors_are_those_of_the_blocking_methods(double):
     complete(main())
 
 
+@pytest.mark.slow
 def test_a_thousand_waits_share_one_thread_and_one_long_poll(shared, double, machine):
     async def main():
         runs = await double.aio.start_many([(n,) for n in range(1000)])

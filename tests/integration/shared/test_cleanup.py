@@ -45,6 +45,7 @@ def test_a_second_done_does_not_blame_the_lease(mails):
         work.done()
 
 
+@pytest.mark.slow
 def test_a_block_releases_its_lock_after_close(node, tmp_path):
     address, other = f"unix://{tmp_path}/s", Shared(node).lock("report", wait=0)
     with Endpoint(node, address):

@@ -25,6 +25,7 @@ def hosts(monkeypatch):
             each.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", [0, 1])
 def test_every_server_applies_each_write(hosts, writer):
     nodes = [each._parts.node for each in hosts]

@@ -43,6 +43,7 @@ def test_a_test_node_replaces_even_a_malformed_address(address):
         assert Shared("placeholder", timeout=ANSWER).counter("visits").add() == 1
 
 
+@pytest.mark.slow
 def test_parts_of_a_given_client_keep_working_after_close(address):
     with RaftClient(address) as client:
         shared = Shared(client, timeout=ANSWER)
@@ -56,6 +57,7 @@ def test_parts_of_a_given_client_keep_working_after_close(address):
             wait_for(lambda n=number: flags.get("number") == n, ANSWER, "the copy")
 
 
+@pytest.mark.slow
 def test_close_ends_the_durable_functions_of_a_given_client(address):
     with RaftClient(address) as client:
         shared = Shared(client, timeout=ANSWER)
@@ -71,6 +73,7 @@ def test_close_ends_the_durable_functions_of_a_given_client(address):
         assert isinstance(worker.failure, TransportShutdownError)
 
 
+@pytest.mark.slow
 def test_close_ends_all_calls_if_an_address_was_given(address):
     shared = Shared(address, timeout=ANSWER)
     shared.counter("visits").add()

@@ -72,6 +72,7 @@ def test_freezegun_can_be_told_to_leave_the_library_alone(cluster):
         assert cluster.leader().node.call(b"", ANSWER) < nanoseconds("2039-01-01")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["2001-01-01", "2040-01-01"])
 def test_a_ttl_expires_when_the_clock_passes_it_and_not_before(shared, cluster, start):
     offers = shared.dict("offers")

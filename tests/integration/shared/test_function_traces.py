@@ -177,6 +177,7 @@ for name, data in json.load(sys.stdin):
 """
 
 
+@pytest.mark.slow
 def test_a_worker_of_the_release_executes_traced_runs_and_leaves_typed_ones(traces, tmp_path):
     def typed(a: Order):
         pass

@@ -280,6 +280,7 @@ def test_an_id_is_known_after_the_result_is_gone(shared, acts, act):
     assert len(acts) == 1
 
 
+@pytest.mark.slow
 def test_priority_comes_first_and_most_holds_for_all_hosts(cluster):
     order, busy = [], threading.Lock()
 
@@ -360,6 +361,7 @@ def test_a_worker_that_is_not_sure_of_its_run_asks_before_it_begins_a_step(
     assert len(acts) == 1
 
 
+@pytest.mark.slow
 def test_the_runs_of_a_silent_host_go_to_others(cluster):
     gate, lost = Gate(), cluster.followers()[0]
     there, here = Shared(lost.node, timeout=1.0), Shared(cluster.leader().node, timeout=ANSWER)
@@ -504,6 +506,7 @@ def test_a_node_without_functions_gets_no_command_of_them(shared, monkeypatch):
 # ---- schedules ----
 
 
+@pytest.mark.slow
 def test_each_due_time_has_one_run_which_gets_it_with_its_zone(shared):
     times = []
     shared.durable(lambda due: times.append(due), name="tick", every=3600, zone="Asia/Tokyo")

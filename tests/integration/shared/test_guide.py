@@ -33,6 +33,7 @@ def known(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
         known["shared"].close()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize(("number", "wanted"), [(1, "visits: 1"), (2, "step 1\nlift-off")])
 def test_the_programs_of_the_readme_run(known, capsys, number, wanted):

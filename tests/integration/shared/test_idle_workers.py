@@ -57,6 +57,7 @@ def test_the_reminder_tells_the_others_of_a_run_that_is_still_ready(machine, is_
     assert told(polls) == expected
 
 
+@pytest.mark.slow
 def test_a_paused_worker_does_not_hold_up_a_run():
     machine = Machine()
     for number in WORKERS:

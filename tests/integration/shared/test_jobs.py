@@ -351,6 +351,7 @@ def test_who_asks_for_the_last_run_takes_no_turn_from_others(shared: Shared) -> 
     assert runner.stop(ANSWER)
 
 
+@pytest.mark.slow
 def test_a_runner_ends_when_its_connection_is_closed(tmp_path) -> None:
     address = f"unix://{tmp_path}/s"
     with Cluster(1, make_fsm=SharedMachine) as cluster, Endpoint(cluster.leader().node, address):

@@ -49,6 +49,7 @@ def once(fault):
     return lambda send: faults.pop()(send) if faults else send()
 
 
+@pytest.mark.slow
 def test_on_lost_precedes_the_next_owner_although_renewals_hang(node, resumed):
     """Each callback blocks, which must not delay the callback of the other lock."""
     shared = Shared(FaultyNode(node, RENEW, lambda _: not resumed.wait()))
@@ -63,6 +64,7 @@ def test_on_lost_precedes_the_next_owner_although_renewals_hang(node, resumed):
                 assert name in lost
 
 
+@pytest.mark.slow
 def test_a_renewal_that_is_answered_late_does_not_revive_the_lock(node):
     lost = threading.Event()
     late = FaultyNode(node, RENEW, lambda send: (send(), lost.wait(ANSWER))[0])
@@ -74,6 +76,7 @@ def test_a_renewal_that_is_answered_late_does_not_revive_the_lock(node):
         assert held.until in (end, 0.0)
 
 
+@pytest.mark.slow
 def test_a_failed_renewal_is_retried_soon(node):
     failures = [EnqueueTimeoutError("no leader")] * 2
 
@@ -101,6 +104,7 @@ def test_a_semaphore_of_size_one_reports_its_loss_once(node):
     assert losses == [1]
 
 
+@pytest.mark.slow
 def test_a_job_that_waits_wakes_when_its_lease_ends(node, resumed, monkeypatch):
     shared = Shared(FaultyNode(node, RENEW, lambda _: not resumed.wait()))
     ends, finished = [], threading.Event()
@@ -145,6 +149,7 @@ def test_an_item_whose_reply_arrives_late_is_not_given_to_two_workers(node):
     assert work.value == "c"
 
 
+@pytest.mark.slow
 def test_a_lock_that_is_granted_late_does_not_block_its_own_caller(node):
     def stall(send):
         threading.Event().wait(1.0)  # the request is older than the TTL when it is applied
@@ -199,6 +204,7 @@ def test_a_delay_that_times_out_and_is_applied_after_the_lease_has_ended_has_no_
     assert mails.take(ANSWER).value == "a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["lock", "queue"])
 def test_a_timeout_ends_a_block_although_its_release_hangs(node, resumed, part):
     is_released = []

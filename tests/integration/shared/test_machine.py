@@ -155,6 +155,7 @@ def test_a_snapshot_leaves_in_pieces_that_are_bounded() -> None:
     assert max(pieces) < 1_500_000
 
 
+@pytest.mark.slow
 def test_renewals_leave_nothing_behind() -> None:
     machine = Machine()
     for number in range(20_000):
@@ -368,6 +369,7 @@ def check(table: SharedFSM) -> None:
     assert all(end > table.keyspace.clock.now for end in due)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_replicas_agree_through_crashes_and_snapshots() -> None:
     simulate(SharedFSM, draw, check=check, seeds=range(amount(1, full=2)))

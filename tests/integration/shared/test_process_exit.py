@@ -75,6 +75,7 @@ def holding(site):
     return site
 
 
+@pytest.mark.slow
 def test_threads_that_send_their_first_commands_at_once_open_one_session(site):
     before, barrier = len(site.member.fsm._sessions), threading.Barrier(8)
     with RaftClient(site.address) as client, ThreadPoolExecutor(8) as pool:

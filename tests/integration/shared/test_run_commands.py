@@ -337,6 +337,7 @@ def any_command(chance):
     return b"draw %d" % chance.getrandbits(40)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_replicas_agree_through_crashes_and_snapshots():
     seeds = range(int(os.environ.get("RAFT_TEST_SEEDS", "1")))

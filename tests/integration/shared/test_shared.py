@@ -82,6 +82,7 @@ def test_a_version_keeps_others_changes(hosts: list[Shared]) -> None:
     assert mine.add("tea", 9) is True
 
 
+@pytest.mark.slow
 def test_no_change_is_lost_when_all_compute_at_once(hosts: list[Shared]) -> None:
     def work(host: Shared) -> None:
         for _ in range(20):
@@ -97,6 +98,7 @@ def test_no_change_is_lost_when_all_compute_at_once(hosts: list[Shared]) -> None
     assert hosts[0].dict("sums").get("all") == hosts[1].counter("all").get() == 60
 
 
+@pytest.mark.slow
 def test_what_has_a_time_to_live_ends_though_nobody_writes(hosts: list[Shared]) -> None:
     codes = hosts[0].dict("codes")
     codes.set("a", 1, ttl=0.3)
@@ -195,6 +197,7 @@ def test_what_is_no_plain_data_is_refused_and_changes_nothing(hosts: list[Shared
 # ---- locks ----
 
 
+@pytest.mark.slow
 def test_one_owner_at_a_time_and_tokens_rise(hosts: list[Shared]) -> None:
     tokens, owners = [], []
 
@@ -242,6 +245,7 @@ def test_a_semaphore_has_so_many_places(hosts: list[Shared]) -> None:
         assert second.is_held()
 
 
+@pytest.mark.slow
 def test_a_lock_is_renewed_and_one_that_was_lost_says_so(hosts: list[Shared]) -> None:
     lost = threading.Event()
     lock = hosts[0].lock("long", ttl=1.0, on_lost=lost.set)

@@ -101,6 +101,7 @@ def test_a_worker_activates_version_4_before_a_run_fails(shared):
     assert shared._parts.has_version_4(activate=False)
 
 
+@pytest.mark.slow
 def test_clients_fall_back_or_name_the_old_voter_until_it_is_upgraded():
     with cluster_of(SharedMachine) as cluster:
         member, old = cluster.followers()

@@ -362,6 +362,7 @@ def check_invariants(store):
         assert [name for name, _, _ in run.steps].count(CANCEL_STEP) <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RAFT_TEST_SEEDS", "5"))))
 def test_a_server_that_restores_every_few_commands_agrees_with_one_that_never_does(
     seed, machine, monkeypatch

@@ -245,6 +245,7 @@ def apply_much(view, threshold=5):
     return bench
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "threshold", "taken"),
     [

@@ -20,6 +20,7 @@ def entries_of(store, last=700):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_any_changes_give_what_they_give_in_memory(tmp_path, seed):
     chance = random.Random(seed)

@@ -80,6 +80,7 @@ def run_in_thread(action):
     return join
 
 
+@pytest.mark.slow
 def test_a_slow_commit_stops_nobody_who_does_not_need_the_store(slow_store):
     inside = threading.Event()
 
@@ -102,6 +103,7 @@ def test_a_slow_commit_stops_nobody_who_does_not_need_the_store(slow_store):
     assert ticker.longest < (written - begun) / 3
 
 
+@pytest.mark.slow
 def test_whoever_needs_the_store_waits_for_the_end_of_a_commit(slow_store):
     entered = threading.Event()
     database = slow_store._database
@@ -165,6 +167,7 @@ with SQLiteStore(sys.argv[1], low_water_bytes=0) as store:
     assert f"in {tmp_path}/copies/copy.db" in told
 
 
+@pytest.mark.slow
 def test_two_backups_to_one_path_publish_nothing_half_done(store, tmp_path, monkeypatch):
     """The first to end published what the second had just begun."""
     store.store_logs(entries(1, 2000, size=2000))

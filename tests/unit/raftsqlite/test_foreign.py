@@ -155,6 +155,7 @@ def circle(path):
     path.write_bytes(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read_only", [False, True])
 def test_a_schema_without_an_end_is_refused(path, read_only):
     circle(path)

@@ -69,6 +69,7 @@ def test_a_second_opener_in_the_same_process_is_refused(store, path):
     store.store_logs(entries(1, 1))
 
 
+@pytest.mark.slow
 def test_a_second_process_is_refused_until_the_first_closes(path):
     store = SQLiteStore(path)
     assert not opens(path)
@@ -84,6 +85,7 @@ def test_the_file_cannot_be_opened_by_another_name(store, path, tmp_path):
     assert not opens(tmp_path / "other" / path.name)
 
 
+@pytest.mark.slow
 def test_copying_the_live_file_does_not_let_a_second_process_in(store, path, tmp_path):
     store.store_logs(entries(1, 5))
 
@@ -94,6 +96,7 @@ def test_copying_the_live_file_does_not_let_a_second_process_in(store, path, tmp
     assert len(stored(store)) == 10
 
 
+@pytest.mark.slow
 def test_a_failed_start_leaves_the_file_unlocked(path):
     path.write_bytes(b"no database" * 100)
     with pytest.raises(Exception, match="damaged or is not a database"):
@@ -103,6 +106,7 @@ def test_a_failed_start_leaves_the_file_unlocked(path):
     assert opens(path)
 
 
+@pytest.mark.slow
 def test_a_start_that_fails_at_its_end_leaves_the_file_unlocked(path, monkeypatch):
     """Ctrl-C, say, while space is kept back."""
 
@@ -120,6 +124,7 @@ def test_a_start_that_fails_at_its_end_leaves_the_file_unlocked(path, monkeypatc
 # ---- kill -9 ----
 
 
+@pytest.mark.slow
 def test_rows_acknowledged_by_a_killed_process_are_there(path):
     process = start(
         """
@@ -148,6 +153,7 @@ while True:
         assert all(store.get_log(index).is_intact() for index in range(1, acknowledged + 1))
 
 
+@pytest.mark.slow
 def test_rows_of_a_process_that_exits_without_closing_are_there(path):
     status, _ = run("store = SQLiteStore(path); store.store_logs(entries(1, 9))", path)
 
@@ -159,6 +165,7 @@ def test_rows_of_a_process_that_exits_without_closing_are_there(path):
 # ---- forks ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leave", ["sys.exit(0)", "os._exit(0)", "del store; sys.exit(0)"])
 def test_a_forked_child_that_exits_costs_the_parent_nothing(path, leave):
     status, output = run(
@@ -265,6 +272,7 @@ def test_the_end_of_a_child_does_not_unlock_the_file(store, path, tmp_path):
     assert not opens(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "count"),
     [

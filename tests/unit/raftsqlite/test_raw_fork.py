@@ -51,6 +51,7 @@ with SQLiteStore(sys.argv[1]) as again:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(30)
 def test_the_child_uses_nothing_of_its_parent_s_and_leaves_in_good_order(tmp_path: Path) -> None:
     found = subprocess.run(

@@ -96,6 +96,7 @@ def test_who_reads_a_log_that_was_longer_is_told_so(crashed, caplog):
     assert contents(crashed) == before
 
 
+@pytest.mark.slow
 def test_without_a_mark_a_damaged_write_ahead_log_is_told_of(path, caplog):
     run(
         "store = SQLiteStore(path); store.store_logs(entries(1, 100)); store.set(b'k', b'v');"
@@ -114,6 +115,7 @@ def test_without_a_mark_a_damaged_write_ahead_log_is_told_of(path, caplog):
     assert "is damaged at byte" in warnings_of_losses(caplog)[0].getMessage()
 
 
+@pytest.mark.slow
 def test_what_a_crash_left_in_the_write_ahead_log_is_read_and_left_there(crashed):
     before = contents(crashed)
 
@@ -127,6 +129,7 @@ def test_what_a_crash_left_in_the_write_ahead_log_is_read_and_left_there(crashed
         assert stored(store) == [(index, 1) for index in range(1, 101)]
 
 
+@pytest.mark.slow
 def test_a_live_store_cannot_be_looked_at_and_a_reader_keeps_others_out(filled):
     with SQLiteStore(filled), pytest.raises(StoreLockedError, match="backup"):
         SQLiteStore(filled, read_only=True)

@@ -33,6 +33,7 @@ def test_without_room_an_older_store_stays_as_it_is(
         assert (store.first_index(), store.last_index()) == (3, 9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "size"), [(50_000, 0), (50_000, 27), (20_000, 100), (4_000, 1000), (8, 1_000_000)]
 )

@@ -537,6 +537,7 @@ def test_nothing_is_written_outside_of_the_store_s_directory(store, path):
     assert [name for name in files if "etilqs" in name] == []
 
 
+@pytest.mark.slow
 def test_opening_anew_again_and_again_costs_no_memory(store):
     """As a node does for as long as its disk is broken."""
 

@@ -749,6 +749,7 @@ def test_a_removed_machine_does_not_speak_for_the_next_of_its_id():
     assert not verified.done()
 
 
+@pytest.mark.slow
 def test_nothing_is_kept_of_a_server_that_was_removed():
     """It was some kilobytes for each, as long as the leadership lasted."""
     bench = Bench(storing=["n2", "n3"])

@@ -39,6 +39,7 @@ def test_the_best_one_leads_once_it_has_been_well_for_a_while(core):
     assert preference.select_target(100.0 + WHILE).id == "n2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "other",
     [

@@ -74,6 +74,7 @@ def test_followers_know_the_leader():
                 follower.node.apply(b"x").result(SECONDS)
 
 
+@pytest.mark.slow
 def test_a_leader_cut_off_is_replaced_and_comes_back_as_follower():
     with Cluster(3) as cluster:
         old = cluster.leader()

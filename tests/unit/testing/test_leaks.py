@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[3]
 
 LEAKING = """
@@ -39,6 +41,7 @@ def test_leaks_nothing():
 """
 
 
+@pytest.mark.slow
 def test_a_leak_is_blamed_on_the_test_that_leaked_once(tmp_path: Path) -> None:
     (tmp_path / "test_leaking.py").write_text(LEAKING)
 

@@ -166,6 +166,7 @@ def test_a_closed_transport_cannot_be_reached_nor_connected(pair):
         b.connect("a:1", a)
 
 
+@pytest.mark.slow
 def test_progress_of_a_snapshot_renews_its_time_limit(pair):
     a, b = pair
     steps = queue.Queue()

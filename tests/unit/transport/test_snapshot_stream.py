@@ -149,6 +149,7 @@ def test_what_the_senders_reader_raises_passes_through():
     assert type(error) is OSError
 
 
+@pytest.mark.slow
 def test_signs_of_life_keep_the_sender_waiting(monkeypatch):
     monkeypatch.setattr(snapshot_stream, "_KEEPALIVE_TIMEOUT", 1.0)
     with connected() as (ours, theirs):

@@ -772,6 +772,7 @@ def test_a_certificate_is_warned_of_two_weeks_ahead(make, authority, caplog, day
     assert ("certificate expires soon" in caplog.text) == (days == 10)
 
 
+@pytest.mark.slow
 def test_a_certificate_is_warned_of_though_nobody_connects(make, caplog, monkeypatch):
     a = make("a")
     a.consumer()

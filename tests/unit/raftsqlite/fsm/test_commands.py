@@ -240,6 +240,7 @@ _COMMANDS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_outcomes_do_not_depend_on_batches_restarts_or_restores(start, seed):
     chance = random.Random(seed)

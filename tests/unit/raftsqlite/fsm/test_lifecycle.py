@@ -14,6 +14,7 @@ from raftsqlite import SQLiteFSM
 from tests.unit.raftsqlite.fsm.driver import SCHEMA, insert
 
 
+@pytest.mark.slow
 def test_importing_the_store_does_not_import_sqlite_utils():
     program = "import sys, raftsqlite; assert 'sqlite_utils' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

@@ -15,6 +15,7 @@ from raftsqlite.fsm.wal import checkpoint
 from tests.unit.raftsqlite.fsm.driver import SCHEMA, insert, persist
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_snapshot_keeps_its_moment_amid_writes_readers_and_checkpoints(start, seed):
     chance, machine, copy = random.Random(seed), start(), start()
