@@ -24,11 +24,11 @@ import cbor2
 
 from raft import Log, LogType
 from raft.shared import SharedMachine
-from tests.released.histories import REQUIRED, SESSIONS, History
+from tests.released.histories import REQUIRED, REQUIRED_V4, SESSIONS, History
 from tests.released.nodes import ROOT, spawn
 
 # The number of histories and their length, by the release's newest version of the shared parts.
-SIZES = {1: (8, 3000), 3: (4, 2000)}
+SIZES = {1: (8, 3000), 3: (4, 2000), 4: (4, 3000)}
 _MIN_REACHED = 10  # times that each required outcome must occur
 
 Event = tuple[Any, ...]
@@ -102,7 +102,7 @@ def generate() -> tuple[list[Trace], Counter[str]]:
         reached += history.reached
     if newest >= 3:
         server = Server()
-        History(0, server.handle).run_to_limits()
+        History(0, server.handle).run_to_limits(newest)
         traces.append(server.trace)
     return traces, reached
 
@@ -179,7 +179,9 @@ def compare(released: Path) -> tuple[str, list[str]]:
     commands = sum(event[0] == "apply" for trace in traces for event, _ in trace)
     figures = f"{commands} commands, {len(snapshots)} snapshots"
     if reached:
-        counts = {name.strip(): reached[name.strip()] for name in REQUIRED.split(",")}
+        has_v4 = any(event == ("use", 4) for event, _ in traces[0])
+        required = f"{REQUIRED}, {REQUIRED_V4}" if has_v4 else REQUIRED
+        counts = {name.strip(): reached[name.strip()] for name in required.split(",")}
         found += [
             f"the histories reach {name!r} only {count} times"
             for name, count in counts.items()

@@ -7,6 +7,7 @@ reports with what the release itself reported: results, step keys, and which ste
 
 from __future__ import annotations
 
+import importlib
 import json
 import logging
 import os
@@ -51,6 +52,7 @@ BATCHES = ["snapshot", "log"]  # named after where the stored runs of each are
 # Not public, but a step can raise them. A replay must still catch them by their public base class.
 PRIVATE_ERRORS = ["LinkLostError", "NotServedError", "LoopError"]
 _RECORDED_PAUSE = 3.0  # seconds; longer than the recording takes, so that the timers are pending
+_SCHEDULE_CLOCK = "raft.shared.durable.scheduler.calendar_time"
 
 
 class ErrorMachine(Ledger):
@@ -74,7 +76,7 @@ def record(folder: str) -> dict[str, int]:
         shop = Shop(shared, BATCHES, is_broken=True)
         schedules = shop.add_schedules()
         # The worker believes that it is years ago, so that every later check has missed a due time.
-        with mock.patch("time.time", return_value=50.5 * YEAR) as clock:
+        with mock.patch(_SCHEDULE_CLOCK, return_value=50.5 * YEAR) as clock:
             shared.work()
             wait_until(lambda: len(shared.sizes()["keys"]) == len(schedules), "the schedules")
             clock.return_value += YEAR
@@ -153,9 +155,9 @@ def finish_live(folder: str, numbers: dict[str, int], errors: list[str]) -> dict
 
 def main() -> None:
     logging.disable(logging.CRITICAL)
-    name, *arguments = json.loads(sys.argv[1])
+    module, name, *arguments = json.loads(sys.argv[1])
     try:
-        print(json.dumps(globals()[name](*arguments)), flush=True)
+        print(json.dumps(getattr(importlib.import_module(module), name)(*arguments)), flush=True)
     except Exception:  # noqa: BLE001 - the root of the process
         traceback.print_exc()
         os._exit(1)
@@ -166,8 +168,8 @@ def main() -> None:
 
 
 def call(sources: Path, function: Any, *arguments: Any) -> Any:
-    """Call one of the functions above in a new process, and return its result."""
-    request = json.dumps([function.__name__, *arguments])
+    """Call a function, such as those above, in a new process, and return its result."""
+    request = json.dumps([function.__module__, function.__name__, *arguments])
     with spawn(sources, "tests.released.durable", request) as process:
         try:
             out, errors = process.communicate(timeout=3 * TIMEOUT)
@@ -184,7 +186,7 @@ def hand_over(node: Path, first: Path, second: Path, errors: list[str]) -> dict[
     """Begin runs with the sources `first` and finish them with `second`, at a `node`."""
     with (
         tempfile.TemporaryDirectory() as temp,
-        spawn(node, "tests.released.durable", json.dumps(["serve", temp])) as served,
+        spawn(node, "tests.released.durable", json.dumps([__name__, "serve", temp])) as served,
     ):
         if served.stdout.readline() != "up\n":
             raise RuntimeError(f"the node does not start: {served.stderr.read()[-300:]}")
@@ -218,7 +220,7 @@ def check_runs(state: Path, promised: dict[str, Any]) -> Iterator[str]:
             what: pool.submit(call, ROOT, finish_stored, *place, promised["numbers"])
             for what, place in places.items()
         }
-        yield from _compare_all(promised["report"], reports)
+        yield from compare_all(promised["report"], reports)
 
 
 def check_workers(state: Path, promised: dict[str, Any]) -> Iterator[str]:
@@ -232,10 +234,11 @@ def check_workers(state: Path, promised: dict[str, Any]) -> Iterator[str]:
             for node in sources
             for first, second in (("old", "new"), ("new", "old"))
         }
-        yield from _compare_all(promised, reports)
+        yield from compare_all(promised, reports)
 
 
-def _compare_all(promised: dict[str, Any], reports: dict[str, Any]) -> Iterator[str]:
+def compare_all(promised: dict[str, Any], reports: dict[str, Any]) -> Iterator[str]:
+    """Yield the differences of each report, which is a future, from the promised one."""
     for what, report in reports.items():
         try:
             yield from (f"{what}: {why}" for why in compare(promised, report.result()))

@@ -36,6 +36,13 @@ REQUIRED = """
     work: accepted, state: ready, state: running, state: waiting, state: done, state: failed,
     run: slept, run: got the result of another run, run: forgotten
 """
+REQUIRED_V4 = """
+    advance: accepted, delay: accepted, delay: declined, enable: accepted, exchange: got a run,
+    exchange: no run, exchange: declined, forget: accepted, forget: declined, interrupt: accepted,
+    interrupt: declined, reply: accepted, reply: declined, rewind: accepted, rewind: declined,
+    send: accepted, send: declined, starts: accepted, starts: declined, stop: accepted,
+    stop: declined, tick: early, tick: started, tick: no run, unschedule: accepted
+"""
 
 
 def encode(version: int, *command: Any) -> bytes:
@@ -92,6 +99,8 @@ class History:
             session = r.choice(["", *SESSIONS])
             if newest == 1 or r.random() < 0.2:
                 self._send(1, *self._key_command(), session=session)
+            elif newest >= 4 and count > length // 10 and r.random() < 0.4:
+                self._v4_command(session)
             else:
                 self._run_command(session)
             if count % 10 == 0:
@@ -101,9 +110,9 @@ class History:
                     self._inspect()
                 self._checkpoint()
 
-    def run_to_limits(self) -> None:
-        """Exceed the limits of version 3: answers and bytes of a run, and ended runs."""
-        self._apply("use", 3)
+    def run_to_limits(self, newest: int) -> None:
+        """Exceed the limits of answers and bytes of a run, and of ended runs."""
+        self._apply("use", newest)
         for count, size in ((1001, 0), (9, 1 << 20)):
             run = self._send(3, "start", "f", "", b"", b"", 0, 0, 0, 0)
             answers = [self._send(3, "answer", run, f"{i}", bytes(size)) for i in range(count)]
@@ -114,6 +123,18 @@ class History:
             runs.append(self._send(3, "start", "g", "", b"", b"", 0, 0, 0, 0))
             self._send(3, "cancel", runs[-1], b"x", "", SECOND)
         assert [self._query("result", run) for run in runs[:2]] == [b"", b"x"]
+        if newest >= 4:  # failed runs are all kept, and results have room beside the answers
+            self._send(4, "enable")
+            (run, failed), _ = self._send(
+                4, "starts", "g", [["", b"", b"", ""]] * 2, *[0] * 4, False
+            )
+            self._send(4, "stop", failed, b"x", "", SECOND)
+            assert self._query("result", runs[1]) == b"x"
+            assert [self._send(4, "send", run, "m", b"", b"") for _ in range(1001)][-2:] == [
+                True,
+                None,
+            ]
+            assert self._send(4, "reply", run, f"run {failed}", b"")
 
     def _key_command(self) -> tuple[Any, ...]:
         r, pick = self._random, self._random.choice
@@ -203,10 +224,68 @@ class History:
         if name == "start" and type(answer) is int and answer > self._runs[-1]:
             self._runs.append(answer)
 
+    def _v4_command(self, session: str) -> None:
+        r, pick = self._random, self._random.choice
+        function, worker, run = pick("ffgh"), -r.randint(1, 4), pick(self._runs[-25:])
+        running = self._query("runs", "", "running", _ALL) or [[run, *[0] * 20, []]]
+        held, value = pick(running), pick(VALUES)
+        delay = pick([1, SECOND // 2, 3 * SECOND, 60 * SECOND])
+        step = [held[_NUMBER], held[_TOKEN], len(held[_STEPS]), pick("xyz"), value]
+        state, awaits = pick(
+            [("done", ""), ("failed", ""), ("waiting", "message m 1"), ("waiting", f"run {run}")]
+        )
+        report = [held[_NUMBER], held[_TOKEN], state, delay, 1, awaits, "", value, ""]
+        calls = [
+            [pick(["", "", *"abcdefgh"]), pick([b"1", b"1", b"2"]), value, pick(["", "k", "l"])]
+            for _ in range(r.randint(1, 3))
+        ]
+        options = pick([0, 0, delay]), pick([0, 5]), delay, pick([0, run]), r.random() < 0.3
+        moment = (self._now // SECOND + pick([-400, -3, 0, 0, 0, 2])) * SECOND
+        due = "s", pick(["every 1.0", "every 2.0"]), f"{moment}", b"\0", moment, moment + SECOND
+        target = pick([run, held[_NUMBER]])
+        name, *arguments = pick(
+            [
+                *[("starts", function, calls, *options)] * 3,
+                *[("exchange", worker, [step] * r.randint(0, 1), [report] * r.randint(0, 1), 3)]
+                * 5,
+                *[("tick", *due, "UTC", pick([0, 5]), r.random() < 0.3, worker)] * 3,
+                *[("send", target, "m", value, pick([b"", b"1", b"2"]))] * 2,
+                ("reply", run, pick(["answer a", "answer b"]), value),
+                ("stop", target, value, "cancelled", delay),
+                ("interrupt", target, value, "cancelled", delay),
+                ("forget", run, r.random() < 0.5),
+                ("rewind", run, r.randint(0, 2), value),
+                ("unschedule", "s"),
+                ("enable",),
+                ("advance", pick([0, SECOND]), self._now),
+                ("delay", "queue/c", *self._take_item(), pick([0.5, 60.0])),
+            ]
+        )
+        if arguments and r.random() < self._odd:
+            at = r.randrange(len(arguments))
+            arguments[at : at + 1] = pick([[], *([each] for each in ODD_ARGUMENTS)])
+        known = self._count_scheduled() if name == "tick" else 0
+        answer = self._send(4, name, *arguments, session=session)
+        self.reached[f"{name}: {self._outcome(name, answer, known)}"] += 1
+        if name == "starts" and not isinstance(answer, Exception):
+            self._runs += [number for number in answer[0] if number > self._runs[-1]]
+
+    def _take_item(self) -> tuple[str, int]:
+        """Return the key and the token of a queue item, which is leased in half of the cases."""
+        if self._random.random() < 0.5:
+            return "0", 0
+        self._send(1, "put", "queue/c", b"\1")
+        _, token, key, *_ = self._send(1, "take", "queue/c", b"o1", 60.0, 0)
+        return key, token
+
     def _outcome(self, name: str, answer: Any, scheduled_before: int) -> str:
         if isinstance(answer, Exception):
             return "invalid"
-        if name == "due":
+        if name == "starts":
+            return "accepted" if answer[0] else "declined"
+        if name == "exchange":
+            return "declined" if answer[1] is False else "got a run" if answer[1] else "no run"
+        if name in ("due", "tick"):
             is_new = self._count_scheduled() > scheduled_before
             return "early" if answer else "started" if is_new else "no run"
         if name == "next" and answer:
