@@ -27,6 +27,12 @@ VERSION_HELD_BACK = "{name}: version {used:d}, and {wanted} waits for {voters}"
 """The part of `stats()["versions"]` that lists voters blocking an upgrade; the web page parses it.
 """
 
+FAILING_STEP = "\nThe failing step is '{}'."
+"""The end of a run's stored error. Workers read it back to choose the branch of `changed`."""
+
+FAILING_STEP_PATTERN = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")
+"""Matches `FAILING_STEP`, and captures the step's position and name."""
+
 
 def names_a_leader(rejection: str) -> bool:
     """Return True if a vote was rejected because the voter has a leader."""

@@ -2,10 +2,12 @@
 
 import tarfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raft.compat import texts
+from raft.shared.durable.findings import failing_step, with_failing_step, without_failing_step
 
 RELEASED = Path(__file__).parents[1] / "released"
 
@@ -36,3 +38,13 @@ def test_the_matchers_recognize_what_released_servers_say():
     assert texts.voters_without("raft.shared", 3, "raft.shared: version 3") == ""
     said = texts.VERSION_HELD_BACK.format(name="raft.shared", used=1, wanted=3, voters="n2, n3")
     assert said == held_back
+
+
+def test_the_failing_step_is_stored_and_read_as_in_0_2_0():
+    stored = "KeyError: 'no address'\nThe failing step is '3 charge'."
+
+    assert texts.FAILING_STEP == "\nThe failing step is '{}'."
+    assert with_failing_step("KeyError: 'no address'\n", "3 charge") == stored
+    assert failing_step(SimpleNamespace(error=stored)) == "3 charge"
+    assert failing_step(SimpleNamespace(error=f"{stored}\nmore")) == ""
+    assert without_failing_step(stored) == "KeyError: 'no address'\n"

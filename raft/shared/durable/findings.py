@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from typing import Literal, NamedTuple, Protocol
+
+from raft.compat.texts import FAILING_STEP, FAILING_STEP_PATTERN
 
 FindingKind = Literal[
     "mismatch",
@@ -19,8 +20,6 @@ FindingKind = Literal[
     "class",
     "renamed",
 ]
-
-_FAILING_STEP = re.compile(r"\nThe failing step is '([^\n]*)'\.\Z")
 
 
 class Finding(NamedTuple):
@@ -53,15 +52,15 @@ class _HasError(Protocol):
 
 def with_failing_step(error: str, step: str) -> str:
     """Add a step's position and name, such as `3 charge`, to the text of a run's error."""
-    return f"{error.rstrip()}\nThe failing step is '{step}'." if step else error
+    return error.rstrip() + FAILING_STEP.format(step) if step else error
 
 
 def without_failing_step(error: str) -> str:
     """Return the text of a run's error without the line that `with_failing_step` has added."""
-    return _FAILING_STEP.sub("\n", error)
+    return FAILING_STEP_PATTERN.sub("\n", error)
 
 
 def failing_step(run: _HasError) -> str:
     """Return the step that caused a run's last error, such as `3 charge`, or "" if none did."""
-    match = _FAILING_STEP.search(run.error)
+    match = FAILING_STEP_PATTERN.search(run.error)
     return match[1] if match else ""
