@@ -172,7 +172,7 @@ from raft.types import (
     WriteTimes,
 )
 
-__version__ = "0.2.0"
+__version__ = "0.3.0.dev0"
 
 __all__ = [
     "FSM",

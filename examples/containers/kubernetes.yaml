@@ -67,7 +67,7 @@ spec:
                 matchLabels: {app: raft}
       containers:
         - name: node
-          image: raft-threads:0.2.0  # the name in your registry
+          image: raft-threads:0.3.0  # the name in your registry
           env:
             - name: HOST
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
