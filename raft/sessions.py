@@ -18,6 +18,10 @@ at the same entry, so expiry depends only on the log:
 - Each session's name includes the `lifetime` of the server that opened it. The longest lifetime of
   any open session applies to all of them.
 
+A new session also evicts the least recently used one of its server, beyond a limit. The leader
+writes that limit into the entry that opens the session. A *legacy* entry, from a leader up to
+0.2.0, has none, and each server applies the limit of its own wrapper to it.
+
 `Log.extensions` holds the session fields as `once/<sender>/<session>/<number>/<needed from>/<id>`.
 The leader checks that `<sender>` is the server that sent the command, so no server can use another
 server's session. Extensions that the caller passes to `Raft.call` follow after a NUL byte.
@@ -78,7 +82,11 @@ _MAX_CHUNK_ITEMS = 10 * _MAX_CHUNK_ROWS
 _MAX_CLOCK_STEP = 60 * 10**9
 _DIGEST_BYTES = 16
 # The maximum number of sessions per server. A server uses one, and opens a new one at each restart.
-_MAX_SESSIONS_PER_SERVER = 64
+# `SharedMachine` has room for more clients. Legacy entries rely on both values: never change them.
+EXACTLY_ONCE_LIMIT, SHARED_MACHINE_LIMIT = 64, 1024
+# The data of an entry that opens a session: its limit, and the limit of the log's legacy entries,
+# or 0 if the leader does not know that. Releases up to 0.2.0 ignore the data.
+_LIMITS_PATTERN = re.compile(rb"limit ([1-9]\d{0,8}) (\d{1,9})")
 # The maximum number of cached results per session. Beyond it, the oldest are discarded.
 _MAX_RESULTS_PER_SESSION = 10_000
 
@@ -127,6 +135,20 @@ def encode_open_session(server_id: ServerID, nonce: bytes, lifetime: float) -> b
     """Return the extensions of an entry that opens a session. `nonce` is four random bytes."""
     tail = f"{nonce.hex()}{round(lifetime * 1000):012x}"
     return OPERATION_PREFIX + name_in_log(server_id) + f"/open/{tail}".encode()
+
+
+def opens_session(extensions: bytes) -> bool:
+    """Return True if an entry with these extensions opens a session."""
+    return b"/open/" in extensions and _OPEN_SESSION_PATTERN.fullmatch(extensions) is not None
+
+
+def encode_limits(limit: int, legacy_limit: int) -> bytes:
+    """Return the data of an entry that opens a session."""
+    return b"limit %d %d" % (limit, legacy_limit)
+
+
+class WrapperChangedError(Exception):
+    """A legacy entry was first applied with another wrapper. The node halts with this message."""
 
 
 def _parse_lifetime(name: str) -> int:
@@ -214,7 +236,7 @@ class ExactlyOnce(WrappingFSM):
     is how long an `operation_id` and an idle session are remembered, in seconds.
     """
 
-    _max_sessions = _MAX_SESSIONS_PER_SERVER
+    _max_sessions = EXACTLY_ONCE_LIMIT
 
     def __init__(self, fsm: FSM, *, lifetime: float = 3600.0) -> None:
         if not lifetime > 0:
@@ -231,6 +253,11 @@ class ExactlyOnce(WrappingFSM):
         # Maps each operation id to (time of first use, digest of the command, cached result),
         # oldest first.
         self._operation_ids: dict[str, tuple[int, bytes, _CachedResult]] = {}
+        # The limit with which the cluster has applied its legacy entries, or 0 if that is unknown.
+        # The node loads it from its stable store, or else an entry states it.
+        self._legacy_limit = 0
+        # The first legacy entry since the last restore whose effect depended on the wrapper.
+        self._ambiguous_index = NO_INDEX
         # The node detects optional interfaces by their methods, so expose only those that the
         # wrapped state machine has.
         if isinstance(fsm, BatchingFSM):
@@ -260,6 +287,9 @@ class ExactlyOnce(WrappingFSM):
 
     def _shared_machines(self) -> list[PartsFSM]:
         return [each for each in fsm_layers(self.fsm) if isinstance(each, PartsFSM)]
+
+    def _uses_shared(self) -> bool:
+        return any(parts.is_used() for parts in self._shared_machines())
 
     # ---- commands ----
 
@@ -321,15 +351,7 @@ class ExactlyOnce(WrappingFSM):
         try:
             opening = _OPEN_SESSION_PATTERN.fullmatch(log.extensions)
             if opening is not None:
-                sender = f"{opening[1].decode()}/"
-                name = f"{sender}{log.index}-{opening[2].decode()}"
-                self._sessions[name] = _Session(self._now)
-                for old in [each for each in self._sessions if each.startswith(sender)][
-                    : -self._max_sessions
-                ]:
-                    del self._sessions[old]
-                self._update_longest_lifetime()
-                return name
+                return self._open_session(log, f"{opening[1].decode()}/", opening[2].decode())
             operation = _decode_operation(log.extensions)
         except ValueError:
             return Refused("the entry's extensions are not a valid session operation")
@@ -347,6 +369,41 @@ class ExactlyOnce(WrappingFSM):
         if cached.index == NO_INDEX:
             return Refused(f"{operation.key} belongs to a different command", is_id_conflict=True)
         return cached
+
+    def _open_session(self, log: Log, sender: str, suffix: str) -> str:
+        """Add a session, evict the sender's sessions beyond the limit, and return the new name."""
+        name = f"{sender}{log.index}-{suffix}"
+        self._sessions[name] = _Session(self._now)
+        names = [each for each in self._sessions if each.startswith(sender)]
+        limit = self._max_sessions
+        if stated := _LIMITS_PATTERN.fullmatch(log.data):
+            limit = int(stated[1])
+            self._legacy_limit = self._legacy_limit or int(stated[2])
+        elif len(names) > EXACTLY_ONCE_LIMIT and not self._uses_shared():
+            # Once `raft.shared` is in use, only a `SharedMachine` can have applied the entry.
+            self._ambiguous_index = self._ambiguous_index or log.index
+        if self._ambiguous_index and self._legacy_limit not in (0, self._max_sessions):
+            raise self._wrapper_changed(is_applied=self._ambiguous_index < log.index)
+        for old in names[:-limit]:
+            del self._sessions[old]
+        self._update_longest_lifetime()
+        return name
+
+    def _wrapper_changed(self, *, is_applied: bool) -> WrapperChangedError:
+        former = "ExactlyOnce" if self._legacy_limit == EXACTLY_ONCE_LIMIT else "SharedMachine"
+        advice = (
+            "This server has already applied it. Take a snapshot on every other server with"
+            " Config.trailing_logs=0, and then rebuild this server"
+            if is_applied
+            else f"Start this server with {former} again. When all servers are upgraded, take a"
+            " snapshot on each with Config.trailing_logs=0, and then change the wrapper"
+        )
+        return WrapperChangedError(
+            f"entry {self._ambiguous_index} was written by release 0.2.0 or earlier for {former},"
+            f" which keeps {self._legacy_limit} client sessions. This server keeps"
+            f" {self._max_sessions}, so it could double or lose a write, and has stopped. {advice}"
+            " (`raft help upgrading`)"
+        )
 
     def _result_for_operation_id(self, key: str, log: Log) -> _CachedResult:
         """Return the cached result for the operation id `key`, or a new one for a new command.
@@ -393,7 +450,7 @@ class ExactlyOnce(WrappingFSM):
         Until sessions or shared primitives are used, the table is omitted, so that servers without
         this wrapper can read the snapshot.
         """
-        if not self.is_used() and not any(parts.is_used() for parts in self._shared_machines()):
+        if not self.is_used() and not self._uses_shared():
             return take_fsm_snapshot(self.fsm)
         rows = list(self._rows())
         return SnapshotWithRows(SESSION_TABLE_MAGIC, lambda: rows, take_fsm_snapshot(self.fsm))
@@ -438,6 +495,7 @@ class ExactlyOnce(WrappingFSM):
 
     def _load_rows(self, rows: list[Any]) -> None:
         self._now, self._last_timestamp, self._sessions, self._operation_ids = 0, 0, {}, {}
+        self._ambiguous_index = NO_INDEX
         session = _Session(0)
         for kind, *row in rows:
             if kind == "now":

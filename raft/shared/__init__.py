@@ -22,7 +22,7 @@ from raft.folder import open_node
 from raft.interfaces import FSM
 from raft.node import Raft
 from raft.service.environment import open_transport, prepare_metrics, read_server
-from raft.sessions import ExactlyOnce
+from raft.sessions import SHARED_MACHINE_LIMIT, ExactlyOnce
 from raft.shared.aio import AsyncShared
 from raft.shared.client.connection import SharedConnection
 from raft.shared.client.validation import make_namespace
@@ -94,9 +94,8 @@ class SharedMachine(ExactlyOnce):
     """
 
     # The maximum number of sessions per server: one for each client on its host, including clients
-    # that have exited. All servers must use the same limit, so the default in `ExactlyOnce` stays
-    # at its released value.
-    _max_sessions = 1024
+    # that have exited.
+    _max_sessions = SHARED_MACHINE_LIMIT
 
     def __init__(self, fsm: FSM | None = None, *, lifetime: float = 3600.0) -> None:
         self._table = SharedFSM(fsm)

@@ -27,7 +27,13 @@ from raft.engine.fsm.streams import RestoreReader
 from raft.errors import SnapshotError, too_old_error
 from raft.interfaces import FSM, FSMSnapshot, PartsFSM, SnapshotSink, VersionedFSM, fsm_layers
 from raft.messages import RPCHeader
-from raft.sessions import OPERATION_PREFIX, SESSION_TABLE_MAGIC, ExactlyOnce
+from raft.sessions import (
+    EXACTLY_ONCE_LIMIT,
+    OPERATION_PREFIX,
+    SESSION_TABLE_MAGIC,
+    SHARED_MACHINE_LIMIT,
+    ExactlyOnce,
+)
 from raft.types import Log, LogType
 
 _MAX_VERSION = 10**9 - 1
@@ -76,7 +82,21 @@ def advertised_versions(header: RPCHeader, *, default_shared: int = 0) -> Versio
     Releases before 0.1.0 and other protocols do not advertise a version of `raft.shared`. They are
     assumed to support version `default_shared`.
     """
-    return Versions(not header.lacks_sessions, *(header.versions or (default_shared, 0)))
+    return Versions(not header.lacks_sessions, *(header.versions[:2] or (default_shared, 0)))
+
+
+def session_limit_of(header: RPCHeader) -> int:
+    """Return the session limit of a server's wrapper, or 0 for a release before 0.1.0."""
+    if reads_session_limits(header):
+        return header.versions[2]
+    if not header.versions:
+        return 0
+    return SHARED_MACHINE_LIMIT if header.versions[0] else EXACTLY_ONCE_LIMIT
+
+
+def reads_session_limits(header: RPCHeader) -> bool:
+    """Return True if a server applies the limit that an entry states, instead of its own."""
+    return len(header.versions) > 2
 
 
 def make_version_entry(to: Versions, used: Versions) -> tuple[LogType, bytes, bytes]:
@@ -141,6 +161,8 @@ class VersionTracker:
 
     def header_versions(self) -> tuple[int, ...]:
         """Return the value for `RPCHeader.versions`, which is empty for a plain FSM."""
+        if self.sessions is not None:
+            return *self.supported[1:], self.sessions._max_sessions
         return self.supported[1:] if any(self.supported) else ()
 
     def in_use(self) -> Versions:

@@ -22,6 +22,7 @@ from raft.engine.disk_loss.incarnations import (
 from raft.engine.fsm.resuming import PersistentState
 from raft.engine.fsm.state_machine import StateMachine, release_view
 from raft.engine.fsm.versions import VersionTracker
+from raft.engine.lifecycle.legacy_sessions import read_legacy_limit
 from raft.engine.lifecycle.startup import newest_snapshot_end, restore_newest, usable_snapshots
 from raft.engine.log.corruption import (
     CORRUPTION_KEY,
@@ -83,6 +84,8 @@ def recover(
         program=VersionTracker(fsm),
         persistent=persistent,
     )
+    if (sessions := machine.program.sessions) is not None:
+        sessions._legacy_limit = read_legacy_limit(stable, snapshots)
     usable = usable_snapshots(snapshots.list(), logs, read_replacing_snapshot(stable))
     with nullcontext() if persistent is None else _rebuilding(persistent, stable, usable):
         _rewrite_stores(fsm, machine, logs, stable, snapshots, usable, configuration, cluster_id)

@@ -9,6 +9,7 @@ from raft.engine.core import Core
 from raft.engine.disk_loss.incarnations import save_incarnation
 from raft.engine.fsm.faults import halted_at, record_halt, safe_repr
 from raft.engine.fsm.resuming import PersistentState
+from raft.engine.lifecycle.legacy_sessions import load_legacy_limit
 from raft.engine.log.corruption import read_former_log_end, read_replacing_snapshot
 from raft.engine.state import (
     HardState,
@@ -97,6 +98,7 @@ def load_state(core: Core) -> None:
     _check_state_on_disk(core)
     core.corruption.clear_if_repaired()
     save_incarnation(core.stable, core.header.incarnation)
+    load_legacy_limit(core.features.sessions, core.stable, core.snapshots, core.raft_log.last())
     settled = NO_ENTRY if meta is None or meta.unsettled else meta.last
     core.commit_history.load(core.header.incarnation, settled, core.raft_log)
     core.halted_index = halted_at(core.stable)

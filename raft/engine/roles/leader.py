@@ -338,7 +338,8 @@ class Leader(Role):
         """
         core, accepted = self.core, []
         try:
-            for rpc, request in batch:
+            for rpc, received in batch:
+                request = self.upgrades.add_session_limits(received)
                 if error := self._new_entry_rejection() or self.health_handover.rejection():
                     rpc.respond(ForwardResponse(core.header, self.term, 0, str(error)))
                 elif refusal := admit_forwarded_commands(core, request, self.upgrades):

@@ -12,18 +12,25 @@ is raised only on first use, so that an upgrade of the library alone can be roll
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from raft.compat.shared_format import shared_version_of
 from raft.engine.core import Core
-from raft.engine.fsm.versions import Versions, advertised_versions, make_version_entry
+from raft.engine.fsm.versions import (
+    Versions,
+    advertised_versions,
+    make_version_entry,
+    reads_session_limits,
+    session_limit_of,
+)
 from raft.engine.inbox_messages import Apply
 from raft.engine.roles.leadership.consent import Consent
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.timers import LeaderTimers
 from raft.futures import IndexFuture
 from raft.interfaces import PartsFSM
-from raft.messages import RPCHeader
-from raft.sessions import OPERATION_PREFIX
+from raft.messages import ForwardRequest, RPCHeader
+from raft.sessions import OPERATION_PREFIX, encode_limits, opens_session
 from raft.types import LogType
 
 # The index of the first entry that a new cluster's first leader appends. Index 1 holds the
@@ -47,6 +54,7 @@ class Upgrades:
         self._core = core
         self._start_index = start_index
         self.consent = Consent(core, peers)
+        self._peers = peers
         self._timers = timers
         self._dispatch = dispatch
         # The feature versions required by the entries that this leader has appended since the last
@@ -127,6 +135,38 @@ class Upgrades:
         self._appended_versions = self._appended_versions.join(needed)
         self._update_blocker()
         return ""
+
+    def add_session_limits(self, request: ForwardRequest) -> ForwardRequest:
+        """Return `request`, with the session limit in each command that opens a session."""
+        if not any(opens_session(call_id) for call_id, _ in request.commands):
+            return request
+        limits = self._encode_session_limits(request.header)
+        commands = [(i, limits if opens_session(i) else data) for i, data in request.commands]
+        return replace(request, commands=tuple(commands))
+
+    def _encode_session_limits(self, sender: RPCHeader) -> bytes:
+        """Choose a limit that every member applies: normally that of the sender's wrapper.
+
+        A server up to 0.2.0 applies its own limit whatever the entry states, so its limit wins for
+        as long as it was last heard with that release. If such servers have different or unknown
+        limits, no choice is right, and the entry stays a legacy entry.
+        """
+        core = self._core
+        headers = core.feature_records.vote_headers(core.hard_state.term)
+        headers |= {each.id: each for each in (*self._peers.headers(), sender) if each.id}
+        fixed = {
+            session_limit_of(each)
+            for each in headers.values()
+            if core.membership.latest.server(each.id) is not None
+            and not (
+                reads_session_limits(each) or each.lacks_sessions or self.missing_on_peer(each)
+            )
+        }
+        limit, *others = fixed or {session_limit_of(sender)}
+        if others or not limit:
+            return b""
+        sessions = core.features.sessions
+        return encode_limits(limit, 0 if sessions is None else sessions._legacy_limit)
 
     def missing_on_peer(self, header: RPCHeader) -> str:
         """Describe a feature that a peer lacks and the log needs, even in an unapplied entry."""
