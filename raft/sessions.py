@@ -133,7 +133,9 @@ def name_in_log(server_id: ServerID) -> bytes:
 
 def encode_open_session(server_id: ServerID, nonce: bytes, lifetime: float) -> bytes:
     """Return the extensions of an entry that opens a session. `nonce` is four random bytes."""
-    tail = f"{nonce.hex()}{round(lifetime * 1000):012x}"
+    # With 0 or with more than 12 digits, each server would use its own lifetime instead.
+    milliseconds = min(max(1, round(lifetime * 1000)), 16**12 - 1)
+    tail = f"{nonce.hex()}{milliseconds:012x}"
     return OPERATION_PREFIX + name_in_log(server_id) + f"/open/{tail}".encode()
 
 

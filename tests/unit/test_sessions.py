@@ -468,3 +468,13 @@ def test_servers_with_different_lifetimes_forget_at_the_same_entry(restarts):
 def test_a_lifetime_is_positive(lifetime):
     with pytest.raises(InvalidConfigError, match="lifetime"):
         ExactlyOnce(Adder(), lifetime=lifetime)
+
+
+@pytest.mark.parametrize(("lifetime", "is_kept"), [(1e12, True), (1e-4, False)])
+def test_a_lifetime_beyond_the_encoding_does_not_depend_on_the_replica(lifetime, is_kept):
+    for own_lifetime in (1.0, 3600.0):
+        replica = Replica(lifetime=own_lifetime)
+        replica.session = replica.apply(b"", encode_open_session("n1", b"own.", lifetime))
+        replica.now += MINUTE
+
+        assert (replica.do(b"5", 1) == 5) is is_kept
