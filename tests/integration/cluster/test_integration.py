@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from examples.kv.tour import free_address
 from raft import Config, Configuration, Raft, RaftState, Server
 from raft.messages import (
     RPC,
@@ -18,7 +19,7 @@ from raft.messages import (
     RequestVoteRequest,
     RPCHeader,
 )
-from raft.observer import LeaderObservation, Observation, Observer
+from raft.observer import FailedHeartbeatObservation, LeaderObservation, Observation, Observer
 from raft.snapshots import FileSnapshotStore
 from raft.stores import InmemStore
 from raft.testing.cluster import SCALE, fast_config, wait_for
@@ -38,18 +39,17 @@ class TCPServer:
         self.id = server_id
         self.folder = folder / server_id
         self.store = InmemStore()
-        self.address = "127.0.0.1:0"
+        self.address = free_address()  # no other process takes it while the server is down
         self.is_up = False
         self.is_member = False
 
     def start(self, configure: Configure) -> None:
-        """Start a node on the address it had before, if it had one."""
+        """Start a node on the server's address."""
         config = fast_config(self.id)
         config.snapshot_threshold, config.trailing_logs = 100, 10
         configure(config)
         self.fsm = RecordingFSM()
         self.transport = TCPTransport(self.address, max_pool=2, timeout=1.0 * SCALE)
-        self.address = self.transport.local_addr()
         snapshots = FileSnapshotStore(self.folder, retain=3)
         self.node = Raft(config, self.fsm, self.store, self.store, snapshots, self.transport)
         self.is_up = True
@@ -90,9 +90,9 @@ class Servers:
             server.is_member = True
         self.leader()
 
-    def add(self) -> None:
+    def add(self, configure: Configure) -> None:
         """Start a blank server and have it added as a voter."""
-        added = self.start(1)[0]
+        added = self.start(1, configure)[0]
         self.leader().node.add_voter(added.id, added.address).result(ANSWER)
         added.is_member = True
 
@@ -128,9 +128,28 @@ def passes(seconds: float) -> Callable[[], bool]:
     return lambda: time.monotonic() >= until
 
 
+def wait_until_unreachable(leader: TCPServer, stopped: TCPServer) -> None:
+    """Wait for a failed heartbeat. Unlike a failure to replicate, no new probe resets that."""
+    failed: set[str] = set()
+
+    def note(observation: Observation) -> bool:
+        if isinstance(observation.data, FailedHeartbeatObservation):
+            failed.add(observation.data.peer_id)
+        return False
+
+    leader.node.register_observer(Observer(None, filter=note))
+    wait_for(lambda: stopped.id in failed, what=f"a failed heartbeat to {stopped.id}")
+
+
 def test_a_cluster_grows_shrinks_and_gets_a_restarted_server_back(servers: Servers) -> None:
     """INT-01, with a second instead of five for the leader's pauses to grow."""
     sent: list[bytes] = []
+
+    def configure(config: Config) -> None:
+        # Seven servers share one interpreter, which can stall for longer than the timeouts of
+        # `fast_config`. The election that follows would fail the commands in flight.
+        config.heartbeat_timeout = config.election_timeout = 1.0 * SCALE
+        config.leader_lease_timeout = 1.0 * SCALE
 
     def apply(size: int = 0) -> None:
         batch = [b"test %d " % number for number in range(len(sent), len(sent) + 100)]
@@ -144,12 +163,12 @@ def test_a_cluster_grows_shrinks_and_gets_a_restarted_server_back(servers: Serve
         for server in [s for s in servers.all if s.is_up]:
             wait_for(lambda s=server: s.fsm.commands() == sent, what=f"commands at {server.id}")
 
-    first = servers.start(1)[0]
+    first = servers.start(1, configure)[0]
     servers.bootstrap([first])
     apply()
     first.node.snapshot().result(ANSWER)
     for _ in range(4):
-        servers.add()
+        servers.add(configure)
     apply()
     check()
 
@@ -157,13 +176,14 @@ def test_a_cluster_grows_shrinks_and_gets_a_restarted_server_back(servers: Serve
     away = next(server for server in servers.followers() if server is not first)
     away.stop()
     apply(size=10_000)
-    # What a peer that answers needs next stays in the log.
-    wait_for(lambda: any(p.failures for p in servers.leader().node.peers() if p.id == away.id))
+    # Compaction keeps the entries that a reachable peer lacks, and `apply` waits only for a quorum.
+    wait_for(lambda: all(p.lag == 0 for p in servers.leader().node.peers() if p.id != away.id))
+    wait_until_unreachable(servers.leader(), away)
     servers.leader().node.snapshot().result(ANSWER)
     wait_for(passes(1.0 * SCALE))
     behind = away.store.last_index()
     assert servers.leader().store.first_index() > behind + 1
-    away.start(lambda _: None)
+    away.start(configure)
     check()
     assert away.fsm.restores > 0
 
@@ -172,7 +192,7 @@ def test_a_cluster_grows_shrinks_and_gets_a_restarted_server_back(servers: Serve
         server.stop()
     apply()
     for _ in range(2):
-        servers.add()
+        servers.add(configure)
     for server in dead:
         servers.leader().node.remove_server(server.id).result(ANSWER)
     check()
