@@ -7,11 +7,13 @@ Ctrl-C. Once they have started, `raft serve` and `raft work` replace that with a
 
 from __future__ import annotations
 
+import _thread
 import os
 import signal
+import socket
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -21,9 +23,13 @@ from raft.util.process_one import exit_immediately
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 # Seconds that an interrupted command has to clean up. Docker kills a container after ten.
 _CLEANUP_TIMEOUT = 8.0
+# Wakes the main thread. Nothing else uses this signal, and a process ignores it by default.
+_WAKE_SIGNAL = signal.SIGURG
+_WAKE_INTERVAL = 0.05  # seconds between two attempts to wake the main thread
 
 _original_handlers: dict[int, Any] = {}  # empty unless a command is running
 _handlers: list[Callable[[int], None]] = []  # the one function that `_dispatch` calls
+_wakers: list[_MainThreadWaker] = []  # empty unless a command is running
 _forking_thread = threading.local()
 
 
@@ -35,6 +41,66 @@ class Interrupted(KeyboardInterrupt):
         self.number = number
 
 
+class _MainThreadWaker:
+    """Interrupts a blocked main thread after a stop signal, so that the signal's handler runs.
+
+    Python only records a signal when it arrives, and the main thread calls the handler later. If
+    the signal arrives just before the main thread blocks, or on another thread, nothing ends the
+    wait. Timeouts would not cover the application's code, such as its imports. So a thread learns
+    of each signal through `signal.set_wakeup_fd`, and sends `_WAKE_SIGNAL` until the main thread
+    has run its handlers. Repeating the stop signal itself would count as a second request to stop.
+    """
+
+    def __init__(self) -> None:
+        self._reader, self._writer = socket.socketpair()
+        self._writer.setblocking(False)
+        self._is_awake = False  # not an `Event`, because a signal handler must take no lock
+        self._closed = threading.Event()
+        self._original_handler = signal.signal(_WAKE_SIGNAL, self._on_wake_signal)
+        self.listen()
+        # A `threading.Thread` fails at its end if the application patches with gevent meanwhile.
+        _thread.start_new_thread(self._run, ())
+
+    def listen(self) -> None:
+        """Become Python's wakeup descriptor, unless the application has set its own."""
+        _swap_wakeup_descriptor(-1, self._writer.fileno())
+
+    def close(self, *, is_forked_child: bool = False) -> None:
+        """Restore the signal settings, and let the thread end. Main thread only."""
+        _swap_wakeup_descriptor(self._writer.fileno(), -1)
+        if self._has_handler():
+            signal.signal(_WAKE_SIGNAL, self._original_handler or signal.SIG_DFL)
+        self._writer.close()
+        if is_forked_child:  # the thread does not exist here, and may have held the event's lock
+            self._reader.close()
+        else:
+            self._closed.set()
+
+    def _has_handler(self) -> bool:
+        return signal.getsignal(_WAKE_SIGNAL) == self._on_wake_signal
+
+    def _on_wake_signal(self, *_: object) -> None:
+        self._is_awake = True
+
+    def _run(self) -> None:
+        self._reader.settimeout(None)  # the application may have set a default timeout
+        with self._reader, suppress(OSError):
+            while numbers := self._reader.recv(64):
+                if any(number in _STOP_SIGNALS for number in numbers):
+                    self._wake()
+
+    def _wake(self) -> None:
+        self._is_awake = False
+        while not self._closed.wait(_WAKE_INTERVAL) and self._has_handler() and not self._is_awake:
+            os.kill(os.getpid(), _WAKE_SIGNAL)  # the kernel prefers the main thread
+
+
+def _swap_wakeup_descriptor(expected: int, new: int) -> None:
+    """Set Python's wakeup descriptor to `new` if it is `expected`. -1 stands for none."""
+    if (found := signal.set_wakeup_fd(new, warn_on_full_buffer=False)) != expected:
+        signal.set_wakeup_fd(found, warn_on_full_buffer=False)
+
+
 def on_stop_signal(handler: Callable[[int], None]) -> None:
     """Call `handler` with the number of each stop signal, until the command ends.
 
@@ -44,6 +110,8 @@ def on_stop_signal(handler: Callable[[int], None]) -> None:
         _handlers[:] = [handler]
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, _dispatch)
+        for waker in _wakers:
+            waker.listen()  # an event loop may have removed the descriptor during the imports
 
 
 def _dispatch(number: int, _: object) -> None:
@@ -78,6 +146,7 @@ def interrupt_on_stop_signals() -> Iterator[None]:
     _handlers[:] = [interrupt]
     _original_handlers.update({each: signal.getsignal(each) for each in _STOP_SIGNALS})
     try:
+        _wakers.append(_MainThreadWaker())
         for number, original in _original_handlers.items():
             # `nohup`, and a shell's `&`, ignore the terminal's signals on purpose.
             if original is not signal.SIG_IGN or number == signal.SIGTERM:
@@ -86,6 +155,8 @@ def interrupt_on_stop_signals() -> Iterator[None]:
     finally:
         has_ended.set()
         _restore_handlers(_STOP_SIGNALS)
+        while _wakers:
+            _wakers.pop().close()
 
 
 def _restore_handlers(numbers: Iterable[int]) -> None:
@@ -108,6 +179,8 @@ def _after_fork_in_parent() -> None:
 def _after_fork_in_child() -> None:
     # With the worker's handlers, the processes of a step's pool would survive `Pool.terminate`.
     _restore_handlers([each for each in _STOP_SIGNALS if signal.getsignal(each) is _dispatch])
+    while _wakers:
+        _wakers.pop().close(is_forked_child=True)
     signal.pthread_sigmask(signal.SIG_SETMASK, _forking_thread.mask)
 
 

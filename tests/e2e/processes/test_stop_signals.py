@@ -61,6 +61,20 @@ with signals.interrupt_on_stop_signals():
     finally:
         time.sleep(600)
 """
+# A signal that another thread receives leaves the main thread asleep. So does one that arrives just
+# before the main thread blocks, but a test cannot choose that moment.
+SIGNAL_ON_ANOTHER_THREAD = """
+import os, signal, sys, threading, time
+from raft.cli.main import main
+
+def receive_sigterm():
+    while not os.path.exists("signal"):
+        time.sleep(0.1)
+    signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+threading.Thread(target=receive_sigterm, daemon=True).start()
+sys.exit(main(sys.argv[1:]))
+"""
 
 
 @cache
@@ -104,6 +118,10 @@ class Command:
     def stop(self) -> int:
         """Send SIGTERM, and return the exit status as a shell would show it."""
         self.send_sigterm()
+        return self.status()
+
+    def status(self) -> int:
+        """Wait for the process to end, and return the exit status as a shell would show it."""
         status = self.process.wait(PATIENCE)
         assert "Traceback" not in self.log.read_text()
         return status if status >= 0 else 128 - status
@@ -197,6 +215,29 @@ def test_sigterm_ends_a_steps_child_and_a_second_one_ends_the_worker(start, begu
     worker.wait_for("stopping")
 
     assert worker.stop() == 143
+
+
+def test_a_second_sigterm_ends_a_worker_whose_main_thread_it_does_not_wake(
+    start, begun, shared, tmp_path
+):
+    worker = start("-c", SIGNAL_ON_ANOTHER_THREAD, "work", "app", "--patience", "inf")
+    shared.durable(lambda: 0, name="hang").start()
+    begun()
+    worker.send_sigterm()
+    worker.wait_for("stopping")
+
+    (tmp_path / "signal").touch()
+
+    assert worker.status() == 143
+
+
+def test_sigterm_ends_a_starting_service_whose_main_thread_it_does_not_wake(start, begun, tmp_path):
+    command = start("-c", SIGNAL_ON_ANOTHER_THREAD, "serve", "slow")
+    begun()
+
+    (tmp_path / "signal").touch()
+
+    assert command.status() == 0
 
 
 def test_an_interrupted_backup_fails_and_leaves_no_file(start, begun, shared, tmp_path):
