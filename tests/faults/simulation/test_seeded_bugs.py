@@ -8,7 +8,7 @@ import pytest
 
 from tests.faults.simulation.bugs.catalogue import BUGS
 from tests.faults.simulation.bugs.recorded import NEWER_DISK_ACCESSES, RECORDED
-from tests.faults.simulation.bugs.run import search
+from tests.faults.simulation.bugs.run import search, select
 from tests.patching import Change, WrongCheckError
 
 pytestmark = pytest.mark.quick
@@ -46,6 +46,12 @@ def test_there_are_enough_bugs_and_each_has_a_name_of_its_own():
     assert len(names) == len(BUGS)
     assert len(names) >= 30
     assert RECORDED.keys() == names
+
+
+def test_the_ten_samples_of_ci_together_have_each_bug_once():
+    sampled = [bug.name for tenth in range(10) for bug in select([], tenth)]
+
+    assert sorted(sampled) == sorted(bug.name for bug in select([], None)) == sorted(RECORDED)
 
 
 @pytest.mark.parametrize("old", ["is nowhere", "a\n", "b"])

@@ -2,7 +2,7 @@
 
 Each bug in the catalogue is applied to a copy of the tree. Up to 300 seeds are tried, starting at
 the recorded one, until one detects the bug. `--from-zero` starts at seed 0 instead, and prints the
-values to put in `recorded.py`.
+values to put in `recorded.py`. `--tenth N` takes every tenth bug, as CI does for each commit.
 
 Exit status: 0 if all bugs were detected, 1 if one was not, 2 if the check itself is broken (a patch
 no longer applies, or a seed also fails without the bug).
@@ -87,6 +87,12 @@ def _hunt(shop: Workshop, first: int, most: int, about: str) -> dict[str, Any]:
     return answer
 
 
+def select(names: Sequence[str], tenth: int | None) -> list[Bug]:
+    """Return the bugs whose name contains one of `names`, if any are given, or a tenth of them."""
+    bugs = [bug for bug in BUGS if not names or any(name in bug.name for name in names)]
+    return bugs if tenth is None else bugs[tenth::10]
+
+
 def main() -> int:
     """Search for all bugs, or some; print the table."""
     parser = argparse.ArgumentParser(prog="make bugs", description=__doc__.splitlines()[0])
@@ -94,8 +100,9 @@ def main() -> int:
     parser.add_argument("--from-zero", action="store_true", help="all bugs, from seed 0 on")
     parser.add_argument("--most", type=int, default=MOST_SEEDS, help="seeds to try for each")
     parser.add_argument("--jobs", type=int, default=AT_ONCE, help="searches at a time")
+    parser.add_argument("--tenth", type=int, choices=range(10), help="only this tenth of the bugs")
     options = parser.parse_args()
-    bugs = [bug for bug in BUGS if not options.only or any(n in bug.name for n in options.only)]
+    bugs = select(options.only, options.tenth)
 
     sound: set[tuple[int, str]] = set()
 
