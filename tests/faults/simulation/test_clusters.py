@@ -76,7 +76,9 @@ def test_a_seed_gives_the_same_trace_whenever_garbage_is_collected(request):
     lines = set()
     for threshold in (0, 50, 700):  # never; all the time; now and then
         gc.set_threshold(threshold)
-        lines.add(run_seed(3, seconds=amount(4.0, full=15.0)).line())
+        result = run_seed(3, seconds=amount(4.0, full=15.0))
+        assert result.faults > 0
+        lines.add(result.line())
 
     assert len(lines) == 1
 

@@ -6,7 +6,9 @@ import random
 import tempfile
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -14,9 +16,13 @@ from raft import PersistentFSM, StateMismatchError
 from raft.engine.fsm.resuming import PersistentState
 from raft.testing import Cluster, NotDeterministicError, check_interpreters
 from raft.testing.fsm import RecordingFSM
-from raft.testing.simulation import simulate
+from raft.testing.simulation.cluster import SimServer
+from raft.testing.simulation.faults import DiskFaults
+from raft.testing.simulation.operations import Operations
 from raft.testing.simulation.scenario import SeedFailedError, run_seed
 from raftsqlite import SQLiteFSM
+from tests.faults.simulation.test_liveness import in_quick_cluster
+from tests.faults.simulation.worlds import simulate_eventfully
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -34,13 +40,51 @@ def discard_all_results(state: PersistentState, _snapshots: object) -> None:
 
 
 def test_a_run_with_lost_and_older_states_passes():
-    result = run_seed(1, 3, 15.0, about="persistent")
+    missing = {"lose_state", "put_older_state_back"}
+    for seed in range(40):
+        result = run_seed(seed, 3, 15.0, about="persistent")
+        assert result.acknowledged > 0
+        missing -= {fault for fault, count in result.strikes.items() if count}
+        if not missing:
+            break
 
-    assert result.acknowledged > 0
+    assert not missing
 
 
 def test_a_voter_that_is_promoted_just_after_its_wipe_is_rebuilt_again():
-    assert run_seed(231, 3, 36.0, about="persistent").acknowledged > 0
+    def story(cluster, leader):
+        cluster.scheduler.sleep(1.0)  # until all servers have recorded each other's incarnations
+        victim = next(server for server in cluster.live_servers() if server is not leader)
+        operations = Operations(cluster)
+        # The first rebuild demotes the server, wipes it, and promotes it without waiting. The
+        # second one removes it before the wipe, and lets it catch up.
+        choices = [1, 1, 0, 1, 0, 1]
+        operations._scheduler = SimpleNamespace(pick=lambda _: choices.pop(0), note=print)
+
+        def wipe_after_late_contact():
+            cluster.network.heal()
+            cluster.scheduler.sleep(2.0)  # the leader hears the incarnation that is about to end
+            cluster.cut_off([victim])
+            SimServer.reset_disk(victim)
+
+        cluster.cut_off([victim])
+        victim.restart_with_data_loss()
+        with patch.object(victim, "reset_disk", wipe_after_late_contact):
+            assert operations.rebuild(victim)
+        cluster.network.heal()
+        cluster.wait_for(lambda: not counts(leader, victim), 10, "the report of the wipe")
+        DiskFaults(cluster, lambda: True).repair()
+        assert operations.lost() == [victim]
+
+        assert operations.rebuild(victim)
+        cluster.wait_for(lambda: counts(leader, victim), 10, "the vote of the rebuilt server")
+        DiskFaults(cluster, lambda: True).repair()
+        return operations.lost(), choices
+
+    def counts(leader, server):
+        return next(peer.counts for peer in leader.node.peers() if peer.id == server.id)
+
+    assert in_quick_cluster(story) == ([], [])
 
 
 @pytest.mark.parametrize(
@@ -97,7 +141,7 @@ class OnePosition(RecordingFSM, PersistentFSM):
 
 
 def test_a_machine_on_sqlite_can_be_simulated(tmp_path):
-    simulate(partial(in_new_folder, tmp_path), names, seeds=[0], seconds=3.0)
+    simulate_eventfully(partial(in_new_folder, tmp_path), names, seeds=[0], seconds=3.0)
 
 
 def test_a_machine_on_sqlite_with_its_own_randomness_is_caught(tmp_path):

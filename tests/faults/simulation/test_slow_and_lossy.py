@@ -50,7 +50,7 @@ def test_where_nobody_can_commit_leadership_goes_round_slowly():
         cluster.wait_for(lambda: serves(cluster), 10, "service once entries pass")
         return changes
 
-    assert in_led_cluster(story, configure=configure) <= 30 / 1.0
+    assert 0 < in_led_cluster(story, configure=configure) <= 30 / 1.0
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -14,6 +14,7 @@ from raft import VersionedFSM
 from raft.testing.determinism import NotDeterministicError, check_interpreters
 from raft.testing.simulation import simulate
 from tests.amounts import amount
+from tests.faults.simulation.worlds import simulate_eventfully
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -121,11 +122,11 @@ def commands(chance: random.Random) -> bytes:
 
 
 def test_a_deterministic_machine_passes() -> None:
-    simulate(Tags, commands, seeds=range(amount(1, full=3)))
+    simulate_eventfully(Tags, commands, seeds=range(amount(1, full=3)))
 
 
 def test_a_machine_with_versions_is_tried_by_its_newest_rules() -> None:
-    simulate(VersionedTags, commands, seeds=range(1))
+    simulate_eventfully(VersionedTags, commands, seeds=range(1))
 
 
 @pytest.mark.parametrize("machine", [RandomTags, ClockTags, DateTags, SetOrderTags])
@@ -197,7 +198,7 @@ def test_a_view_takes_the_place_of_the_snapshots_bytes() -> None:
     with pytest.raises(NotDeterministicError, match="the state of two interpreters"):
         check_interpreters(Shuffled, commands)
 
-    simulate(Shuffled, commands, view=count_of, seeds=range(amount(1, full=2)))
+    simulate_eventfully(Shuffled, commands, view=count_of, seeds=range(amount(1, full=2)))
 
 
 def test_what_another_interpreter_cannot_import_is_an_error() -> None:

@@ -2,9 +2,12 @@
 
 import inspect
 from functools import wraps
+from unittest.mock import patch
 
+from raft.testing.simulation import simulate, user_machine
 from raft.testing.simulation.cluster import SimCluster
 from raft.testing.simulation.runtime import Scheduler
+from raft.testing.simulation.scenario import run_seed
 
 
 def first_task(make):
@@ -52,3 +55,16 @@ def in_led_cluster(story, count=3, *, seed=1, commands=1, configure=lambda _: No
     scheduler.run(run)
     cluster.invariants.check()
     return found[0]
+
+
+def simulate_eventfully(*arguments, **options):
+    """Call `simulate`, and fail unless its seeds had faults, commands and installed snapshots."""
+    results = []
+
+    def run_and_record(*arguments):
+        results.append(run_seed(*arguments))
+
+    with patch.object(user_machine, "run_seed", run_and_record):
+        simulate(*arguments, **options)
+    for name in ("faults", "acknowledged", "installs"):
+        assert any(getattr(each, name) for each in results), f"no {name}: choose other seeds"

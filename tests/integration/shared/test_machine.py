@@ -20,9 +20,9 @@ from raft.shared.fsm.keyspace import LogClock
 from raft.shared.fsm.machine import SharedFSM
 from raft.testing.fsm import BatchingRecordingFSM, ConfigurationRecordingFSM, RecordingFSM
 from raft.testing.script import ScriptedNode, configuration_entry, servers
-from raft.testing.simulation import simulate
 from raft.types import Log, LogType
 from tests.amounts import amount
+from tests.faults.simulation.worlds import simulate_eventfully
 
 SECOND = 10**9
 
@@ -372,4 +372,4 @@ def check(table: SharedFSM) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_replicas_agree_through_crashes_and_snapshots() -> None:
-    simulate(SharedFSM, draw, check=check, seeds=range(amount(1, full=2)))
+    simulate_eventfully(SharedFSM, draw, check=check, seeds=range(amount(1, full=2)))

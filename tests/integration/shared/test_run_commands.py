@@ -20,8 +20,8 @@ from raft.shared.fsm.commands import COMMANDS, RUNS_PREFIX, V1_PREFIX
 from raft.shared.fsm.machine import SharedFSM
 from raft.shared.fsm.run_commands import MIN_OWNERSHIP_NS, UNREACHABLE_MARKER, RunCommandHandler
 from raft.shared.fsm.run_store import IndexedHeap, RunRecord, RunStore
-from raft.testing.simulation import simulate
 from raft.types import Log, LogType
+from tests.faults.simulation.worlds import simulate_eventfully
 from tests.integration.shared.test_machine import SECOND, packed
 
 TTL = 15 * SECOND
@@ -341,7 +341,7 @@ def any_command(chance):
 @pytest.mark.timeout(300)
 def test_replicas_agree_through_crashes_and_snapshots():
     seeds = range(int(os.environ.get("RAFT_TEST_SEEDS", "1")))
-    simulate(Knowing, any_command, check=check, seeds=seeds)
+    simulate_eventfully(Knowing, any_command, check=check, seeds=seeds)
 
 
 # ---- command by command ----
