@@ -573,6 +573,25 @@ class WithLostSnapshots(Protocol):
 
 
 @runtime_checkable
+class WithRecoveryCopy(Protocol):
+    """A log store or stable store that a recovery can copy before it rewrites it."""
+
+    def copy_for_recovery(self, folder: str) -> None:
+        """Durably copy the store's files into the directory `folder`, under their own names.
+
+        Raise `FileExistsError` if one of the names is taken.
+        """
+
+
+@runtime_checkable
+class KeepsRecoveryCopies(Protocol):
+    """A snapshot store that has a place for the copy that a recovery makes."""
+
+    def keep_recovery_copy(self, others: Sequence[WithRecoveryCopy]) -> str:
+        """Atomically create a folder with the snapshots and the other stores, and return it."""
+
+
+@runtime_checkable
 class WithLostEntries(Protocol):
     """A snapshot store with files in which a node detects and keeps lost writes.
 

@@ -196,10 +196,11 @@ def locked_error(store_path: str, owner: str, waited: float = 0.0) -> StoreLocke
     elif not waited:
         hint = " To wait for an old process to exit during a restart, pass lock_timeout=30."
     return StoreLockedError(
-        f"{store_path} is already locked{by}{after}: only one node can use a store.{hint} Use"
-        " raft.client.RaftClient in the other processes on this host, or run the web server with"
-        " one process (gunicorn: --workers 1 --threads 8)."
-        " To copy or inspect a live store, call backup(path) on the SQLiteStore that has it open"
+        f"{store_path} is already locked{by}{after}: only one node can use a store.{hint} To"
+        " bootstrap or recover it, stop its node first. Use raft.client.RaftClient in the other"
+        " processes on this host, or run the web server with one process (gunicorn: --workers 1"
+        " --threads 8). To copy or inspect a live store, call backup(path) on the SQLiteStore that"
+        " has it open"
     )
 
 

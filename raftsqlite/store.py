@@ -386,6 +386,10 @@ class SQLiteStore:
         """
         self._run_uninterrupted(partial(self._database.backup, path))
 
+    def copy_for_recovery(self, folder: str) -> None:
+        """Copy the store into `folder`. `recover_cluster` calls this."""
+        self.backup(os.path.join(folder, os.path.basename(self._database.path)))
+
     def reopen(self) -> None:
         """Recover from a failed write by reopening the file and making its contents durable.
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from raft.errors import SnapshotCorruptError, SnapshotError, SnapshotVersionError
-from raft.interfaces import SnapshotSink
+from raft.interfaces import SnapshotSink, WithRecoveryCopy
 from raft.logs import get_logger
 from raft.messages import SnapshotReader
 from raft.runtime import THREADS, Runtime
@@ -44,6 +44,7 @@ from raft.snapshots.metadata import (
     encode_metadata,
     with_checksum,
 )
+from raft.snapshots.recovery_copy import keep_copy
 from raft.types import SNAPSHOT_VERSION, Configuration, EntryID, SnapshotMeta
 from raft.util.files import (
     check_not_symlink,
@@ -160,6 +161,12 @@ class FileSnapshotStore(LostEntryFiles):
             except BaseException:
                 shutil.rmtree(path, ignore_errors=True)
                 raise
+
+    def keep_recovery_copy(self, others: Sequence[WithRecoveryCopy]) -> str:
+        """Copy the snapshots and the other stores to `<base>/before-recovery-<number>`."""
+        problem = f"nothing was recovered, because the stores cannot be copied to {self._base}"
+        with self._lock, _translate_errors(problem):
+            return str(keep_copy(self._base, self._directory, others))
 
     def check_room(self, size: int) -> None:
         """Raise `SnapshotError` unless the disk has `size` bytes free in addition to `keep_free`.

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from raft.util.files import open_file, read_file, sync, sync_directory
 
-_COMMIT_RECORD_FILE = "raft.committed"
+COMMIT_RECORD_FILE = "raft.committed"
 _MAX_RECORD_BYTES = 1 << 16
 _PREFIX, _SUFFIX = "lost-entries-", ".jsonl"
 _TEMP_FILE = "lost-entries.tmp"
@@ -35,7 +35,7 @@ class LostEntryFiles:
     def read_commit_record(self) -> bytes:
         """Return the commit record, or no bytes if it is missing or unreadable."""
         try:
-            return read_file(self._base / _COMMIT_RECORD_FILE, _MAX_RECORD_BYTES)
+            return read_file(self._base / COMMIT_RECORD_FILE, _MAX_RECORD_BYTES)
         except OSError:
             return b""
 
@@ -55,7 +55,7 @@ class LostEntryFiles:
         os.pwrite(self._record[0], record, 0)
 
     def _open_record(self) -> int:
-        return open_file(self._base / _COMMIT_RECORD_FILE, os.O_WRONLY | os.O_CREAT)
+        return open_file(self._base / COMMIT_RECORD_FILE, os.O_WRONLY | os.O_CREAT)
 
     def close_commit_record(self) -> None:
         """Close the commit record. The next write opens it again."""

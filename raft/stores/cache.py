@@ -24,6 +24,7 @@ class LogCache:
     get_commit_index: Callable[[], int]
     maintain: Callable[[], None]
     reopen: Callable[[], None]
+    copy_for_recovery: Callable[[str], None]
     is_full: Callable[[], bool]
     stats: Callable[[], Mapping[str, int]]
 

@@ -31,7 +31,7 @@ from raft.stores.frames import KEY_BYTES, pack_frame
 from raft.stores.segment_files import SegmentFiles, Segments, live_segments
 from raft.stores.segments import DISK_FULL_ERRNOS, FrameIndex
 from raft.types import NO_INDEX, NO_TERM, Log, check_entries
-from raft.util.files import check_directory, make_directories
+from raft.util.files import check_directory, copy_file, make_directories, sync_directory
 
 _log = get_logger(__name__)
 
@@ -126,6 +126,15 @@ class SegmentLog:
         trace: TracebackType | None,
     ) -> None:
         self.close()
+
+    def copy_for_recovery(self, folder: str) -> None:
+        """Copy the segments into a new directory in `folder`. `recover_cluster` calls this."""
+        target = os.path.join(folder, os.path.basename(self.folder))
+        with self._lock:
+            os.mkdir(target, 0o700)
+            for segment in self._files.list_segments(read_only=True, migrating=False):
+                copy_file(segment.path, os.path.join(target, os.path.basename(segment.path)))
+            sync_directory(target)
 
     # ---- reading ----
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shutil
 import stat
 
 from raft.errors import StoreError
@@ -185,6 +186,15 @@ def sync_directory(path: _Path) -> None:
             raise
     finally:
         os.close(descriptor)
+
+
+def copy_file(source: _Path, target: _Path) -> None:
+    """Copy a file to a new one, and sync that. The caller must sync the directory."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+    with open(open_file(source), "rb") as old, open(open_file(target, flags), "wb") as new:
+        shutil.copyfileobj(old, new)
+        new.flush()
+        sync(new.fileno())
 
 
 def warn_if_insecure(directory: _Path, *files: _Path) -> None:

@@ -1,61 +1,54 @@
 """Rewrites a surviving server's stores after its cluster has permanently lost its majority.
 
-The stores are checked and the log is replayed before anything is written. Recovery then stores the
-new cluster id, writes the snapshot and drops the log, making each step durable before the next.
-After a crash at any point, the server can still be started, or recovered again.
+The stores are checked, the log is replayed and the stores are copied before anything is written.
+Recovery then stores the new cluster id, writes the snapshot and drops the log. `recovery_commit.py`
+makes those steps atomic.
 """
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 
-from raft.codec import dumps, encode_configuration, loads
 from raft.config import Config
 from raft.encoding.results import Raised
-from raft.engine.disk_loss.incarnations import (
-    clear_commit_floor,
-    clear_rollback_flag,
-    forget_incarnations,
-)
 from raft.engine.fsm.resuming import PersistentState
 from raft.engine.fsm.state_machine import StateMachine, release_view
 from raft.engine.fsm.versions import VersionTracker
 from raft.engine.lifecycle.legacy_sessions import read_legacy_limit
-from raft.engine.lifecycle.startup import newest_snapshot_end, restore_newest, usable_snapshots
-from raft.engine.log.corruption import (
-    CORRUPTION_KEY,
-    read_former_log_end,
-    read_replacing_snapshot,
-    record_replacing_snapshot,
+from raft.engine.lifecycle.recovery_commit import (
+    begin_recovery,
+    change_cluster_id,
+    finish_recovery,
+    resolve_interrupted_recovery,
 )
+from raft.engine.lifecycle.startup import newest_snapshot_end, restore_newest, usable_snapshots
+from raft.engine.log.corruption import read_replacing_snapshot
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.snapshotting.writer import persist, write_snapshot
 from raft.engine.state import (
-    CLUSTER_ID_KEY,
-    RECOVERY_KEY,
     load_cluster_id,
     load_own_cluster_ids,
     load_unfinished_restore,
     mark_restore_finished,
     mark_restore_started,
-    save_committed_configuration,
 )
-from raft.errors import CantRecoverError, KeyNotFoundError, RaftError, SnapshotError, error_location
+from raft.errors import CantRecoverError, RaftError, SnapshotError, error_location
 from raft.interfaces import (
     FSM,
     ConfigurationStore,
+    KeepsRecoveryCopies,
     LogStore,
     SnapshotSink,
     SnapshotStore,
     StableStore,
+    WithRecoveryCopy,
     take_fsm_snapshot,
 )
 from raft.logs import get_logger
 from raft.persistent import replay_filter
 from raft.runtime import THREADS
-from raft.types import NO_ENTRY, NO_INDEX, Configuration, EntryID, SnapshotMeta
+from raft.types import NO_ENTRY, Configuration, EntryID, SnapshotMeta
 
 _REPLAY_BATCH_ENTRIES = 1024  # maximum entries read per batch during replay
 _REPLAY_BATCH_BYTES = 4 * 1024 * 1024
@@ -71,11 +64,13 @@ def recover(
     snapshots: SnapshotStore,
     configuration: Configuration,
     cluster_id: str | None,
-) -> None:
+) -> str:
     """Replace the log with a snapshot of the entire state, and set a new cluster configuration.
 
-    See `raft.recover_cluster` for the errors that this raises.
+    Return the folder with a copy of the old stores, or "" if they cannot be copied. See
+    `raft.recover_cluster` for the errors that this raises.
     """
+    resolve_interrupted_recovery(logs, stable, snapshots)
     persistent = PersistentState.find(fsm, config.fsm_halt_on)
     machine = StateMachine(
         _CommandOnlyFSM(fsm),
@@ -88,7 +83,9 @@ def recover(
         sessions._legacy_limit = read_legacy_limit(stable, snapshots)
     usable = usable_snapshots(snapshots.list(), logs, read_replacing_snapshot(stable))
     with nullcontext() if persistent is None else _rebuilding(persistent, stable, usable):
-        _rewrite_stores(fsm, machine, logs, stable, snapshots, usable, configuration, cluster_id)
+        return _rewrite_stores(
+            fsm, machine, logs, stable, snapshots, usable, configuration, cluster_id
+        )
 
 
 @contextmanager
@@ -120,7 +117,7 @@ def _rewrite_stores(
     usable: Sequence[SnapshotMeta],
     configuration: Configuration,
     cluster_id: str | None,
-) -> None:
+) -> str:
     log = RaftLog(THREADS, logs, memory_bytes=0)
     last, failures = _replay(log, logs, machine, usable, newest_snapshot_end(usable, snapshots))
     failures.report()
@@ -135,35 +132,37 @@ def _rewrite_stores(
         fsm.store_configuration(last.index, configuration)
     view = machine.program.add_version_header(take_fsm_snapshot(fsm))
     try:
+        kept = _keep_copy(logs, stable, snapshots)
         # Use the snapshot's own index as the configuration index, so that no configuration entry in
         # the old log can appear newer.
         meta = SnapshotMeta("", last.index, last.term, configuration, last.index)
 
         def fill(sink: SnapshotSink) -> None:
             persist(view, sink)
-            _change_cluster_id(stable, last, configuration, cluster_id)
+            begin_recovery(logs, stable, sink.id())
+            change_cluster_id(stable, last, configuration, cluster_id)
 
         taken = write_snapshot(snapshots, meta, fill)
     finally:
         release_view(view)
-    for meta in snapshots.list():
-        if meta.unsettled:
-            # Remove the snapshot of a user's restore that never committed. The new snapshot either
-            # includes that restore, or the restore never took effect.
-            snapshots.remove(meta.id)
-    if [meta.id for meta in snapshots.list()[:1]] != [taken.id]:
-        raise SnapshotError(
-            f"the store does not list snapshot {taken.id} as its newest: check the clock, and"
-            " that the store retains new snapshots; the log was not changed"
-        )
-    forget_incarnations(stable)
-    clear_rollback_flag(stable)
-    clear_commit_floor(stable)
-    save_committed_configuration(stable, NO_INDEX)
-    record_replacing_snapshot(stable, last)
-    log.drop_all(last)
-    _clear_corruption_marker(stable)
+    finish_recovery(logs, stable, snapshots, taken.id)
     _log.info("recovered index=%d term=%d configuration=%s", last.index, last.term, configuration)
+    return kept
+
+
+def _keep_copy(logs: LogStore, stable: StableStore, snapshots: SnapshotStore) -> str:
+    """Copy the stores to a folder beside the snapshots. Return it, or "" if they have no way."""
+    if not (
+        isinstance(snapshots, KeepsRecoveryCopies)
+        and isinstance(stable, WithRecoveryCopy)
+        and isinstance(logs, WithRecoveryCopy)
+    ):
+        _log.info("these stores cannot be copied, so the recovery cannot be undone")
+        return ""
+    is_one_store = logs.copy_for_recovery == stable.copy_for_recovery  # also behind a `LogCache`
+    kept = snapshots.keep_recovery_copy([stable] if is_one_store else [stable, logs])
+    _log.info("kept a copy of the stores folder=%s", kept)
+    return kept
 
 
 class _Failures:
@@ -246,50 +245,3 @@ def _replay(
             " without it"
         )
     return last, failures
-
-
-def _clear_corruption_marker(stable: StableStore) -> None:
-    """Clear the record that the log is corrupt, since no server can resend the lost entries."""
-    upto = read_former_log_end(stable).index
-    if upto:
-        _log.warning(
-            "recovered from a damaged log, entries up to this index may be missing index=%d", upto
-        )
-        stable.set(CORRUPTION_KEY, b"0")
-
-
-# ---- the cluster id after recovery ----
-
-
-def derive_cluster_id(old: str, configuration: Configuration) -> str:
-    """Derive the recovered cluster's id. Every server with the same inputs gets the same id."""
-    in_order = Configuration(sorted(configuration.servers, key=lambda server: server.id))
-    content = b"recovered\0" + old.encode() + b"\0" + encode_configuration(in_order)
-    return hashlib.sha256(content).hexdigest()[:32]
-
-
-def _change_cluster_id(
-    stable: StableStore, last: EntryID, configuration: Configuration, given: str | None
-) -> None:
-    """Store the new cluster id. Call this before the new snapshot becomes visible.
-
-    The order matters after a crash. A server with the new id and the old configuration can talk
-    only to other recovered servers. A server with the old id and the new configuration would still
-    be accepted by the servers of the old cluster.
-    """
-    old = _cluster_id_before_recovery(stable, last)
-    stable.set(RECOVERY_KEY, dumps([old, last.term, last.index]))
-    stable.set(CLUSTER_ID_KEY, (given or derive_cluster_id(old, configuration)).encode())
-
-
-def _cluster_id_before_recovery(stable: StableStore, last: EntryID) -> str:
-    """Return the id that the cluster had before this recovery.
-
-    If nothing was appended since the previous recovery, return the id from before that one. A
-    server that is recovered twice then gets the same new id as a server that is recovered once.
-    """
-    try:
-        old, term, index = loads(stable.get(RECOVERY_KEY))
-    except KeyNotFoundError:
-        return load_cluster_id(stable) or ""
-    return str(old) if EntryID(term, index) == last else load_cluster_id(stable) or ""

@@ -6,7 +6,7 @@ import pytest
 
 from raft import recover_cluster
 from raft.config import Config
-from raft.engine.lifecycle.recovery import derive_cluster_id
+from raft.engine.lifecycle.recovery_commit import derive_cluster_id
 from raft.engine.log.corruption import record_replacing_snapshot
 from raft.engine.state import CLUSTER_ID_KEY, HardState
 from raft.errors import (
@@ -27,6 +27,7 @@ from raft.types import Configuration, EntryID, LogType
 BEFORE, AFTER, OTHER = servers("n1", "n2", "n3"), servers("n1", "n4"), servers("n1", "n5")
 VOTE = HardState(4, "n2", "n2:1")
 ORDER = [
+    "set UnfinishedRecovery",
     "set Recovery",
     "set ClusterID",
     "snapshot",
@@ -35,6 +36,7 @@ ORDER = [
     "set CommittedAsTold",
     "set LogReplacedBy",
     "delete 1-6",
+    "set UnfinishedRecovery",
 ]
 
 
@@ -210,7 +212,7 @@ def test_a_server_that_waited_for_spoiled_entries_waits_no_more():
 
     writes = site.recover()
 
-    assert writes[-2:] == ["delete 1-6", "set DamagedUpto"]
+    assert writes[-3:-1] == ["delete 1-6", "set DamagedUpto"]
     assert site.node().core.corruption.is_intact()
 
 
@@ -415,8 +417,8 @@ def test_a_log_is_not_deleted_for_a_snapshot_that_is_not_kept():
 # ---- a crash ----
 
 
-@pytest.mark.parametrize("crash_at", [1, 2, 3, 4, 5, 6, 7])
-def test_after_a_crash_a_node_starts_and_recovery_can_be_done_again(crash_at):
+@pytest.mark.parametrize("crash_at", range(1, len(ORDER) + 1))
+def test_after_a_crash_a_node_starts_on_the_old_or_the_new_state(crash_at):
     once, twice = Site(), Site()
     once.recover()
     with pytest.raises(CrashError):
@@ -424,8 +426,9 @@ def test_after_a_crash_a_node_starts_and_recovery_can_be_done_again(crash_at):
 
     started = twice.node()
     assert started.fsm.commands()[:2] == [b"2/1", b"3/1"]
-    # Whoever has the new configuration has the new id: the old cluster hears it no more.
-    assert started.core.membership.latest == BEFORE or twice.cluster_id() == once.cluster_id()
+    found = started.core.membership.latest, twice.cluster_id(), twice.store.last_index()
+    is_committed = crash_at > ORDER.index("snapshot") + 1
+    assert found == ((AFTER, once.cluster_id(), 0) if is_committed else (BEFORE, "c1", 6))
 
     twice.recover()
 
@@ -433,7 +436,19 @@ def test_after_a_crash_a_node_starts_and_recovery_can_be_done_again(crash_at):
     assert twice.contents() == once.contents()
 
 
-@pytest.mark.parametrize("crash_at", [0, 1, 2, 3])  # the log is gone, so there is no fourth write
+def test_an_interrupted_recovery_is_left_alone_once_the_log_has_grown():
+    """Release 0.2.0 does not know the record, so it starts and appends."""
+    site = Site()
+    with pytest.raises(CrashError):
+        site.recover(crash_at=ORDER.index("snapshot") + 2)
+    site.store.store_logs(entries(7, terms=(4,)))
+
+    site.node()
+
+    assert site.store.last_index() == 7
+
+
+@pytest.mark.parametrize("crash_at", range(5))
 def test_a_mistaken_configuration_can_be_made_up_for(crash_at):
     """Covers cluster id check: that of a survivor which was recovered once, and right."""
     once, twice = Site(), Site()

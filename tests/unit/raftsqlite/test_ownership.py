@@ -233,6 +233,7 @@ def test_every_public_call_is_refused_in_a_forked_child(store, path):
         "set_uint64": (b"key", 1),
         "get_uint64": (b"key",),
         "backup": (path.parent / "copy.db",),
+        "copy_for_recovery": (str(path.parent),),
     }
     names = [name for name in dir(SQLiteStore) if not name.startswith("_")]
     store._wal_bytes = 1 << 30  # so that there is some upkeep to do
@@ -246,7 +247,7 @@ def test_every_public_call_is_refused_in_a_forked_child(store, path):
                 refused += 1
         return refused
 
-    assert in_child(call_all) == len(names) == 21
+    assert in_child(call_all) == len(names) == 22
     assert len(stored(store)) == 5
 
 
