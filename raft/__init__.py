@@ -7,16 +7,17 @@ Write a state machine (`FSM`), build a node, and replicate commands through the 
     node.wait_for_leader()
     result = node.apply(b"command").result()
 
-The command `raft help tutorial` shows complete programs, and says which way to choose.
+To run that state machine as a service, name it: `raft serve shop:Shop`. Your web workers then use
+`RaftClient()`. The command `raft help tutorial` shows complete programs.
 
 The library:
 
 - `raft`: `Raft`, `Config`, `bootstrap_cluster`, `recover_cluster`, the errors, and the interfaces
   of state machines, stores and transports;
 - `raftsqlite`, `raft.stores`, `raft.snapshots`, `raft.transport`: the parts of a node;
-- `raft.folder.open_node`: a node with the default parts, in one call;
-- `raft.client.RaftClient`: a node in another process, which `raft serve` runs;
-- `raft.sessions.ExactlyOnce`: retries that apply a command only once;
+- `raft.open_node`: a node with the default parts, in one call;
+- `raft.RaftClient`: a node in another process, which `raft serve` runs;
+- `raft.ExactlyOnce`: retries that apply a command only once;
 - `raft.contrib`, `raft.prometheus`: Flask, Django, pytest and monitoring;
 - `raft.testing`: clusters in memory, and simulated faults.
 
@@ -30,6 +31,9 @@ All other modules are internal. docs/architecture.md describes them; begin with 
 from raft.util import process_one as _process_one  # noqa: F401 - must run before slow imports
 
 # isort: split
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from raft.bootstrap import (
     bootstrap_cluster,
     get_configuration,
@@ -174,6 +178,30 @@ from raft.types import (
 
 __version__ = "0.3.0.dev0"
 
+if TYPE_CHECKING:
+    from raft.client import RaftClient
+    from raft.folder import open_node
+    from raft.sessions import ExactlyOnce
+    from raft.snapshots import FileSnapshotStore
+    from raft.transport import TCPTransport
+
+# These are imported on first use, because some of them import `raftsqlite`, which imports `raft`.
+_LAZY_MODULES = {
+    "ExactlyOnce": "raft.sessions",
+    "FileSnapshotStore": "raft.snapshots",
+    "RaftClient": "raft.client",
+    "TCPTransport": "raft.transport",
+    "open_node": "raft.folder",
+}
+
+if not TYPE_CHECKING:  # type checkers would otherwise accept any name
+
+    def __getattr__(name: str) -> object:
+        if name in _LAZY_MODULES:
+            return getattr(import_module(_LAZY_MODULES[name]), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
 __all__ = [
     "FSM",
     "AbortedByRestoreError",
@@ -202,12 +230,14 @@ __all__ = [
     "DiskFullError",
     "EnqueueTimeoutError",
     "EntryID",
+    "ExactlyOnce",
     "FSMError",
     "FSMFailedError",
     "FSMHaltError",
     "FSMSnapshot",
     "FailedCommandObservation",
     "FailedHeartbeatObservation",
+    "FileSnapshotStore",
     "ForkedProcessError",
     "Future",
     "IncompatibleLogStoreError",
@@ -252,6 +282,7 @@ __all__ = [
     "QueryableFSM",
     "RPCTimeoutError",
     "Raft",
+    "RaftClient",
     "RaftError",
     "RaftInternalError",
     "RaftShutdownError",
@@ -288,6 +319,7 @@ __all__ = [
     "StoreLockedError",
     "StoreReadOnlyError",
     "StoreVersionError",
+    "TCPTransport",
     "TooOldError",
     "Transport",
     "TransportError",
@@ -306,6 +338,7 @@ __all__ = [
     "encode_configuration",
     "get_configuration",
     "has_existing_state",
+    "open_node",
     "read_config_json",
     "read_peers_json",
     "recover_cluster",

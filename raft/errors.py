@@ -55,6 +55,8 @@ class NotAppliedError(RaftError):
 class OutcomeUnknownError(RaftError):
     """The command may or may not take effect. Check the state before you retry it."""
 
+    is_read = False  # True if the request was a read, which changes nothing in any case
+
 
 class ResultTimeoutError(OutcomeUnknownError, TimeoutError):
     """`Future.result` timed out, but the request is still in progress.
@@ -141,6 +143,8 @@ class AbortedByRestoreError(OutcomeUnknownError):
 
 class AnswerLostError(OutcomeUnknownError):
     """The command was applied, but its result is no longer available or could not be delivered."""
+
+    result_type = ""  # the class at fault, if the result is not plain data
 
 
 class StorageFailedError(OutcomeUnknownError):

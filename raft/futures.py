@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from raft.errors import (
+    OutcomeUnknownError,
     RaftError,
     ResultTimeoutError,
     ShutdownOutcomeUnknownError,
@@ -345,6 +346,22 @@ class IndexFuture(Future[T]):
     def set_index(self, index: int) -> None:
         """Record the entry's log index. The leader calls this when it dispatches the entry."""
         self._index = index
+
+
+class ReadFuture(IndexFuture[int]):
+    """The future of a read barrier. Its errors record that the request has changed nothing."""
+
+    def _complete(self, value: int | None, error: BaseException | None) -> bool:
+        if isinstance(error, OutcomeUnknownError):
+            error.is_read = True
+        return super()._complete(value, error)
+
+    def _wait(self, timeout: float | None) -> None:
+        try:
+            super()._wait(timeout)
+        except OutcomeUnknownError as error:
+            error.is_read = True
+            raise
 
 
 class ApplyFuture(IndexFuture[Any]):

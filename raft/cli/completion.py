@@ -15,9 +15,9 @@ from raft.cli.help import find_pages
 from raft.client import RaftClient
 from raft.config import ReloadableConfig
 from raft.errors import RaftError
+from raft.ipc.discovery import find_address
 from raft.shared import Shared
 from raft.shared.client.connection import SharedConnection
-from raft.shared.client.discovery import connect, find_address
 from raft.types import Server, ServerSuffrage
 
 _COMPLETION_TIMEOUT = 1.0  # seconds that a completion request waits for the node
@@ -88,7 +88,7 @@ def _make_completer(offer: _CandidateSource) -> Callable[..., list[str]]:
 
 def _connect(options: argparse.Namespace) -> RaftClient:
     """Connect to the node, and raise if it does not respond within the completion timeout."""
-    client = connect((options.sockets or [find_address()])[-1])
+    client = RaftClient((options.sockets or [find_address()])[-1])
     client.is_ready(_COMPLETION_TIMEOUT)
     return client
 

@@ -28,7 +28,6 @@ from raft.client import RaftClient
 from raft.errors import RaftError
 from raft.service.operations import advise_on_socket, wait_for
 from raft.shared.client.connection import SharedConnection
-from raft.shared.client.discovery import connect
 from raft.shared.inspection import diagnose_functions
 from raft.types import Peer, ServerID, ServerSuffrage, one_line
 
@@ -107,7 +106,7 @@ def _is_voter(peer: Peer) -> bool:
 
 def _collect_report(address: str) -> NodeReport:
     try:
-        with connect(address) as client:
+        with RaftClient(address) as client:
             check_node_reachable(client)
             before = client.stats()
             # Stop sampling early if the term advances twice, which shows repeated elections.

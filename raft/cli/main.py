@@ -65,17 +65,16 @@ from raft.cli.serve import import_node_factory, serve, web
 from raft.cli.shared import shared
 from raft.cli.signals import Interrupted, interrupt_on_stop_signals
 from raft.cli.watch import watch
+from raft.client import RaftClient
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
+from raft.ipc.discovery import default_address, find_address, local_address
+from raft.ipc.protocol import normalize_address
 from raft.service.operations import advise_on_socket
-from raft.shared.client.discovery import connect, find_address, local_address
 from raft.shared.fsm.run_store import STATES
 from raft.types import escape_unprintable
-from raft.util.variables import read_variable
 
 _NO_LEADER_HINT = "No leader is known here: run `raft doctor` to find the cause"
-_SOCKET_HELP = (
-    "node address, such as unix:///run/shop/raft.sock (default: $RAFT_SOCKET or data/raft.sock)"
-)
+_SOCKET_HELP = "node address, such as /run/shop/raft.sock (default: $RAFT_SOCKET or data/raft.sock)"
 _SERVICES = (serve, runs.work, web, watch)  # these run until a signal ends them, with status 0
 _MAX_THREADS = 10_000
 
@@ -154,6 +153,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Comman
     if run is not runs.work:  # a worker's application may specify the node's address itself
         default = find_address() or (local_address() if run is serve else "")
         options.sockets = options.sockets or [default]
+    options.sockets = [normalize_address(each) for each in options.sockets]
     for address in options.sockets:
         _check_socket(parser, address, is_local=run in (serve, backup, restore))
     if run is runs.work:
@@ -162,7 +162,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Comman
         parser.error("give one --socket: only `raft doctor` accepts more than one")
     if run is serve:
         return serve(options)
-    with connect(options.sockets[-1]) as client:
+    with RaftClient(options.sockets[-1]) as client:
         if run not in (
             diagnose,
             watch,
@@ -195,12 +195,10 @@ def _check_socket(parser: argparse.ArgumentParser, address: str, *, is_local: bo
     if not address:
         parser.error(NO_SOCKET_MESSAGE)
     if not address.startswith("unix:///" if is_local else ("unix:///", "tcp://")):
-        source = (
-            "RAFT_SOCKET" if address == read_variable(os.environ, "RAFT_SOCKET") else "--socket"
-        )
+        source = "RAFT_SOCKET" if address == default_address() else "--socket"
         parser.error(
-            f"{source}: {address!r:.200} is not a valid socket address: use an absolute path,"
-            " such as unix:///run/app/raft.sock"
+            f"{source}: {address!r:.200} is not a valid socket address: use a path, such as"
+            " /run/app/raft.sock or unix:///run/app/raft.sock"
         )
 
 

@@ -21,10 +21,10 @@ from raft.cli.serve import configure_logging
 from raft.cli.signals import on_stop_signal
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
+from raft.ipc.discovery import wait_for_address
 from raft.service.operations import format_local_time
 from raft.shared import RunInfo, Shared, Worker
 from raft.shared.client.connection import SharedConnection
-from raft.shared.client.discovery import wait_for_address
 from raft.shared.client.validation import Value
 from raft.shared.durable.findings import failing_step
 from raft.shared.durable.functions import connections_with_functions

@@ -25,17 +25,17 @@ from raft.cli.probes import serve_probes
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError, RaftError, StoreLockedError
+from raft.ipc.credentials import read_credentials
+from raft.ipc.discovery import LOCAL_SOCKET, local_address
 from raft.ipc.protocol import Address
 from raft.node import Raft
 from raft.service.dev_node import open_dev_node
 from raft.service.environment import (
     check_unused_variables,
     read_address,
-    read_credentials,
     warn_of_unused_variables,
 )
 from raft.shared import SharedMachine, make_node
-from raft.shared.client.discovery import LOCAL_SOCKET, local_address
 from raft.transport.listening import split_address
 from raft.types import RaftState
 from raft.util.files import make_directories

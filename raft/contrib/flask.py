@@ -4,7 +4,7 @@ Usage:
 
     app = Flask(__name__)
     handle_errors(app)
-    client = RaftClient("unix:///run/shop/raft.sock")
+    client = RaftClient()
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from raft.types import sanitize_for_log
 def handle_errors(app: Flask) -> None:
     """Register a handler that logs any `RaftError` from a view and returns an HTTP error response.
 
-    The status is 503 with Retry-After if the command was not applied, 504 if its outcome is
-    unknown, and 413 if it is too large. See `raft.contrib.http` for the other cases.
+    The status is 503 with Retry-After if a read failed or a command was not applied, and 504 if a
+    command's outcome is unknown. See `raft.contrib.http` for the other cases.
     """
 
     def handle_raft_error(error: RaftError) -> ResponseReturnValue:

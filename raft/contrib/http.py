@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raft.errors import (
+    AnswerLostError,
     CommandTooLargeError,
     InvalidConfigurationError,
     NotAppliedError,
@@ -27,6 +28,10 @@ class Answer(NamedTuple):
 
 
 _SERVICE_UNAVAILABLE = 503
+_UNAVAILABLE = Answer(
+    _SERVICE_UNAVAILABLE,
+    "The service is unavailable. Nothing was changed. Please try again in a moment.",
+)
 _ERROR_RESPONSES: tuple[tuple[type[Exception], Answer], ...] = (
     (CommandTooLargeError, Answer(413, "The request is too large. Nothing was changed.")),
     # Use 422 rather than 409. With an Idempotency-Key header, 409 means that the original request
@@ -34,13 +39,7 @@ _ERROR_RESPONSES: tuple[tuple[type[Exception], Answer], ...] = (
     (OperationIDError, Answer(422, "Another request had the same id. Nothing was changed.")),
     (RunNotFoundError, Answer(404, "The requested run was not found.")),
     (InvalidConfigurationError, Answer(409, "This change is not possible. Nothing was changed.")),
-    (
-        NotAppliedError,
-        Answer(
-            _SERVICE_UNAVAILABLE,
-            "The service is unavailable. Nothing was changed. Please try again in a moment.",
-        ),
-    ),
+    (NotAppliedError, _UNAVAILABLE),
     (
         OutcomeUnknownError,
         Answer(504, "The request may or may not have succeeded. Check before you try again."),
@@ -50,6 +49,11 @@ _ERROR_RESPONSES: tuple[tuple[type[Exception], Answer], ...] = (
 
 def answer_to(error: RaftError) -> Answer:
     """Return the HTTP status and message for a request that failed with `error`."""
+    if isinstance(error, AnswerLostError) and error.result_type:
+        text = f"The request was processed, but its result ({error.result_type}) cannot be sent."
+        return Answer(500, text)
+    if isinstance(error, OutcomeUnknownError) and error.is_read:
+        return _UNAVAILABLE
     for kind, answer in _ERROR_RESPONSES:
         if isinstance(error, kind):
             return answer

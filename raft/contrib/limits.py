@@ -16,8 +16,8 @@ from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Sto
 
 from raft.encoding.values import load_value
 from raft.errors import InvalidConfigError, RaftError
+from raft.ipc.discovery import find_address
 from raft.shared.client.connection import SharedConnection, get_client
-from raft.shared.client.discovery import find_address
 from raft.shared.client.validation import check_seconds, sanitize_key
 from raft.shared.fsm.commands import DeleteKeys, HitMovingWindow, HitSlidingWindow, Increment
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from raft.compat.names import CURRENT_MODULE_NAMES, FORMER_MODULE_NAMES
-from raft.encoding.values import dump_value, load_value
-from raft.errors import FSMError
+from raft.encoding.values import dump_value, find_unsupported_type, load_value
+from raft.errors import AnswerLostError, FSMError
 
 _VALUE, _RETURNED, _RAISED = range(3)
 _NOTES = "__notes__"  # the attribute in which `add_note` stores an exception's notes
@@ -38,6 +38,25 @@ def pack_answer(result: Any) -> bytes:
     if isinstance(result, BaseException):
         return _encode_error(_RETURNED, result)
     return dump_value([_VALUE, result])
+
+
+def unsendable_result(result: object, cause: ValueError) -> AnswerLostError:
+    """Return the error for a result that `pack_answer` has refused with `cause`."""
+    kind = find_unsupported_type(result)
+    problem = f"{kind.__qualname__} is not plain data" if kind else cause.__cause__ or cause
+    error = AnswerLostError(
+        f"the state machine has run, but its result cannot be sent to another process: {problem}."
+        " Return numbers, strings, bytes, lists and dicts, for example with dataclasses.asdict"
+    )
+    error.result_type = (kind or type(result)).__qualname__
+    return error
+
+
+def undecodable_result(cause: Exception) -> AnswerLostError:
+    """Return the error for a result that was sent, but that `decode_result` has refused."""
+    error = AnswerLostError(f"cannot decode the node's response: {cause}")
+    error.result_type = "unknown"
+    return error
 
 
 def decode_result(data: bytes) -> Any:

@@ -6,6 +6,7 @@ The library's own messages and records use `raft.codec`, which accepts far fewer
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from datetime import UTC, date, datetime
 from typing import Any
 
@@ -25,6 +26,19 @@ def dump_value(value: object) -> bytes:
             return cbor2.dumps(value, default=_encode_frozen_date)
     except (cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError) as error:
         raise ValueError(f"{type(value).__name__} is not plain data: {error}") from error
+
+
+def find_unsupported_type(value: object) -> type | None:
+    """Return the type of the first object in `value` that CBOR has no encoding for, or None."""
+    found: list[type] = []
+
+    def note(encoder: cbor2.CBOREncoder, item: Any) -> None:
+        found.append(type(item))
+        encoder.encode(None)
+
+    with suppress(cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError):
+        cbor2.dumps(value, default=note)
+    return next(iter(found), None)
 
 
 def digest_value(value: object) -> bytes:

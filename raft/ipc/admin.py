@@ -19,9 +19,9 @@ from typing import Any, cast
 
 from raft.backup import restore_backup, save_backup
 from raft.client import OPERATIONS
-from raft.codec import encode_configuration
+from raft.codec import decode_configuration, encode_configuration
 from raft.config import ReloadableConfig
-from raft.encoding.results import Raised, decode_result, pack_answer
+from raft.encoding.results import Raised, decode_result, pack_answer, unsendable_result
 from raft.errors import (
     AnswerLostError,
     ConnectionLostError,
@@ -72,8 +72,7 @@ def encode_result(answer: Any) -> bytes:
     try:
         return pack_answer(answer)
     except ValueError as error:
-        lost = AnswerLostError(f"the result cannot be sent to another process: {error}")
-        return pack_answer(Raised(lost))
+        return pack_answer(Raised(unsendable_result(answer, error)))
 
 
 def start_daemon_thread(name: str, work: Callable[..., None], *arguments: Any) -> None:
@@ -117,6 +116,11 @@ def _transfer_leadership(node: Raft, server_id: ServerID) -> ServerID:
     return node.wait_for_leader(_NEW_LEADER_TIMEOUT)[1]
 
 
+def _bootstrap_cluster(node: Raft, members: bytes, cluster_id: str | None) -> int:
+    node.bootstrap_cluster(decode_configuration(members), cluster_id).result()
+    return node.get_configuration().index()
+
+
 def _run_on_leader(node: Raft, method: str) -> Any:
     if node.state() is not RaftState.LEADER:
         raise internals_of(node).not_leader_error()
@@ -148,6 +152,7 @@ _METHODS: dict[str, Callable[..., Any]] = {
     "peers": lambda node: [asdict(peer) for peer in node.peers()],
     "is_ready": lambda node: node.is_ready(),
     "get_configuration": lambda node: encode_configuration(node.get_configuration().result()),
+    "bootstrap_cluster": _bootstrap_cluster,
     "shared_versions": supported_shared_versions,
     "of_leader": _run_on_leader,
     "demote_voter": lambda node, *rest: _call_node_method(

@@ -9,8 +9,8 @@ from concurrent import futures
 from typing import Any
 
 from raft.compat.texts import is_unknown_method
-from raft.encoding.results import Raised, decode_result
-from raft.errors import AnswerLostError, ForkedProcessError, NotAppliedError, ProtocolError
+from raft.encoding.results import Raised, decode_result, undecodable_result
+from raft.errors import ForkedProcessError, NotAppliedError, ProtocolError
 from raft.futures import STANDALONE, IndexFuture
 from raft.runtime import THREADS, start_thread
 from raft.util.lockfree import CombiningQueue, WakeChain, drain
@@ -50,13 +50,8 @@ def _run_all(callbacks: deque[Callable[[], None]]) -> None:
         STANDALONE.run_callback(callback)
 
 
-def complete_from_reply(
-    future: IndexFuture[Any], _client: object, reply: futures.Future[Any]
-) -> None:
-    """Complete the user's future from the node's reply: a log index and a packed outcome.
-
-    Binding `_client` keeps the client alive, and so its connection open, until the reply is there.
-    """
+def complete_from_reply(future: IndexFuture[Any], reply: futures.Future[Any]) -> None:
+    """Complete the user's future from the node's reply: a log index and a packed outcome."""
     error = reply.exception(0)
     if isinstance(error, NotAppliedError) and is_unknown_method(error):
         error = NotAppliedError(f"{error}: upgrade the node, or use `call` and `query`")
@@ -68,7 +63,7 @@ def complete_from_reply(
     try:
         outcome = decode_result(packed)
     except (ProtocolError, ValueError, TypeError) as unreadable:
-        outcome = Raised(AnswerLostError(f"cannot decode the node's response: {unreadable}"))
+        outcome = Raised(undecodable_result(unreadable))
     if isinstance(outcome, Raised):
         future.fail(outcome.error)
     else:

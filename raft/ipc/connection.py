@@ -9,10 +9,9 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any
 
-from raft.encoding.results import Raised, decode_result
+from raft.encoding.results import Raised, decode_result, undecodable_result
 from raft.encoding.values import dump_value
 from raft.errors import (
-    AnswerLostError,
     EnqueueTimeoutError,
     NotAppliedError,
     OutcomeUnknownError,
@@ -53,10 +52,13 @@ class ClientConnection:
     """
 
     def __init__(
-        self, address: Address, sessions: ClientSessions, on_lost: Callable[[], None]
+        self, address: Address | None, sessions: ClientSessions, on_lost: Callable[[], None]
     ) -> None:
-        """`on_lost` is called on the sender thread once an established connection has ended."""
-        self._address = address
+        """`on_lost` is called on the sender thread once an established connection has ended.
+
+        A connection without an address is never opened: it only stands before its successor.
+        """
+        self.address = address
         self._sessions = sessions
         self._on_lost = on_lost
         self._pid = os.getpid()
@@ -199,17 +201,19 @@ class ClientConnection:
             if not sent_all:
                 self._shut_down()
 
-    def successor(self) -> ClientConnection:
-        """Return the connection that replaces this one. Concurrent callers get the same object."""
+    def successor(self, address: Address) -> ClientConnection:
+        """Close this connection, and return its replacement. Concurrent callers get the same."""
         if self._pid != os.getpid():
             self._close_after_fork()  # a fork from C code may skip Python's at-fork hooks
+        elif self.is_open:
+            self._shut_down()
         return self._successor.get("") or self._successor.setdefault(
-            "", ClientConnection(self._address, self._sessions, self._on_lost)
+            "", ClientConnection(address, self._sessions, self._on_lost)
         )
 
-    def is_usable(self) -> bool:
-        """Return True if the connection is open and was not inherited through a fork."""
-        return self.is_open and self._pid == os.getpid()
+    def leads_to(self, address: Address) -> bool:
+        """Return True if the connection is open, for this address, and not inherited by a fork."""
+        return self.is_open and self.address is address and self._pid == os.getpid()
 
     def _close_after_fork(self) -> None:
         """Close the inherited socket in a forked child, so the node notices if the parent exits."""
@@ -254,7 +258,8 @@ class ClientConnection:
     def _run(self) -> None:
         """Connect, start the reader thread, and send queued requests until closed."""
         try:
-            self._stream = self._address.dial(HANDSHAKE_TIMEOUT)
+            assert self.address is not None
+            self._stream = self.address.dial(HANDSHAKE_TIMEOUT)
             after_fork_in_child(self._close_after_fork)
             threading.Thread(target=self._read, name="raft-client-read", daemon=True).start()
             if names := self._sessions.names():
@@ -289,7 +294,7 @@ class ClientConnection:
                         future, decode_result(data or b"")
                     )  # data is None if oversized
                 except ProtocolError as error:
-                    future.fail(AnswerLostError(f"cannot decode the node's response: {error}"))
+                    future.fail(undecodable_result(error))
         except (OSError, RaftError, ValueError, TypeError):
             pass  # closing the connection below fails all pending requests
         finally:

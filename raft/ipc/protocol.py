@@ -48,19 +48,29 @@ _MAX_SOCKET_PATH_BYTES = 107 if sys.platform.startswith("linux") else 103
 _UNIX, _TCP = "unix://", "tcp://"
 
 
+def normalize_address(address: str | os.PathLike[str]) -> str:
+    """Return an address without surrounding quotes, and a plain path as a `unix://` address.
+
+    Text with a colon is a path only if it starts like one, so HOST:PORT is never taken for a file.
+    """
+    # Addresses often come from env files, which can leave quotes and newlines in the value.
+    text = os.fspath(address).strip().strip("'\"").strip()
+    if text and (":" not in text or text.startswith(("/", "./", "../", "~/"))):
+        return _UNIX + os.path.abspath(os.path.expanduser(text))
+    return text
+
+
 class Address:
     """An endpoint's address, with the credentials that authenticate both sides."""
 
     def __init__(
         self,
-        address: str,
+        address: str | os.PathLike[str],
         secret: bytes | Sequence[bytes] | None = None,
         tls: MutualTLS | None = None,
         authorize: Collection[ServerID] = (),
     ) -> None:
-        # Addresses often come from env files, which can leave quotes and newlines in the value.
-        address = address.strip().strip("'\"").strip()
-        self.address = address
+        self.address = address = normalize_address(address)
         self.path = address.removeprefix(_UNIX) if address.startswith(f"{_UNIX}/") else ""
         self._secrets = None if secret is None else check_secrets(secret)
         self._tls = tls
@@ -76,8 +86,8 @@ class Address:
             return
         if not address.startswith(_TCP):
             raise InvalidConfigError(
-                f"{address!r} is not a valid endpoint address: expected an absolute socket"
-                " path such as unix:///run/app/raft.sock, or a TCP address such as"
+                f"{address!r} is not a valid endpoint address: expected the path of a socket,"
+                " such as /run/app/raft.sock or unix:///run/app/raft.sock, or a TCP address such as"
                 " tcp://10.0.0.1:7100"
             )
         if "," in address:

@@ -8,29 +8,23 @@ exists may have been running like that under 0.1.0, so it starts as it did then,
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import NamedTuple, TypedDict
+from typing import NamedTuple
 
 from raft.config import Config
 from raft.errors import InvalidConfigError
+from raft.ipc.credentials import BLANK_SECRET_MESSAGE, STRAY_CHARACTER, read_secret_or_tls
 from raft.logs import get_logger
-from raft.transport import MutualTLS, TCPTransport, TLSTransport
+from raft.transport import TCPTransport, TLSTransport
 from raft.transport.listening import split_address
-from raft.transport.secret import check_secrets, is_blank
+from raft.transport.secret import is_blank
 from raft.types import ServerAddress, ServerID, check_name
-from raft.util.files import warn_if_secret_exposed
-from raft.util.variables import QUOTES, read_variable
+from raft.util.variables import QUOTES, read_variable, split_list
 
 _log = get_logger(__name__)
 
 _BIND_TIMEOUT = 30.0  # seconds to wait for a previous process to release the address
-_STRAY_CHARACTER = re.compile(r"""[\s;,="']""")  # left by a wrong separator, or by quoting
-_BLANK_SECRET_MESSAGE = (
-    "SECRET_FILE names a file that is blank, or nearly so, and protects nothing. Create a secret"
-    " with `openssl rand -hex 32`. For a running cluster, see `raft help change the secret`"
-)
 
 
 class ServerSettings(NamedTuple):
@@ -103,7 +97,7 @@ def _refuse_unless_deployed(problem: str, folder: str) -> None:
 def _parse_members(listed: str, own: ServerID) -> dict[ServerID, ServerAddress]:
     """Parse a member list such as `n1=10.0.0.1:7000,n2=10.0.0.2:7000`, which must include `own`."""
     members: dict[ServerID, ServerAddress] = {}
-    for each in _split(listed):
+    for each in split_list(listed):
         name, _, address = map(str.strip, each.partition("="))
         if name in members:
             raise InvalidConfigError(
@@ -153,7 +147,7 @@ def _is_address(address: str) -> bool:
         split_address(address)[0].encode("idna")  # as the socket module will
     except ValueError:
         return False
-    return address.isprintable() and not _STRAY_CHARACTER.search(address)
+    return address.isprintable() and not STRAY_CHARACTER.search(address)
 
 
 def check_unused_variables(environment: Mapping[str, str], folder: str) -> None:
@@ -191,66 +185,14 @@ def open_transport(
     """
     listen = read_address(environment, "RAFT_LISTEN")
     where = (listen, address) if listen else (address, None)
-    secret, tls = _read_secret_or_tls(environment)
+    secret, tls = read_secret_or_tls(environment)
     if any(map(is_blank, secret or ())):
-        _refuse_unless_deployed(_BLANK_SECRET_MESSAGE, folder)
+        _refuse_unless_deployed(BLANK_SECRET_MESSAGE, folder)
     if tls:
         return TLSTransport(*where, ssl_context=tls, bind_timeout=_BIND_TIMEOUT)
     if secret is not None or listen:
         return TCPTransport(*where, secret=secret, bind_timeout=_BIND_TIMEOUT)
     return None
-
-
-class Credentials(TypedDict):
-    """The keyword arguments with which `Endpoint` and `RaftClient` authenticate over TCP."""
-
-    secret: list[bytes] | None
-    tls: MutualTLS | None
-    authorize: list[ServerID]
-
-
-def read_credentials(environment: Mapping[str, str], address: str) -> Credentials:
-    """Return the credentials for a TCP endpoint or client. Raise `InvalidConfigError` if unset."""
-    secret, tls = _read_secret_or_tls(environment)
-    names = _split(read_variable(environment, "RAFT_AUTHORIZE"))
-    # These only warn: the cluster may be running with such a secret, or with such an id.
-    if any(map(is_blank, secret or ())):
-        _log.warning(_BLANK_SECRET_MESSAGE)
-    for name in filter(_STRAY_CHARACTER.search, names):
-        _log.warning("RAFT_AUTHORIZE has %r as a single id: separate ids with commas", name)
-    if secret is None and tls is None:
-        raise InvalidConfigError(
-            f"a client of {address} has full access, so both sides must authenticate: set"
-            " SECRET_FILE or RAFT_TLS. See `raft help containers`"
-        )
-    if tls and not names:
-        raise InvalidConfigError(
-            f"RAFT_AUTHORIZE is required to use TLS on {address}: set it to the certificate"
-            " ids to accept. On a node, list the clients (such as web,worker); on a client,"
-            " list the nodes (such as n1,n2,n3)"
-        )
-    return Credentials(secret=secret, tls=tls, authorize=names)
-
-
-def _read_secret_or_tls(
-    environment: Mapping[str, str],
-) -> tuple[list[bytes] | None, MutualTLS | None]:
-    secret_file, tls = (_read_path(environment, name) for name in ("SECRET_FILE", "RAFT_TLS"))
-    if secret_file and tls:
-        raise InvalidConfigError(
-            "SECRET_FILE and RAFT_TLS are both set: set only one of them, and use the same"
-            " one on all servers"
-        )
-    return (
-        _read_secrets(secret_file) if secret_file else None,
-        _read_certificates(Path(tls)) if tls else None,
-    )
-
-
-def _read_path(environment: Mapping[str, str], name: str) -> str:
-    """Return the path in a variable. Quotes are kept only if the file's name really has them."""
-    literal = environment.get(name, "").strip()
-    return literal if os.path.exists(literal) else read_variable(environment, name)
 
 
 def prepare_metrics(
@@ -286,49 +228,9 @@ def prepare_metrics(
     return Config(local_id=own, metrics=sink), serve
 
 
-def _read_secrets(listed: str) -> list[bytes]:
-    """Read one secret from each file in a comma-separated list. The first is used for dialing.
-
-    Each secret needs its own file, because a long or binary secret may contain newlines.
-    """
-    secrets = []
-    try:
-        for path in [listed] if os.path.exists(listed) else _split(listed):
-            secrets.append(Path(path).read_bytes())
-            warn_if_secret_exposed(path, "secret")
-        check_secrets(secrets)
-    except OSError as error:
-        raise InvalidConfigError(
-            f"SECRET_FILE: cannot read {path!r:.200}: {error.strerror}. Expected the path of a"
-            " file, or two paths with a comma between them"
-        ) from error
-    except InvalidConfigError as error:
-        raise InvalidConfigError(f"SECRET_FILE is {listed!r}: {error}") from None
-    return secrets
-
-
-def _read_certificates(folder: Path) -> MutualTLS:
-    """Load a server's TLS files from a directory created by `raft certificates`."""
-    files = folder / "server.crt", folder / "server.key", folder / "authority.crt"
-    if missing := [path.name for path in files if not os.path.exists(path)]:
-        raise InvalidConfigError(
-            f"the RAFT_TLS directory {folder} is missing {', '.join(missing)}: see `raft help"
-            " transports`"
-        )
-    revoked = folder / "revoked.crl"
-    try:
-        return MutualTLS.from_files(*files, revoked=revoked if os.path.lexists(revoked) else None)
-    except (InvalidConfigError, OSError) as error:
-        raise InvalidConfigError(f"RAFT_TLS: {error}") from error
-
-
 def read_address(environment: Mapping[str, str], name: str) -> str:
     """Return the validated HOST:PORT in an environment variable, or "" if it is unset."""
     address = read_variable(environment, name)
     if not address or (_is_address(address) and all(split_address(address))):
         return address
     raise InvalidConfigError(f"{name} must be HOST:PORT, for example 0.0.0.0:7000, not {address!r}")
-
-
-def _split(listed: str) -> list[str]:
-    return [each.strip() for each in listed.split(",") if each.strip()]

@@ -21,3 +21,8 @@ def read_variable(environment: Mapping[str, str], name: str) -> str:
     secret stores often append a newline.
     """
     return unquote(environment.get(name, ""))
+
+
+def split_list(listed: str) -> list[str]:
+    """Return the items of a comma-separated list, without whitespace and empty items."""
+    return [each.strip() for each in listed.split(",") if each.strip()]

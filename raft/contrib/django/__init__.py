@@ -21,13 +21,13 @@ from django.http import HttpRequest, HttpResponse
 from raft.client import RaftClient
 from raft.contrib.http import answer_to
 from raft.errors import RaftError
-from raft.shared.client.discovery import connect, wait_for_address
+from raft.ipc.discovery import wait_for_address
 from raft.types import sanitize_for_log
 
 _log = logging.getLogger("raft.contrib.django")
 
 
-_cached_client = cache(connect)
+_cached_client = cache(RaftClient)
 
 
 def client() -> RaftClient:

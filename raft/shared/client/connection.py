@@ -35,19 +35,14 @@ from raft.errors import (
     TransportShutdownError,
 )
 from raft.futures import Future
+from raft.ipc import isolation
+from raft.ipc.discovery import check_address, default_address, find_address, wait_for_address
 from raft.ipc.node_internals import supported_shared_versions
 from raft.logs import get_logger
 from raft.node import Raft
 from raft.runtime import THREADS, Deadline, start_thread
 from raft.shared.client import async_bridge
 from raft.shared.client.cancellation import QueryCancelled, call_cancellably
-from raft.shared.client.discovery import (
-    address_overrides,
-    check_address,
-    connect,
-    find_address,
-    wait_for_address,
-)
 from raft.shared.client.validation import check_key
 from raft.shared.fsm.commands import (
     V1_PREFIX,
@@ -109,18 +104,17 @@ def get_client(address: str) -> RaftClient:
     Clients are shared because each one opens a session, and applications often create a cache or a
     `Shared` for every request.
     """
-    return _clients.get(address) or _clients.setdefault(address, connect(address))
+    return _clients.get(address) or _clients.setdefault(address, RaftClient(address))
 
 
 @contextmanager
 def redirect_to(address: str) -> Iterator[None]:
     """Temporarily redirect all address-based connections in this process to `address`."""
-    address_overrides.append(address)
-    _forget_nodes()
     try:
-        yield
+        with isolation.redirect(address, default_address()):
+            _forget_nodes()
+            yield
     finally:
-        address_overrides.pop()
         _forget_nodes()
         if client := _clients.pop(address, None):
             client.close()
@@ -491,7 +485,7 @@ class SharedConnection:
             if (
                 self.is_closed and not self._has_explicit_node
             ):  # a `with` block may exit after `close`
-                with connect(find_address(self.address)) as client:
+                with RaftClient(find_address(self.address)) as client:
                     SharedConnection(client, _RELEASE_RETRY_DELAY).apply(ReleaseLeases(owner, part))
             else:
                 self.apply(ReleaseLeases(owner, part))

@@ -14,8 +14,8 @@ import pytest
 
 from examples.kv.tour import free_address
 from raft.errors import InvalidConfigError
+from raft.ipc.discovery import find_address
 from raft.shared import Shared
-from raft.shared.client.discovery import find_address
 from tests.e2e.processes.hosts import PATIENCE, ROOT
 
 pytestmark = pytest.mark.timeout(90)
@@ -41,9 +41,7 @@ def raft(*arguments: str, **more: str) -> subprocess.CompletedProcess[str]:
 
 @contextmanager
 def serving(monkeypatch: pytest.MonkeyPatch, **more: str) -> Iterator[Shared]:
-    monkeypatch.setattr(
-        "raft.shared.client.discovery._STARTUP_TIMEOUT", PATIENCE
-    )  # the machine may be busy
+    monkeypatch.setattr("raft.ipc.discovery._STARTUP_TIMEOUT", PATIENCE)  # the machine may be busy
     shared = Shared(timeout=PATIENCE)
     with subprocess.Popen([sys.executable, "-m", "raft", "serve"], env=os.environ | more) as node:
         try:

@@ -18,7 +18,6 @@ from raft.cli.probes import serve_probes
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, RaftError
 from raft.shared import Shared
-from raft.shared.client.discovery import connect
 from raft.testing.cluster import wait_for
 from raft.transport.listening import split_address
 from tests.e2e.processes.hosts import PATIENCE, Host
@@ -126,7 +125,7 @@ def test_programs_and_commands_use_the_port_by_their_environment(
     assert "is not a valid socket address" in capsys.readouterr().err
 
     secret.write_text("x" * 32)
-    with connect(f"tcp://{port}") as client, pytest.raises(RaftError, match="secret"):
+    with RaftClient(f"tcp://{port}") as client, pytest.raises(RaftError, match="secret"):
         client.is_ready(0.5)
 
 
@@ -144,13 +143,13 @@ def test_the_port_admits_named_certificates_and_reloads_its_list(start, tmp_path
 
     def is_admitted(folder: Path, timeout: float) -> bool:
         monkeypatch.setenv("RAFT_TLS", str(folder))
-        with suppress(RaftError), connect(f"tcp://{port}") as client:
+        with suppress(RaftError), RaftClient(f"tcp://{port}") as client:
             client.is_ready(timeout)
             return True
         return False
 
     with pytest.raises(InvalidConfigError, match="RAFT_AUTHORIZE is required"):
-        monkeypatch.setenv("RAFT_TLS", str(web)) or connect(f"tcp://{port}")
+        monkeypatch.setenv("RAFT_TLS", str(web)) or RaftClient(f"tcp://{port}")
     monkeypatch.setenv("RAFT_AUTHORIZE", "n1")
     assert is_admitted(web, PATIENCE)
     assert not is_admitted(other, 0.5)

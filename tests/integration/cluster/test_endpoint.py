@@ -519,7 +519,7 @@ def test_a_port_is_needed(address: str) -> None:
         RaftClient(address, secret=bytes(32))
 
 
-@pytest.mark.parametrize("address", ["/run/raft.sock", "unix://raft.sock", "n1:7000"])
+@pytest.mark.parametrize("address", ["", "unix://raft.sock", "n1:7000"])
 def test_an_address_says_what_it_is(address: str) -> None:
     with pytest.raises(InvalidConfigError, match="unix:///run/app/raft"):
         RaftClient(address)

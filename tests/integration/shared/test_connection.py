@@ -23,7 +23,7 @@ def address(tmp_path) -> Iterator[str]:
         yield address
 
 
-@pytest.mark.parametrize("malformed", ["/run/raft.sock", "unix://raft.sock", "tcp://localhost"])
+@pytest.mark.parametrize("malformed", ["localhost:7100", "unix://raft.sock", "tcp://localhost"])
 def test_a_malformed_address_is_refused_at_once(malformed):
     with pytest.raises(InvalidConfigError, match="not a valid endpoint address"):
         Shared(malformed)

@@ -15,12 +15,14 @@ import pytest
 from examples.kv.tour import free_address
 from raft.cli.certificates import Authority
 from raft.cli.serve import _default_node
+from raft.client import RaftClient
 from raft.errors import InvalidConfigError, TransportError
+from raft.ipc.credentials import read_credentials
+from raft.ipc.discovery import find_address
 from raft.messages import RequestPreVoteRequest, RPCHeader
 from raft.service.dev_node import open_dev_node
-from raft.service.environment import read_credentials, read_server, warn_of_unused_variables
+from raft.service.environment import read_server, warn_of_unused_variables
 from raft.shared import SharedMachine, make_node
-from raft.shared.client.discovery import connect, find_address
 from raft.testing.cluster import wait_for
 from raft.transport import MutualTLS, TCPTransport, TLSTransport
 
@@ -203,10 +205,10 @@ def test_every_variable_is_read_as_a_shell_would(n2, address, tmp_path, monkeypa
 
 
 def test_a_client_names_a_malformed_variable(monkeypatch):
-    monkeypatch.setenv("RAFT_SOCKET", "/run/a.sock")
+    monkeypatch.setenv("RAFT_SOCKET", "unix:run/a.sock")
 
     with pytest.raises(InvalidConfigError, match=r"^RAFT_SOCKET: "):
-        connect(find_address())
+        RaftClient(find_address())
 
 
 @pytest.mark.usefixtures("in_tmp_path")

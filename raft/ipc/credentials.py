@@ -1,0 +1,114 @@
+"""Reads the secret or the certificates of a node or a client from environment variables."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TypedDict
+
+from raft.errors import InvalidConfigError
+from raft.logs import get_logger
+from raft.transport.certificates import MutualTLS
+from raft.transport.secret import check_secrets, is_blank
+from raft.types import ServerID
+from raft.util.files import warn_if_secret_exposed
+from raft.util.variables import read_variable, split_list
+
+_log = get_logger(__name__)
+
+STRAY_CHARACTER = re.compile(r"""[\s;,="']""")  # left by a wrong separator, or by quoting
+BLANK_SECRET_MESSAGE = (
+    "SECRET_FILE names a file that is blank, or nearly so, and protects nothing. Create a secret"
+    " with `openssl rand -hex 32`. For a running cluster, see `raft help change the secret`"
+)
+
+
+class Credentials(TypedDict):
+    """The keyword arguments with which `Endpoint` and `RaftClient` authenticate over TCP."""
+
+    secret: list[bytes] | None
+    tls: MutualTLS | None
+    authorize: list[ServerID]
+
+
+def read_credentials(environment: Mapping[str, str], address: str) -> Credentials:
+    """Return the credentials for a TCP endpoint or client. Raise `InvalidConfigError` if unset."""
+    secret, tls = read_secret_or_tls(environment)
+    names = split_list(read_variable(environment, "RAFT_AUTHORIZE"))
+    # These only warn: the cluster may be running with such a secret, or with such an id.
+    if any(map(is_blank, secret or ())):
+        _log.warning(BLANK_SECRET_MESSAGE)
+    for name in filter(STRAY_CHARACTER.search, names):
+        _log.warning("RAFT_AUTHORIZE has %r as a single id: separate ids with commas", name)
+    if secret is None and tls is None:
+        raise InvalidConfigError(
+            f"a client of {address} has full access, so both sides must authenticate: set"
+            " SECRET_FILE or RAFT_TLS, or pass secret=... or tls=... See `raft help containers`"
+        )
+    if tls and not names:
+        raise InvalidConfigError(
+            f"RAFT_AUTHORIZE is required to use TLS on {address}: set it to the certificate"
+            " ids to accept. On a node, list the clients (such as web,worker); on a client,"
+            " list the nodes (such as n1,n2,n3)"
+        )
+    return Credentials(secret=secret, tls=tls, authorize=names)
+
+
+def read_secret_or_tls(
+    environment: Mapping[str, str],
+) -> tuple[list[bytes] | None, MutualTLS | None]:
+    """Return the secrets of SECRET_FILE and the certificates of RAFT_TLS, or None for each."""
+    secret_file, tls = (_read_path(environment, name) for name in ("SECRET_FILE", "RAFT_TLS"))
+    if secret_file and tls:
+        raise InvalidConfigError(
+            "SECRET_FILE and RAFT_TLS are both set: set only one of them, and use the same"
+            " one on all servers"
+        )
+    return (
+        _read_secrets(secret_file) if secret_file else None,
+        _read_certificates(Path(tls)) if tls else None,
+    )
+
+
+def _read_path(environment: Mapping[str, str], name: str) -> str:
+    """Return the path in a variable. Quotes are kept only if the file's name really has them."""
+    literal = environment.get(name, "").strip()
+    return literal if os.path.exists(literal) else read_variable(environment, name)
+
+
+def _read_secrets(listed: str) -> list[bytes]:
+    """Read one secret from each file in a comma-separated list. The first is used for dialing.
+
+    Each secret needs its own file, because a long or binary secret may contain newlines.
+    """
+    secrets = []
+    try:
+        for path in [listed] if os.path.exists(listed) else split_list(listed):
+            secrets.append(Path(path).read_bytes())
+            warn_if_secret_exposed(path, "secret")
+        check_secrets(secrets)
+    except OSError as error:
+        raise InvalidConfigError(
+            f"SECRET_FILE: cannot read {path!r:.200}: {error.strerror}. Expected the path of a"
+            " file, or two paths with a comma between them"
+        ) from error
+    except InvalidConfigError as error:
+        raise InvalidConfigError(f"SECRET_FILE is {listed!r}: {error}") from None
+    return secrets
+
+
+def _read_certificates(folder: Path) -> MutualTLS:
+    """Load a server's TLS files from a directory created by `raft certificates`."""
+    files = folder / "server.crt", folder / "server.key", folder / "authority.crt"
+    if missing := [path.name for path in files if not os.path.exists(path)]:
+        raise InvalidConfigError(
+            f"the RAFT_TLS directory {folder} is missing {', '.join(missing)}: see `raft help"
+            " transports`"
+        )
+    revoked = folder / "revoked.crl"
+    try:
+        return MutualTLS.from_files(*files, revoked=revoked if os.path.lexists(revoked) else None)
+    except (InvalidConfigError, OSError) as error:
+        raise InvalidConfigError(f"RAFT_TLS: {error}") from error

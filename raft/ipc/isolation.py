@@ -1,0 +1,112 @@
+"""Keeps the clients of an application away from the real node while its tests run.
+
+While a test has a fresh node, they use that. Without one, a test that reaches a real node on
+purpose looks exactly like one that does so by accident. So a client refuses only in a project that
+has RAFT_APP or a `RaftClient()` without an address, which no program for 0.2.0 or earlier has.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import NamedTuple
+
+from raft.errors import InvalidConfigError
+from raft.ipc.protocol import Address, normalize_address
+from raft.util.variables import read_variable
+
+_ADVICE = {
+    "pytest": 'put pytest_plugins = ["raft.contrib.pytest"] into conftest.py',
+    "django": 'add the setting TEST_RUNNER = "raft.contrib.django.testing.Runner"',
+}
+
+
+class _Redirect(NamedTuple):
+    fresh: Address
+    real: str  # the address that RAFT_SOCKET had before the test
+
+
+_redirects: list[_Redirect] = []  # a stack, of which the last one counts
+
+
+@contextmanager
+def redirect(address: str, real: str) -> Iterator[None]:
+    """Send the application's clients to `address` for the duration of the block."""
+    _redirects.append(_Redirect(Address(address), real))
+    try:
+        yield
+    finally:
+        _redirects.pop()
+
+
+def fresh_node_address() -> Address | None:
+    """Return the address of the running test's node, or None if there is none."""
+    for each in _redirects[-1:]:
+        return each.fresh
+    return None
+
+
+def test_runner() -> str:
+    """Return "pytest" or "django" if this process runs tests, and otherwise ""."""
+    # Child processes inherit the variables. pytest before 8.2 sets only the second one.
+    if "pytest" in sys.modules and (
+        "PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ
+    ):
+        return "pytest"
+    return "django" if _is_django_testing() else ""
+
+
+def _is_django_testing() -> bool:
+    # Django has no public flag. `setup_test_environment` sets this attribute for the whole run.
+    utils = sys.modules.get("django.test.utils")
+    return utils is not None and hasattr(getattr(utils, "_TestState", None), "saved_data")
+
+
+def is_application_client(address: str, default: Callable[[], str]) -> bool:
+    """Return False if a test or fixture is creating a client for a node of its own.
+
+    `default` returns the address that a client without one would use.
+    """
+    redirects = _redirects.copy()
+    if not (redirects or "PYTEST_CURRENT_TEST" in os.environ or _is_django_testing()):
+        return True
+    usual = [name for each in redirects for name in (str(each.fresh), each.real)] or [default()]
+    return address in usual or _is_importing()
+
+
+def _is_importing() -> bool:
+    """Return True while a module is being imported, as a test may import the application."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
+    return "importlib._bootstrap" in modules
+
+
+def check_real_node(address: str, *, was_discovered: bool) -> None:
+    """Raise `InvalidConfigError`, or print a notice, if a test is about to use the real node."""
+    if address == normalize_address(read_variable(os.environ, "RAFT_TEST_SOCKET")):
+        return
+    runner = test_runner()
+    if was_discovered or read_variable(os.environ, "RAFT_APP"):
+        raise InvalidConfigError(
+            f"a test must not use the real node at {address}. {_advice(runner, address)}. That node"
+            " does not exist yet during imports, setUpTestData, or fixtures with a wider scope"
+        )
+    if runner == "django":
+        _print_notice(address)
+
+
+def _advice(runner: str, address: str) -> str:
+    return (
+        f"If you mean to use it, set RAFT_TEST_SOCKET={address}. To give each test a fresh node,"
+        f" name your state machine in RAFT_APP, and {_ADVICE[runner]}"
+    )
+
+
+@cache
+def _print_notice(address: str) -> None:
+    # Not a warning, because that would fail a released project under `-W error`.
+    text = f"raft: these tests use the real node at {address}. {_advice('django', address)}."
+    print(text, file=sys.stderr)
