@@ -286,14 +286,33 @@ class SnapshotVersionError(SnapshotError):
 
 
 class TooOldError(SnapshotError):
-    """A log entry or a snapshot requires newer code than this server is running.
+    """A log entry or a snapshot requires code that this server is not running.
 
-    Upgrade the application or this library on this server.
+    Upgrade the application or this library on this server, or run the right state machine there.
     """
+
+    is_wrong_machine = False  # True if no upgrade would help; the message then says what does
+
+
+def wrong_machine_error(problem: str, advice: str) -> TooOldError:
+    """Return the error for an entry or a snapshot that was written for another state machine."""
+    error = TooOldError(f"this server runs the wrong state machine: {problem}. {advice}")
+    error.is_wrong_machine = True
+    return error
+
+
+_WRAPPER_ADVICE = {
+    "raft.sessions.ExactlyOnce": (
+        "Wrap it as ExactlyOnce(YourMachine()), as `raft serve MODULE:YourMachine` does"
+    ),
+    "raft.shared": "Wrap it as raft.shared.SharedMachine(YourMachine())",
+}
 
 
 def too_old_error(what: str, missing: str) -> TooOldError:
     """Return the error for an entry or a snapshot that needs a feature this server is missing."""
+    if advice := _WRAPPER_ADVICE.get(missing):
+        return wrong_machine_error(f"{what} needs {missing}", advice)
     return TooOldError(f"this server's software is too old: {what} needs {missing}")
 
 

@@ -206,6 +206,12 @@ class PartsFSM(ABC):
 
     newest: int
     """The highest version of the shared primitives that this release supports."""
+    has_application = True
+    """False if the shared primitives run alone, without a state machine of the user."""
+
+    def describe_missing_application(self) -> str:
+        """Return a problem if the log is evidently that of an application which does not run."""
+        return ""
 
     @abstractmethod
     def use(self, version: int) -> None:

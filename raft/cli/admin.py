@@ -14,6 +14,7 @@ from dataclasses import asdict, fields
 from functools import partial
 from typing import Any, NamedTuple
 
+from raft.bootstrap import read_config_json
 from raft.client import RaftClient
 from raft.config import ReloadableConfig
 from raft.engine.diagnostics.network_hints import add_advice
@@ -49,7 +50,7 @@ _POLL_INTERVAL = 0.2  # seconds between retries and status polls
 _PROGRESS_INTERVAL = 1.0  # interval between progress lines while a new server catches up
 _INTEGER_STATS = ("term", "last_log_index", "commit_index", "applied_index", "last_snapshot_index")
 NO_SOCKET_MESSAGE = (
-    "give --socket unix:///run/app/raft.sock, or set RAFT_SOCKET. For development, run `raft serve`"
+    "give --socket /run/app/raft.sock, or set RAFT_SOCKET. For development, run `raft serve`"
     " in this folder"
 )
 
@@ -143,6 +144,15 @@ def _peer_to_dict(peer: Peer) -> dict[str, Any]:
 
 
 # ---- membership changes ----
+
+
+def bootstrap(client: RaftClient, options: argparse.Namespace) -> CommandResult:
+    """Form a new cluster from empty nodes that were built with Raft(...). Run it on one server."""
+    members = read_config_json(options.peers)
+    client.bootstrap_cluster(members)
+    ids = [server.id for server in members.servers]
+    text = f"the members are {', '.join(ids)}. They elect a leader once a majority is running"
+    return CommandResult(text, {"members": ids})
 
 
 def add(client: RaftClient, options: argparse.Namespace) -> CommandResult:

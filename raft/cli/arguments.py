@@ -78,7 +78,7 @@ def module(text: str) -> str:
     """Accept MODULE or MODULE:NAME."""
     if name(text).startswith((".", ":")):
         raise argparse.ArgumentTypeError(
-            f"expected MODULE:NAME, for example shop.app:make_node, not {text!r}"
+            f"expected MODULE:NAME, for example shop:Shop, not {text!r}"
         )
     return text
 

@@ -1,8 +1,8 @@
 """The entry point of the `raft` command: argument parsing, dispatch and output.
 
-    raft serve shop.node:make_node --socket unix:///run/shop/raft.sock
-    raft status --socket unix:///run/shop/raft.sock
-    raft add n4 10.0.0.4:7000 --socket unix:///run/shop/raft.sock
+    raft serve shop:Shop --socket /run/shop/raft.sock
+    raft status --socket /run/shop/raft.sock
+    raft add n4 10.0.0.4:7000 --socket /run/shop/raft.sock
     raft inspect /var/lib/shop
     raft help servers
 
@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any
 
 from raft import __version__
+from raft.bootstrap import read_config_json
 from raft.cli import admin, pipes, runs
 from raft.cli import arguments as types
 from raft.cli.admin import (
@@ -38,6 +39,7 @@ from raft.cli.admin import (
     UsageError,
     check_node_reachable,
 )
+from raft.cli.application import start_node
 from raft.cli.backups import backup, inspect_backup, restore
 from raft.cli.certificate_arguments import add_actions
 from raft.cli.completion import complete
@@ -50,7 +52,6 @@ from raft.cli.offline import (
     describe,
     has_corruption,
     inspect_data_directory,
-    recover_node,
     write_log,
     write_log_as_json,
 )
@@ -61,7 +62,8 @@ from raft.cli.output import (
     print_error,
     unlimited_digits,
 )
-from raft.cli.serve import import_node_factory, serve, web
+from raft.cli.recover import recover_node
+from raft.cli.serve import serve, web
 from raft.cli.shared import shared
 from raft.cli.signals import Interrupted, interrupt_on_stop_signals
 from raft.cli.watch import watch
@@ -69,12 +71,14 @@ from raft.client import RaftClient
 from raft.errors import EnqueueTimeoutError, NotLeaderError, RaftError
 from raft.ipc.discovery import default_address, find_address, local_address
 from raft.ipc.protocol import normalize_address
+from raft.service.application import application_name
 from raft.service.operations import advise_on_socket
 from raft.shared.fsm.run_store import STATES
 from raft.types import escape_unprintable
 
 _NO_LEADER_HINT = "No leader is known here: run `raft doctor` to find the cause"
 _SOCKET_HELP = "node address, such as /run/shop/raft.sock (default: $RAFT_SOCKET or data/raft.sock)"
+_PEERS_HELP = 'as a JSON file such as [{"id": "n1", "address": "10.0.0.1:7000"}]'
 _SERVICES = (serve, runs.work, web, watch)  # these run until a signal ends them, with status 0
 _MAX_THREADS = 10_000
 
@@ -282,11 +286,14 @@ def _parser(*, as_json: bool = False) -> argparse.ArgumentParser:
 def _add_service_commands(add: _AddCommand) -> None:
     service = add("serve", serve)
     text = (
-        "MODULE:NAME of a function that starts and returns a node (default: a node that hosts"
-        " raft.shared; without MEMBERS, a single development node in ./data)"
+        "MODULE:NAME of your state machine, of its class, or of a function that returns it or a"
+        " started node (default: $RAFT_APP, or else raft.shared alone). Without MEMBERS, a state"
+        " machine gets a single development node in ./data"
     )
     # A unit may pass an empty variable here, which has always selected the default.
     service.add_argument("node", nargs="?", type=lambda it: it and types.module(it), help=text)
+    text = "restart a development node when a Python file below this directory changes"
+    service.add_argument("--reload", action="store_true", help=text)
     add("status", admin.status)
     add("ping", admin.ping)
     add("history", admin.history)
@@ -298,6 +305,10 @@ def _add_service_commands(add: _AddCommand) -> None:
 
 
 def _add_membership_commands(add: _AddCommand) -> None:
+    text = f"the first members, {_PEERS_HELP}"
+    add("bootstrap", admin.bootstrap).add_argument(
+        "--peers", type=types.file, required=True, metavar="FILE", help=text
+    )
     new = add("add", admin.add)
     new.add_argument("id", type=types.new_name, help="id of the new server")
     new.add_argument("address", type=types.new_name, help="HOST:PORT of the new server")
@@ -457,9 +468,11 @@ def _add_offline_commands(add: _AddCommand) -> None:
         "node",
         nargs="?",
         type=types.module,
-        help="MODULE:NAME of the node factory, as passed to `raft serve`",
+        help="MODULE:NAME of the application, as for `raft serve` (default: $RAFT_APP)",
     )
-    text = "perform the recovery: force a new single-node cluster from this server's data"
+    text = f"the new members (default: this server alone), {_PEERS_HELP}"
+    recover_parser.add_argument("--peers", type=types.file, metavar="FILE", help=text)
+    text = "perform the recovery: force a new cluster from this server's data"
     recover_parser.add_argument("--yes", action="store_true", help=text)
 
 
@@ -522,22 +535,23 @@ def _import_go(options: argparse.Namespace) -> CommandResult:
 
 def _recover(options: argparse.Namespace) -> CommandResult:
     """Recover from a permanent loss of quorum; a dry run unless --yes is given."""
-    name = options.node or "raft.shared:make_node"
+    name = options.node or application_name()
+    peers = read_config_json(options.peers) if options.peers else None
     # The import is intercepted, too, because a module may build its node at import time.
-    return recover_node(partial(_build_node, name), confirmed=options.yes)
+    return recover_node(partial(_build_node, name), confirmed=options.yes, peers=peers)
 
 
 def _build_node(name: str) -> object:
     try:
-        return import_node_factory(name)()
+        return start_node(name)
     except Exception as error:  # the user's node factory may raise anything
         if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
             raise RaftError(f"{error.strerror}. Stop this service first") from error
         if isinstance(error, RaftError):
             raise
         raise RaftError(
-            f"{name} raised {type(error).__name__}: {error}. Run this command with the same"
-            " working directory, user and environment variables as the service"
+            f"{name or 'the node'} raised {type(error).__name__}: {error}. Run this command with"
+            " the same working directory, user and environment variables as the service"
         ) from error
 
 

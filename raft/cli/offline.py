@@ -1,8 +1,4 @@
-"""`raft inspect` and `raft recover`: examine a stopped server, and recover from quorum loss.
-
-`inspect` reads a data directory created by `open_node`. `recover` also reports on the stores of a
-node that the application builds with `Raft(...)`.
-"""
+"""`raft inspect`: reads and verifies the stores of a stopped server, without changing them."""
 
 from __future__ import annotations
 
@@ -14,33 +10,23 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
-from raft.bootstrap import recover_stores
-from raft.cli.admin import CommandResult
 from raft.cli.output import dump_json
-from raft.config import validate_config
 from raft.engine.fsm.faults import halted_at
-from raft.engine.fsm.validation import check_fsm
-from raft.engine.lifecycle.bootstrap import check_offline_bootstrap
-from raft.engine.lifecycle.interception import NodeArguments, Stores, intercepted
+from raft.engine.lifecycle.interception import Stores
 from raft.engine.lifecycle.startup import usable_snapshots
 from raft.engine.log.corruption import read_former_log_end, read_replacing_snapshot
 from raft.engine.membership.configurations import configuration_of
 from raft.engine.state import HardState, load_cluster_id
-from raft.errors import RaftError, SnapshotError, StoreError, StoreLockedError
+from raft.errors import SnapshotError, StoreError, StoreLockedError
 from raft.folder import open_log_store
 from raft.interfaces import (
     LogStore,
     SnapshotStore,
     StableStore,
-    WithClose,
-    WithIdentity,
     WithLostEntries,
 )
-from raft.messages import RPCHeader
-from raft.service.peer_probe import ProbeResults, describe_missed_changes, probe_peers
 from raft.snapshots import FileSnapshotStore
 from raft.stores import SegmentLog
-from raft.transport import TCPTransport
 from raft.types import Configuration, Log, Server, SnapshotMeta, one_line
 from raftsqlite import SQLiteStore
 
@@ -51,17 +37,17 @@ _COLUMNS = "index", "term", "type", "appended_at", "data", "extensions"
 # Matches where a spreadsheet would see the start of a formula. In many locales, spreadsheets also
 # split cells at semicolons.
 _FORMULA_START = re.compile(r'(^|;)(?=[ "]*[-+=@])')
-_RUN_A_SCRIPT = "run a script that calls recover_cluster (see `raft help tutorial`)"
 
 
 def inspect_data_directory(folder: Path) -> dict[str, Any]:
     """Read and verify a data directory without modifying it; return a JSON-serializable report."""
     snapshots = FileSnapshotStore(folder, read_only=True)
-    with _open_read_only(folder) as (store, logs):
-        return _inspect_stores(Stores(logs, store, snapshots))
+    with open_read_only(folder) as (store, logs):
+        return inspect_stores(Stores(logs, store, snapshots))
 
 
-def _inspect_stores(stores: Stores) -> dict[str, Any]:
+def inspect_stores(stores: Stores) -> dict[str, Any]:
+    """Return the report of `inspect_data_directory` for open stores."""
     logs, store, snapshots = stores
     hard_state = HardState.load(store)
     usable = usable_snapshots(snapshots.list(), logs, read_replacing_snapshot(store))
@@ -85,7 +71,7 @@ def _inspect_stores(stores: Stores) -> dict[str, Any]:
         "last_term": end[0],
         "last_index": end[1],
         "first_index": logs.first_index(),
-        "members": [_server_to_dict(server) for server in members.servers],
+        "members": [server_to_dict(server) for server in members.servers],
         "members_since": since,
         "snapshots": [_inspect_snapshot(snapshots, meta) for meta in usable],
         "damaged_entries": damaged,
@@ -99,7 +85,7 @@ def _inspect_stores(stores: Stores) -> dict[str, Any]:
 
 
 @contextmanager
-def _open_read_only(folder: Path) -> Iterator[tuple[SQLiteStore, SQLiteStore | SegmentLog]]:
+def open_read_only(folder: Path) -> Iterator[tuple[SQLiteStore, SQLiteStore | SegmentLog]]:
     """Open the stable store and the log store of a data directory read-only.
 
     Raises `StoreError` if the directory has no store, or if a running node has locked it.
@@ -159,7 +145,7 @@ def write_log_as_json(folder: Path, file: TextIO) -> None:
 
 
 def _rows(folder: Path, show: Callable[[bytes], object]) -> Iterator[tuple[object, ...]]:
-    with _open_read_only(folder) as (_, logs):
+    with open_read_only(folder) as (_, logs):
         for log in _entries(logs):
             name, at = log.type.name.lower(), log.appended_at
             yield log.index, log.term, name, at, show(log.data), show(log.extensions)
@@ -186,7 +172,8 @@ def _entries(logs: LogStore) -> Iterator[Log]:
         index = entries[-1].index + 1
 
 
-def _server_to_dict(server: Server) -> dict[str, str]:
+def server_to_dict(server: Server) -> dict[str, str]:
+    """Return a member as the report lists it."""
     return {"id": server.id, "address": server.address, "suffrage": server.suffrage.name.lower()}
 
 
@@ -238,167 +225,3 @@ def describe(report: Mapping[str, Any]) -> str:
         lines.append(f"the state machine has halted the node at entry {report['halted_at']}")
     lines += [f"lost writes, which may exist nowhere else: {f}" for f in report["lost_entries"]]
     return "\n".join(map(one_line, lines))
-
-
-def _probe_peers(stopped: NodeArguments, report: Mapping[str, Any]) -> ProbeResults:
-    """Probe the other servers for their view of the cluster.
-
-    Use the addresses from both the stored configuration and MEMBERS, since either may be stale.
-    """
-    own = RPCHeader(stopped.config.local_id, stopped.address)
-    named = [(each["id"], each["address"]) for each in report["members"]]
-    transport = stopped.transport or TCPTransport("127.0.0.1:0")
-    try:
-        if isinstance(transport, WithIdentity):
-            transport.identify(own.id, lambda: report["cluster_id"])
-        return probe_peers(transport, own, [*stopped.members.items(), *named])
-    finally:
-        if isinstance(transport, WithClose):
-            transport.close()
-
-
-def _check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> None:
-    """Raise `RaftError` if recovery could create a second cluster (split brain).
-
-    That is the case if this server's configuration is stale, the cluster has a leader or would
-    regain its quorum with this server, or a member already belongs to another cluster.
-    """
-    heard, own = _probe_peers(stopped, report), stopped.config.local_id
-    last_resort = "If no leader is elected even then, stop the other servers and run this again"
-    if later := heard.voters_newer_than(report["members_since"]):
-        details = describe_missed_changes(own, stopped.address, *later)
-        raise RaftError(f"{own} is out of date, so it was not recovered. {details} {last_resort}")
-    voters = [each["id"] for each in report["members"] if each["suffrage"] == "voter"]
-    living = [name for name in voters if name in heard.voters]
-    start = f"Start its service: `raft doctor` says what else is wrong. {last_resort}"
-    if living and len({own, *living} & set(voters)) > len(voters) // 2:
-        raise RaftError(
-            f"recovery is not needed: {own} forms a majority of the voters"
-            f" ({', '.join(voters)}) with the servers that are responding"
-            f" ({', '.join(living)}). {start}"
-        )
-    if heard.with_leader:
-        raise RaftError(
-            f"recovery of {own} is not needed: {heard.with_leader[0]} reports that the cluster"
-            f" has a leader. {start}"
-        )
-    for name, address in heard.foreign:
-        # Only trust addresses in MEMBERS: an unrelated server may have reused an old address.
-        if stopped.members.get(name) == address:
-            raise RaftError(
-                f"{name} at {address} belongs to another cluster. If {name} was recovered,"
-                f" rename {_describe_storage(stopped)}, start this service, and run `raft add"
-                f" {own} {stopped.address}` on {name}. Otherwise, stop {name} or correct"
-                " MEMBERS, and run this command again"
-            )
-
-
-def recover_node(make_node: Callable[[], object], *, confirmed: bool) -> CommandResult:
-    """Call the user's node factory, intercept the node's construction, and `recover` instead."""
-    outcomes: list[CommandResult | Exception] = []
-
-    def handle(parts: NodeArguments | None) -> None:
-        if outcomes:  # the factory caught the interception and is building a node again
-            return
-        try:
-            if parts is None:
-                raise RaftError(
-                    "the function that builds the node calls recover_cluster itself. Nothing was"
-                    " changed: start the service to let it recover, or remove its peers.json"
-                )
-            outcomes.append(recover(parts, confirmed=confirmed))
-        except Exception as error:  # noqa: BLE001 - raised below, where user code cannot catch it
-            outcomes.append(error)
-
-    try:
-        with intercepted(handle):
-            make_node()
-    except Exception:
-        if not outcomes:  # an error after the interception comes from the factory's cleanup
-            raise
-    if not outcomes:
-        raise RaftError(
-            "the factory function did not create a node: it must call raft.Raft or open_node"
-        )
-    if isinstance(outcomes[0], Exception):
-        raise outcomes[0]
-    return outcomes[0]
-
-
-def _describe_storage(stopped: NodeArguments) -> str:
-    if isinstance(stopped.storage, Path):
-        return str(stopped.storage)
-    return f"the data folder of {stopped.config.local_id}"
-
-
-def _inspect_storage(storage: Path | Stores) -> dict[str, Any]:
-    return (
-        inspect_data_directory(storage) if isinstance(storage, Path) else _inspect_stores(storage)
-    )
-
-
-def _recover_directory(stopped: NodeArguments, own: Server) -> None:
-    """Recover the data directory of `open_node`, with `own` as the only member."""
-    folder = stopped.storage
-    if isinstance(folder, Stores):
-        # Such a program often completes its state machine after `Raft(...)` returns. That code has
-        # not run, so a replay of the log could silently give another state.
-        raise RaftError(
-            "--yes recovers only nodes of open_node, and this one is built from Raft(...). Nothing"
-            f" was changed. To recover it, {_RUN_A_SCRIPT}"
-        )
-    validate_config(stopped.config)
-    check_fsm(stopped.fsm)
-    check_offline_bootstrap(Configuration([own]), own.id)
-    with SQLiteStore(folder / "raft.db") as store, closing(open_log_store(folder, store)) as logs:
-        stores = Stores(logs, store, FileSnapshotStore(folder))
-        recover_stores(stopped.config, stopped.fsm, stores, Configuration([own]))
-
-
-def recover(stopped: NodeArguments, *, confirmed: bool) -> CommandResult:
-    """Recover a stopped server as a new single-node cluster, and return the next steps.
-
-    Unless `confirmed` is set, change nothing and only describe the procedure.
-    """
-    report = _inspect_storage(stopped.storage)
-    own = Server(stopped.config.local_id, stopped.address)
-    others = [each for each in report["members"] if each["id"] != own.id]
-    names = ", ".join(each["id"] for each in others)
-    if not report["last_index"]:
-        raise RaftError(f"{_describe_storage(stopped)} is empty: there is nothing to recover")
-    _check_quorum_lost(stopped, report)
-    if not confirmed:
-        is_hand_built = isinstance(stopped.storage, Stores)
-        action = _RUN_A_SCRIPT if is_hand_built else "run this command again with --yes"
-        text = (
-            f"{own.id} has everything up to entry {report['last_index']} of term"
-            f" {report['last_term']}. Its cluster has {len(others)} other members:"
-            f" {names or '-'}.\n"
-            "\n"
-            "Recover only if a majority of members is permanently lost. Otherwise restart them.\n"
-            "1. Stop all servers that are left, and run this command on each.\n"
-            "2. Choose the one with the highest term, and among those the highest entry.\n"
-            f"3. There, {action}. It makes a new cluster of that server alone.\n"
-            "Entries stored only on the lost servers will be lost. Nothing was changed yet."
-        )
-        return CommandResult(text, {"id": own.id, "recovered": False, **report})
-    _recover_directory(stopped, own)
-    report = _inspect_storage(stopped.storage)
-    if has_corruption(report) or report["members"] != [_server_to_dict(own)]:
-        state = "; ".join(map(str.strip, describe(report).splitlines()))
-        raise RaftError(f"recovery failed and left this state: {state}")
-    steps = [
-        f"{own.id} is a cluster of its own, with everything up to entry {report['last_index']}.",
-        "1. Start its service.",
-    ]
-    if others:
-        steps += [
-            "2. Never start another member over its old folder, which may have commands that are"
-            " missing here. On each, give that folder another name, and start the service.",
-            "3. Then here, one after the other:",
-            *(
-                f"   raft add {each['id']} {stopped.members.get(each['id'], each['address'])}"
-                for each in others
-            ),
-        ]
-    return CommandResult("\n".join(steps), {"id": own.id, "recovered": True, **report})

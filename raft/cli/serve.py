@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import argparse
 import ctypes
-import importlib
-import inspect
 import logging
 import os
 import resource
@@ -13,29 +11,27 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any
 
 from raft.cli import systemd
 from raft.cli.admin import CommandResult, UsageError
+from raft.cli.application import start_node
 from raft.cli.output import JSONFormatter, PrintableFormatter, dump_json
 from raft.cli.probes import serve_probes
+from raft.cli.reload import is_abandoned, is_supervised, supervise
 from raft.client import RaftClient
 from raft.endpoint import Endpoint
-from raft.errors import InvalidConfigError, RaftError, StoreLockedError
+from raft.errors import InvalidConfigError, RaftError
 from raft.ipc.credentials import read_credentials
 from raft.ipc.discovery import LOCAL_SOCKET, local_address
 from raft.ipc.protocol import Address
 from raft.node import Raft
-from raft.service.dev_node import open_dev_node
 from raft.service.environment import (
-    check_unused_variables,
     read_address,
     warn_of_unused_variables,
 )
-from raft.shared import SharedMachine, make_node
 from raft.transport.listening import split_address
 from raft.types import RaftState
 from raft.util.files import make_directories
@@ -47,8 +43,6 @@ _POLL_INTERVAL = 0.5  # seconds between checks for a node that has shut itself d
 _GIL_SWITCH_INTERVAL = (
     0.0005  # GIL switch interval in seconds: how long a busy thread can delay others
 )
-_DEV_DATA_DIRECTORY = "data/dev"  # data directory of the single development node
-_CLUSTER_ENV_VARS = ("MEMBERS", "SECRET_FILE", "RAFT_TLS", "RAFT_LISTEN")
 _M_ARENA_MAX = -8  # the parameter number of M_ARENA_MAX in mallopt(3)
 _MAX_IDLE_CONNECTIONS = 256  # limit on dashboard connections with no request in progress
 _MAX_CONNECTIONS = 512  # dashboard connection limit; `select` only handles descriptors below 1,024
@@ -117,6 +111,8 @@ def serve(options: argparse.Namespace) -> CommandResult:
     sets the address for health checks, and RAFT_CLIENTS the address for remote clients.
     """
     configure_logging(as_json=options.json)
+    if options.reload and not is_supervised():
+        supervise()
     _limit_malloc_arenas()
     raise_open_file_limit()
     sys.setswitchinterval(_GIL_SWITCH_INTERVAL)
@@ -138,7 +134,7 @@ def serve(options: argparse.Namespace) -> CommandResult:
         is_started = True
         _log.info("serving node=%s socket=%s", node.stats()["server_id"], options.sockets[-1])
         systemd.notify("READY=1")
-        while node.state() is not RaftState.SHUTDOWN:
+        while node.state() is not RaftState.SHUTDOWN and not (options.reload and is_abandoned()):
             try:
                 if signals.get(timeout=_POLL_INTERVAL) != signal.SIGHUP or not reloads:
                     break
@@ -166,7 +162,7 @@ def _start(
     Address(options.sockets[-1])  # reject an overlong socket path before creating a directory
     if options.sockets[-1] == local_address():
         make_directories(os.path.dirname(LOCAL_SOCKET))
-    node = opened.enter_context(_load_node(options.node) if options.node else _default_node())
+    node = opened.enter_context(start_node(options.node, is_reloading=options.reload))
     opened.enter_context(Endpoint(node, options.sockets[-1]))
     if credentials is None:
         return node, None
@@ -230,59 +226,3 @@ def raise_open_file_limit() -> None:
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):  # macOS may reject the hard limit that it reports
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-
-
-def _default_node() -> Raft:
-    """Start a node that hosts the shared primitives.
-
-    Start a single development node only if no cluster environment variable is set. Three
-    independent nodes started by mistake would grant each lock to three owners.
-    """
-    if any(read_variable(os.environ, name) for name in _CLUSTER_ENV_VARS):
-        return make_node()
-    check_unused_variables(os.environ, _DEV_DATA_DIRECTORY)
-    _log.info(
-        "starting a single development node (to set up a cluster, see `raft help install`)"
-        " folder=%s",
-        _DEV_DATA_DIRECTORY,
-    )
-    logging.getLogger("raft").setLevel(logging.WARNING)  # hide election logs during development
-    _log.setLevel(logging.INFO)
-    try:
-        return open_dev_node(_DEV_DATA_DIRECTORY, SharedMachine())
-    except StoreLockedError:
-        raise RaftError(
-            "`raft serve` is already running in this directory: use that server, or stop it first"
-        ) from None
-
-
-def _load_node(name: str) -> Raft:
-    """Call the node factory named by MODULE:NAME, and return the started node."""
-    node = import_node_factory(name)()
-    if not isinstance(node, Raft):
-        raise RaftError(f"{name} must return a started raft.Raft, not {type(node).__name__}")
-    return node
-
-
-def import_node_factory(name: str) -> Callable[[], object]:
-    """Import the node factory named by MODULE:NAME; NAME defaults to `make_node`.
-
-    If NAME is an existing node rather than a callable, return a function that returns it.
-    """
-    module, _, attribute = name.partition(":")
-    sys.path.insert(0, str(Path.cwd()))
-    try:
-        make: object = getattr(importlib.import_module(module), attribute or "make_node")
-    except (ImportError, AttributeError, ValueError) as error:
-        raise RaftError(
-            f"{name} cannot be imported: {error}. Expected MODULE:NAME, for example"
-            " shop.app:make_node"
-        ) from error
-    if not callable(make):
-        return lambda: make
-    try:
-        with suppress(ValueError):  # some built-in functions have no signature
-            inspect.signature(make, follow_wrapped=False).bind()
-    except TypeError as error:
-        raise RaftError(f"{name} must be callable without arguments: {error}") from None
-    return make

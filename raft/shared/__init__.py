@@ -4,7 +4,7 @@
     with shared.lock("report"):
         shared.dict("prices").set("tea", 3)
 
-To use them without writing a state machine, run `raft serve raft.shared:make_node`. See
+To use them without writing a state machine, run `raft serve`. See
 docs/shared.md for the guide.
 """
 
@@ -12,16 +12,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
 from functools import partial
 from typing import Any, BinaryIO, ParamSpec, TypeVar, Unpack, overload
 
 from raft.client import RaftClient
 from raft.compat.names import register_import_aliases
-from raft.folder import open_node
 from raft.interfaces import FSM
 from raft.node import Raft
-from raft.service.environment import open_transport, prepare_metrics, read_server
+from raft.service.application import open_member
+from raft.service.environment import read_server
 from raft.sessions import SHARED_MACHINE_LIMIT, ExactlyOnce
 from raft.shared.aio import AsyncShared
 from raft.shared.client.connection import SharedConnection
@@ -279,13 +278,4 @@ def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
     - `RAFT_LISTEN`: the address to bind, if it differs from the address that peers dial.
     - `RAFT_METRICS`: the address at which to serve Prometheus metrics.
     """
-    name, members, folder = read_server(environment)
-    config, serve_metrics = prepare_metrics(environment, name)
-    transport = open_transport(environment, members[name], folder)
-    node = open_node(folder, SharedMachine(), name, members, config=config, transport=transport)
-    with ExitStack() as cleanup:
-        cleanup.enter_context(node)
-        # Bind the metrics port only after `open_node` has waited for the previous process to exit.
-        serve_metrics()
-        cleanup.pop_all()
-    return node
+    return open_member(SharedMachine(), read_server(environment), environment)

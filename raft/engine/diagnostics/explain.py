@@ -110,7 +110,10 @@ def _busy_seconds(core: Core) -> float:
 def _cluster_problems(core: Core, now: PublishedState) -> Iterator[str]:
     members = now.configuration
     if not members.servers:
-        yield "This server belongs to no cluster yet. Bootstrap it, or have a leader add it."
+        yield (
+            "This server belongs to no cluster yet. Have a leader add it, or, for a new cluster,"
+            " run `raft bootstrap --peers FILE` on one server."
+        )
     elif members.server(core.local_id) is None:
         yield (
             f"{core.local_id} is not a member. If it was removed on purpose, stop it. If not, run"
@@ -397,9 +400,10 @@ def _fsm_problems(core: Core) -> Iterator[str]:
         )
     poison = core.fsm.restores.failure
     if isinstance(poison, TooOldError):
+        cure = "Install the application version that the other servers run."
         yield (
             f"T{str(poison)[1:]}. It applies nothing from there on, serves no clients, and cannot"
-            " lead. Install the application version that the other servers run."
+            f" lead. {'Then restart it.' if poison.is_wrong_machine else cure}"
         )
         return  # any further finding would be a consequence of this one
     if poison is not None:
@@ -416,7 +420,10 @@ def _fsm_problems(core: Core) -> Iterator[str]:
             f" entry {core.state.applied_index + 1} and the rest of its batch. No later command"
             " completes here until that ends. Find out what FSM.apply waits for."
         )
-    if failure := core.snapshotter.failure:
+    shared = core.features.shared_fsm
+    if shared is not None and (missing := shared.describe_missing_application()):
+        yield missing
+    elif failure := core.snapshotter.failure:
         yield (
             f"The last snapshot of this server failed: {failure}. Until one succeeds, the log"
             " grows. Fix the cause, and run `raft snapshot`."

@@ -204,10 +204,15 @@ class VersionTracker:
                 continue  # these extensions belong to the application
             if offset:
                 return logs[:offset]
-            if lacking := self.supported.describe_missing(needed):
+            if lacking := self._describe_lacking(needed):
                 raise too_old_error(f"entry {log.index}", lacking)
             return logs[:1]
         return logs
+
+    def _describe_lacking(self, needed: Versions) -> str:
+        # A state machine without `raft.shared` lacks the wrapper, and not just a version of it.
+        shared = needed.shared if self.shared_fsm else min(needed.shared, 1)
+        return self.supported.describe_missing(needed._replace(shared=shared))
 
     def activate(self, raised: Versions) -> None:
         """Activate the versions of a version entry. An entry never lowers a version."""
@@ -246,7 +251,7 @@ class VersionTracker:
         self.use(versions)
 
     def _check_snapshot(self, needed: Versions) -> None:
-        if lacking := self.supported.describe_missing(needed):
+        if lacking := self._describe_lacking(needed):
             raise too_old_error("the snapshot", lacking)
 
     def add_version_header(self, view: FSMSnapshot) -> FSMSnapshot:

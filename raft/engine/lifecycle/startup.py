@@ -122,6 +122,8 @@ def _check_sole_voter_version(core: Core) -> None:
     """Raise `TooOldError` if the only voter cannot apply its own log."""
     is_alone = not core.membership.latest.has_other_voter(core.local_id)
     if isinstance(fsm_error := core.fsm.restores.failure, TooOldError) and is_alone:
+        if fsm_error.is_wrong_machine:
+            raise fsm_error
         raise TooOldError(f"{fsm_error}. Run the application version that wrote this data")
 
 
@@ -330,9 +332,9 @@ def restore_newest(
         # The failed restore may have left the FSM partly restored, so the log can be replayed only
         # after a restart.
         raise SnapshotError(
-            f"{problem}: see the earlier log messages for the cause. This node still has its"
-            " complete Raft log, so nothing is lost: move the snapshot directory away and restart"
-            " the node"
+            f"{problem}: {failures[0]}. If `raft inspect` finds the snapshot intact, run the"
+            " application that wrote it. Otherwise move the snapshot directory away and restart"
+            " the node: it still has its complete Raft log, so nothing is lost"
         )
     raise SnapshotError(
         f"{problem}: see the earlier log messages for the cause. If you cannot fix it, rebuild"

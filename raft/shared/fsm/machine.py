@@ -19,7 +19,7 @@ from raft.codec import decode_configuration
 from raft.encoding.results import Raised
 from raft.encoding.values import dump_value, load_value
 from raft.engine.fsm.validation import is_comparable, is_queryable
-from raft.errors import FSMError, NotAppliedError, RaftError, SnapshotError
+from raft.errors import FSMError, NotAppliedError, RaftError, SnapshotError, wrong_machine_error
 from raft.futures import AnyFuture
 from raft.interfaces import (
     FSM,
@@ -104,11 +104,13 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             self._comparable_fsm = self.fsm
             self.digest = self._digest
         self._reset_state(Keyspace(LogClock(), 0))
+        self.has_application = fsm is not None
         # Command prefixes of the enabled versions.
         self._enabled_prefixes: tuple[bytes, ...] = (V1_PREFIX,)
 
     def _reset_state(self, keyspace: Keyspace) -> None:
         self.keyspace, self.runs = keyspace, RunCommandHandler(keyspace)
+        self._has_shared_data = keyspace.version > 0
         self.run_queries = RunQueries(self.runs)
         self._key_queries = KeyQueries(keyspace, self.runs.store)
 
@@ -144,6 +146,8 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             result = command.apply(self.runs if on_runs else keyspace)
             if isinstance(command, ReleaseLeases):
                 command.apply_to_workers(self.runs)
+            else:  # the node itself sends `ReleaseLeases` whenever any client exits
+                self._has_shared_data = True
             return result
         finally:
             self._process_expirations()  # the command may have set a TTL or delay of zero
@@ -210,6 +214,16 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def is_used(self) -> bool:
         return self.keyspace.version > 0 or isinstance(self.fsm, _NullFSM)
+
+    def describe_missing_application(self) -> str:
+        if not isinstance(self.fsm, _NullFSM) or not self.fsm.refused or self._has_shared_data:
+            return ""
+        return (
+            f"This server runs raft.shared alone, but all {self.fsm.refused:,} commands in its log"
+            " are for another state machine, so it takes no snapshot. Name your application in"
+            " RAFT_APP, and restart it. If they were sent by mistake, the first use of raft.shared"
+            " ends this."
+        )
 
     def fault_of(self, command: bytes) -> str:
         names = _ENCODED_NAMES.get(command[: len(V1_PREFIX)])
@@ -325,6 +339,8 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def snapshot(self) -> FSMSnapshot:
         """Return a snapshot of the shared state, followed by that of the application's FSM."""
+        if problem := self.describe_missing_application():
+            raise SnapshotError(problem.removesuffix("."))  # compaction would delete those commands
         if not self.is_used():
             return take_fsm_snapshot(
                 self.fsm
@@ -408,7 +424,11 @@ def _count_hits(command: bytes) -> int:
 class _NullFSM:
     """Placeholder for the application's FSM when only the shared primitives are used."""
 
+    def __init__(self) -> None:
+        self.refused = 0  # the number of commands that were meant for an application
+
     def apply(self, _: Log) -> None:
+        self.refused += 1
         raise ValueError("the command is not of raft.shared, and there is no other state machine")
 
     def snapshot(self) -> bytes:
@@ -419,9 +439,9 @@ class _NullFSM:
 
     def restore(self, reader: BinaryIO) -> None:
         if reader.read(1):  # ignoring the application's data would silently lose it
-            raise SnapshotError(
-                "the snapshot also contains the state of another state machine: pass that state"
-                " machine to SharedMachine(...)"
+            raise wrong_machine_error(
+                "the snapshot has the state of another state machine besides raft.shared",
+                "Name it in RAFT_APP, or pass that state machine to SharedMachine(...)",
             )
 
 

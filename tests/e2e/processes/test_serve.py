@@ -168,7 +168,7 @@ def test_wrong_commands_say_what_to_do(tmp_path: Path) -> None:
         return done.stderr
 
     socket = ("--socket", f"unix://{tmp_path}/raft.sock")
-    assert "give --socket unix:///run/app/raft.sock, or set RAFT_SOCKET" in run("status", status=2)
+    assert "give --socket /run/app/raft.sock, or set RAFT_SOCKET" in run("status", status=2)
     assert "is not a valid socket address" in run("status", "--socket", "n1:7000", status=2)
     assert "nothing cannot be imported: No module named" in run("serve", "nothing", *socket)
     assert "must return a started raft.Raft, not str" in run("serve", "os:getcwd", *socket)

@@ -106,7 +106,7 @@ def run(address, capfd, monkeypatch):
         "runs.Worker": stop,
         "runs.configure_logging": lambda **_: None,
         "runs.sys.path": list(sys.path),
-        "serve._default_node": stop,
+        "serve.start_node": stop,
         "serve._limit_malloc_arenas": lambda: None,
         "serve.configure_logging": lambda **_: None,
         "serve.sys.setswitchinterval": lambda _: None,

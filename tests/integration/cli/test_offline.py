@@ -402,11 +402,11 @@ import logging, sys
 from raft.cli import serve as serve_command
 from raft.cli import main
 
-def say(*_):
+def say(*_, **__):
     logging.getLogger("raft").warning("cause=%s", "x\\x1b[2J")
     sys.exit()
 
-main.inspect_data_directory = serve_command._load_node = say
+main.inspect_data_directory = serve_command.start_node = say
 main.main(sys.argv[1:])
 """
 

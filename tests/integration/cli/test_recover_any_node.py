@@ -1,5 +1,6 @@
 """Test `raft recover` on nodes built directly with `Raft(...)`. It must never start the node."""
 
+import json
 import sys
 import textwrap
 
@@ -113,6 +114,26 @@ def test_with_yes_it_changes_nothing_and_names_recover_cluster(recover, program,
     assert inspect_data_directory(tmp_path) == before
 
 
+@pytest.mark.parametrize("others", [[], [{"id": "n4", "address": "127.0.0.1:1"}]])
+def test_with_peers_it_recovers_and_keeps_the_old_stores(recover, address, tmp_path, others):
+    before, peers = inspect_data_directory(tmp_path), [{"id": "n1", "address": address}, *others]
+    (tmp_path / "peers.json").write_text(json.dumps(peers))
+
+    assert recover(PROGRAMS["function"], "--peers", "peers.json", "--yes") == 0
+
+    members = inspect_data_directory(tmp_path)["members"]
+    assert members == [each | {"suffrage": "voter"} for each in peers]
+    assert inspect_data_directory(tmp_path / "before-recovery-1") == before
+
+
+def test_peers_without_this_server_are_refused_in_the_dry_run(recover, tmp_path, capsys):
+    (tmp_path / "peers.json").write_text('[{"id": "n2", "address": "127.0.0.1:1"}]')
+
+    assert recover(PROGRAMS["function"], "--peers", "peers.json") == 1
+
+    assert "n1" in capsys.readouterr().err
+
+
 def test_a_function_that_recovers_by_itself_is_stopped_first(recover, tmp_path, capsys):
     before = inspect_data_directory(tmp_path)
 
@@ -125,7 +146,7 @@ def test_a_function_that_recovers_by_itself_is_stopped_first(recover, tmp_path, 
 def test_a_function_that_builds_no_node_is_reported(recover, capsys):
     assert recover("make_node = lambda: None") == 1
 
-    assert "must call raft.Raft or open_node" in capsys.readouterr().err
+    assert "must return a started raft.Raft" in capsys.readouterr().err
 
 
 def test_a_recovery_script_is_warned_of_commands_that_raise(address, tmp_path, caplog):

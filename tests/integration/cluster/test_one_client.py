@@ -148,6 +148,15 @@ def test_a_client_bootstraps_an_empty_node_only_once(empty_node):
             client.bootstrap_cluster(Configuration([Server("n1", "n1:1"), Server("n2", "n2:1")]))
 
 
+def test_the_command_bootstraps_the_node_that_asks_for_it(empty_node, folder):
+    (folder / "peers.json").write_text('[{"id": "n1", "address": "n1:1"}]')
+    assert "`raft bootstrap --peers FILE`" in empty_node.explain()[0]
+
+    assert main(["bootstrap", "--peers", "peers.json", "--socket", "empty.sock"]) == 0
+
+    assert empty_node.call(b"tea", ANSWER) == 1
+
+
 @pytest.fixture
 def hold_request(monkeypatch):
     """Make the endpoint receive the next request of a kind, and never answer it."""

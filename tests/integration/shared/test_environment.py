@@ -13,8 +13,8 @@ import prometheus_client
 import pytest
 
 from examples.kv.tour import free_address
+from raft.cli.application import start_node
 from raft.cli.certificates import Authority
-from raft.cli.serve import _default_node
 from raft.client import RaftClient
 from raft.errors import InvalidConfigError, TransportError
 from raft.ipc.credentials import read_credentials
@@ -263,12 +263,12 @@ def test_only_an_existing_development_node_ignores_a_variable(monkeypatch, caplo
     monkeypatch.setattr("logging.Logger.setLevel", lambda *_: None)
     monkeypatch.setenv(name, "127.0.0.1:1")
     with pytest.raises(InvalidConfigError, match=f"{name} has no effect without MEMBERS"):
-        _default_node()
+        start_node("")
     assert os.listdir() == []
     with open_dev_node("data/dev", SharedMachine()):
         pass
 
-    with _default_node():
+    with start_node(""):
         assert f"{name} has no effect without MEMBERS" in caplog.text
     assert os.listdir() == ["data"]
 

@@ -64,7 +64,8 @@ def test_servers_that_have_started_at_other_times_do_not_differ() -> None:
 
 def test_a_server_without_a_cluster_and_one_that_was_removed_say_so() -> None:
     assert explain(node_with(EMPTY_CONFIGURATION)) == [
-        "This server belongs to no cluster yet. Bootstrap it, or have a leader add it."
+        "This server belongs to no cluster yet. Have a leader add it, or, for a new cluster,"
+        " run `raft bootstrap --peers FILE` on one server."
     ]
     assert explain(node_with(servers("n2", "n3"))) == [
         "n1 is not a member. If it was removed on purpose, stop it. If not, run `raft add n1 n1:1`"

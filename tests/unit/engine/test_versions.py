@@ -116,7 +116,7 @@ def test_a_program_applies_all_before_an_entry_that_needs_more(fsm, entry, lacki
     logs = log_of((LogType.NOOP, b"", b""), entry, command(b"b"))
 
     assert VersionTracker(fsm).next_batch(logs) == logs[:1]
-    with pytest.raises(TooOldError, match=f"entry 2 needs {lacking}$"):
+    with pytest.raises(TooOldError, match=f"entry 2 needs {lacking}($|[.] Wrap it)"):
         VersionTracker(fsm).next_batch(logs[1:])
 
 
@@ -189,7 +189,7 @@ def test_a_snapshot_that_needs_more_does_not_count(writer, entries, reader, lack
     store, meta = snapshot_of(writer, *entries)
     machine = StateMachine(reader, store, None)
 
-    with pytest.raises(TooOldError, match=f"the snapshot needs {lacking}$"):
+    with pytest.raises(TooOldError, match=f"the snapshot needs {lacking}($|[.] Wrap it)"):
         machine.restore(meta)
 
     assert machine.position.index == 0
@@ -202,7 +202,7 @@ def test_sessions_behind_the_line_of_versions_are_named_if_the_restore_fails():
 
     store, meta = snapshot_of(ExactlyOnce(Shop()), rise(own=2), OPENING)
 
-    with pytest.raises(TooOldError, match=r"the snapshot needs raft\.sessions\.ExactlyOnce$"):
+    with pytest.raises(TooOldError, match=r"the snapshot needs raft\.sessions\.ExactlyOnce\. Wrap"):
         StateMachine(Strict(), store, None).restore(meta)
 
 

@@ -1,0 +1,90 @@
+"""Builds the node of `raft serve` and `raft recover` from a name and the environment."""
+
+from __future__ import annotations
+
+import logging
+import os
+from functools import cache
+from pathlib import Path
+
+from raft.cli.admin import UsageError
+from raft.engine.lifecycle import interception
+from raft.errors import InvalidConfigError, RaftError, StoreLockedError
+from raft.interfaces import FSM
+from raft.node import Raft
+from raft.service.application import Application, application_name, open_member
+from raft.service.dev_node import open_dev_node
+from raft.service.environment import ServerSettings, check_unused_variables, read_server
+from raft.service.folder_check import Guessed
+from raft.service.ignored_variables import find_ignored_variables
+from raft.shared import SharedMachine
+from raft.util.variables import read_variable
+
+_log = logging.getLogger("raft.serve")
+
+_DEV_FOLDER = "data/dev"
+_CLUSTER_VARIABLES = ("MEMBERS", "SECRET_FILE", "RAFT_TLS", "RAFT_LISTEN")
+
+
+class _DefaultMachine(SharedMachine, Guessed):
+    """`raft.shared` alone, which runs if no application is named."""
+
+
+def find_cluster_variable() -> str:
+    """Return a variable that asks for a member of a cluster, or "" if none is set.
+
+    Any of them rules out a development node. Three independent nodes that were started by mistake
+    would each accept writes.
+    """
+    return next((name for name in _CLUSTER_VARIABLES if read_variable(os.environ, name)), "")
+
+
+def start_node(name: str, *, is_reloading: bool = False) -> Raft:
+    """Start the node of the application MODULE:NAME, or else of RAFT_APP, or else the default."""
+    name = name or application_name()
+
+    @cache  # read only for a state machine, as a node's function may have its own use for MEMBERS
+    def server() -> ServerSettings | None:
+        return read_server(os.environ) if find_cluster_variable() else None
+
+    def folder() -> Path:
+        member = server()
+        return Path(member.folder if member else _DEV_FOLDER).expanduser().absolute()
+
+    found: Raft | FSM | None = _DefaultMachine()
+    if name:
+        application = Application(name, folder)
+        found = application.load_machine() if is_reloading else application.load()
+    if found is None:
+        raise UsageError(
+            f"--reload is for a development node, but {name} builds a node of its own: name your"
+            " state machine instead, as in shop:Shop"
+        )
+    if isinstance(found, Raft):
+        for variable in find_ignored_variables(found, os.environ):
+            _log.warning("%s has no effect, because %s builds a node of its own", variable, name)
+        return found
+    member = server()
+    return open_member(found, member, os.environ) if member else _start_dev_node(found)
+
+
+def _start_dev_node(fsm: FSM) -> Raft:
+    if interception.is_active():
+        raise InvalidConfigError(
+            "MEMBERS is not set, and a development node needs no recovery. Run this command with"
+            " the same working directory, user and environment variables as the service"
+        )
+    check_unused_variables(os.environ, _DEV_FOLDER)
+    _log.info(
+        "starting a single development node (to set up a cluster, see `raft help install`)"
+        " folder=%s",
+        _DEV_FOLDER,
+    )
+    logging.getLogger("raft").setLevel(logging.WARNING)  # hide election logs during development
+    _log.setLevel(logging.INFO)
+    try:
+        return open_dev_node(_DEV_FOLDER, fsm)
+    except StoreLockedError:
+        raise RaftError(
+            "`raft serve` is already running in this directory: use that server, or stop it first"
+        ) from None

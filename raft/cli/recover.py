@@ -1,0 +1,242 @@
+"""`raft recover`: makes a new cluster from a stopped server, after the loss of a majority."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from raft.bootstrap import recover_stores
+from raft.cli.admin import CommandResult
+from raft.cli.offline import (
+    describe,
+    has_corruption,
+    inspect_data_directory,
+    inspect_stores,
+    open_read_only,
+    server_to_dict,
+)
+from raft.config import validate_config
+from raft.engine.fsm.validation import check_fsm
+from raft.engine.lifecycle.bootstrap import check_offline_bootstrap
+from raft.engine.lifecycle.interception import NodeArguments, Stores, intercepted
+from raft.errors import RaftError
+from raft.folder import open_log_store
+from raft.interfaces import (
+    WithClose,
+    WithIdentity,
+)
+from raft.messages import RPCHeader
+from raft.service.folder_check import check_before_recovery
+from raft.service.peer_probe import ProbeResults, describe_missed_changes, probe_peers
+from raft.snapshots import FileSnapshotStore
+from raft.transport import TCPTransport
+from raft.types import Configuration, Server
+from raftsqlite import SQLiteStore
+
+_NEEDS_PEERS = (
+    "add --peers FILE --yes if the state machine is complete when Raft(...) gets it, and otherwise"
+    " run a script that calls recover_cluster (see `raft help backup`)"
+)
+
+
+def _probe_peers(stopped: NodeArguments, report: Mapping[str, Any]) -> ProbeResults:
+    """Probe the other servers for their view of the cluster.
+
+    Use the addresses from both the stored configuration and MEMBERS, since either may be stale.
+    """
+    own = RPCHeader(stopped.config.local_id, stopped.address)
+    named = [(each["id"], each["address"]) for each in report["members"]]
+    transport = stopped.transport or TCPTransport("127.0.0.1:0")
+    try:
+        if isinstance(transport, WithIdentity):
+            transport.identify(own.id, lambda: report["cluster_id"])
+        return probe_peers(transport, own, [*stopped.members.items(), *named])
+    finally:
+        if isinstance(transport, WithClose):
+            transport.close()
+
+
+def _check_quorum_lost(stopped: NodeArguments, report: Mapping[str, Any]) -> None:
+    """Raise `RaftError` if recovery could create a second cluster (split brain).
+
+    That is the case if this server's configuration is stale, the cluster has a leader or would
+    regain its quorum with this server, or a member already belongs to another cluster.
+    """
+    heard, own = _probe_peers(stopped, report), stopped.config.local_id
+    last_resort = "If no leader is elected even then, stop the other servers and run this again"
+    if later := heard.voters_newer_than(report["members_since"]):
+        details = describe_missed_changes(own, stopped.address, *later)
+        raise RaftError(f"{own} is out of date, so it was not recovered. {details} {last_resort}")
+    voters = [each["id"] for each in report["members"] if each["suffrage"] == "voter"]
+    living = [name for name in voters if name in heard.voters]
+    start = f"Start its service: `raft doctor` says what else is wrong. {last_resort}"
+    if living and len({own, *living} & set(voters)) > len(voters) // 2:
+        raise RaftError(
+            f"recovery is not needed: {own} forms a majority of the voters"
+            f" ({', '.join(voters)}) with the servers that are responding"
+            f" ({', '.join(living)}). {start}"
+        )
+    if heard.with_leader:
+        raise RaftError(
+            f"recovery of {own} is not needed: {heard.with_leader[0]} reports that the cluster"
+            f" has a leader. {start}"
+        )
+    for name, address in heard.foreign:
+        # Only trust addresses in MEMBERS: an unrelated server may have reused an old address.
+        if stopped.members.get(name) == address:
+            raise RaftError(
+                f"{name} at {address} belongs to another cluster. If {name} was recovered,"
+                f" rename {_describe_storage(stopped)}, start this service, and run `raft add"
+                f" {own} {stopped.address}` on {name}. Otherwise, stop {name} or correct"
+                " MEMBERS, and run this command again"
+            )
+
+
+def recover_node(
+    make_node: Callable[[], object], *, confirmed: bool, peers: Configuration | None = None
+) -> CommandResult:
+    """Call the user's node factory, intercept the node's construction, and `recover` instead."""
+    outcomes: list[CommandResult | Exception] = []
+
+    def handle(parts: NodeArguments | None) -> None:
+        if outcomes:  # the factory caught the interception and is building a node again
+            return
+        try:
+            if parts is None:
+                raise RaftError(
+                    "the function that builds the node calls recover_cluster itself. Nothing was"
+                    " changed: start the service to let it recover, or remove its peers.json"
+                )
+            outcomes.append(recover(parts, confirmed=confirmed, peers=peers))
+        except Exception as error:  # noqa: BLE001 - raised below, where user code cannot catch it
+            outcomes.append(error)
+
+    try:
+        with intercepted(handle):
+            make_node()
+    except Exception:
+        if not outcomes:  # an error after the interception comes from the factory's cleanup
+            raise
+    if not outcomes:
+        raise RaftError(
+            "the factory function did not create a node: it must call raft.Raft or open_node"
+        )
+    if isinstance(outcomes[0], Exception):
+        raise outcomes[0]
+    return outcomes[0]
+
+
+def _describe_storage(stopped: NodeArguments) -> str:
+    if isinstance(stopped.storage, Path):
+        return str(stopped.storage)
+    return f"the data folder of {stopped.config.local_id}"
+
+
+def _inspect_storage(storage: Path | Stores) -> dict[str, Any]:
+    return inspect_data_directory(storage) if isinstance(storage, Path) else inspect_stores(storage)
+
+
+def _recover_storage(stopped: NodeArguments, members: Configuration) -> str:
+    """Recover the stores with these members, and return where the old ones are kept."""
+    validate_config(stopped.config)
+    check_fsm(stopped.fsm)
+    folder = stopped.storage
+    if isinstance(folder, Stores):
+        return recover_stores(stopped.config, stopped.fsm, folder, members)
+    with SQLiteStore(folder / "raft.db") as store, closing(open_log_store(folder, store)) as logs:
+        stores = Stores(logs, store, FileSnapshotStore(folder))
+        return recover_stores(stopped.config, stopped.fsm, stores, members)
+
+
+def recover(
+    stopped: NodeArguments, *, confirmed: bool, peers: Configuration | None = None
+) -> CommandResult:
+    """Recover a stopped server as a new cluster of `peers`, or of itself. Return the next steps.
+
+    Unless `confirmed` is set, change nothing and only describe the procedure.
+    """
+    report, own = _inspect_storage(stopped.storage), stopped.config.local_id
+    if not report["last_index"]:
+        raise RaftError(f"{_describe_storage(stopped)} is empty: there is nothing to recover")
+    if isinstance(stopped.storage, Path):
+        with open_read_only(stopped.storage) as (store, logs):
+            check_before_recovery(stopped.fsm, stopped.storage, store, logs)
+    members = peers or Configuration([Server(own, stopped.address)])
+    check_offline_bootstrap(members, own)
+    _check_quorum_lost(stopped, report)
+    # A program that builds `Raft(...)` may complete its state machine afterwards. That code has not
+    # run, so a replay could silently give another state. With --peers, the user vouches for it.
+    needs_peers = isinstance(stopped.storage, Stores) and peers is None
+    others = [each for each in report["members"] if each["id"] != own]
+    if not confirmed:
+        action = _NEEDS_PEERS if needs_peers else "run this command again with --yes"
+        text = _describe_procedure(own, report, members, action)
+        return CommandResult(text, {"id": own, "recovered": False, **report})
+    if needs_peers:
+        raise RaftError(
+            "this node is built from Raft(...), so --yes alone does not recover it. Nothing was"
+            f" changed. To recover it, {_NEEDS_PEERS}"
+        )
+    kept = _recover_storage(stopped, members)
+    report = _inspect_storage(stopped.storage)
+    if has_corruption(report) or report["members"] != [*map(server_to_dict, members.servers)]:
+        state = "; ".join(map(str.strip, describe(report).splitlines()))
+        raise RaftError(f"recovery failed and left this state: {state}. {_describe_copy(kept)}")
+    text = "\n".join([*_next_steps(stopped, report, others), _describe_copy(kept)])
+    return CommandResult(text, {"id": own, "recovered": True, "kept": kept, **report})
+
+
+def _describe_procedure(
+    own: str, report: Mapping[str, Any], members: Configuration, action: str
+) -> str:
+    others = [each["id"] for each in report["members"] if each["id"] != own]
+    new = ", ".join(server.id for server in members.servers)
+    return (
+        f"{own} has everything up to entry {report['last_index']} of term {report['last_term']}."
+        f" Its cluster has {len(others)} other members: {', '.join(others) or '-'}.\n"
+        "\n"
+        "Recover only if a majority of members is permanently lost. Otherwise restart them.\n"
+        "1. Stop all servers that are left, and run this command on each.\n"
+        "2. Choose the one with the highest term, and among those the highest entry.\n"
+        f"3. There, {action}. It makes a new cluster of"
+        f" {'that server alone' if new == own else new}.\n"
+        "Entries stored only on the lost servers will be lost. Nothing was changed yet."
+    )
+
+
+def _next_steps(
+    stopped: NodeArguments, report: Mapping[str, Any], others: list[dict[str, str]]
+) -> list[str]:
+    own, last = stopped.config.local_id, report["last_index"]
+    if len(report["members"]) > 1:
+        return [
+            f"{own} has the new members, and everything up to entry {last}.",
+            f"1. On each other new member whose log also ended at entry {last} of term"
+            f" {report['last_term']}, run the same command. On the rest, give the old folder"
+            " another name.",
+            "2. Start the services of the new members. Never start another server over its old"
+            " folder.",
+        ]
+    steps = [
+        f"{own} is a cluster of its own, with everything up to entry {last}.",
+        "1. Start its service.",
+    ]
+    if others:
+        steps += [
+            "2. Never start another member over its old folder, which may have commands that are"
+            " missing here. On each, give that folder another name, and start the service.",
+            "3. Then here, one after the other:",
+            *(
+                f"   raft add {each['id']} {stopped.members.get(each['id'], each['address'])}"
+                for each in others
+            ),
+        ]
+    return steps
+
+
+def _describe_copy(kept: str) -> str:
+    if not kept:
+        return "These stores cannot be copied, so the recovery cannot be undone."
+    return f"The old data is kept in {kept}. See `raft help undoing a recovery`."

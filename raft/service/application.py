@@ -1,0 +1,129 @@
+"""Loads the application that RAFT_APP or an argument names, and opens the node of a state machine.
+
+The name MODULE:NAME may stand for:
+
+- a state machine, its class, or a function that returns it. Its node is configured by the
+  environment. A class or function that requires an argument `folder` gets the data directory.
+- a started node, or a function that returns one. It has configured itself.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import os
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import cast
+
+import raftsqlite
+from raft.engine.fsm.validation import check_fsm
+from raft.engine.lifecycle.interception import NodeArguments, intercepted
+from raft.errors import InvalidConfigError, RaftError
+from raft.folder import open_node
+from raft.interfaces import FSM, fsm_layers
+from raft.node import Raft
+from raft.persistent import PersistentFSM
+from raft.service.environment import ServerSettings, open_transport, prepare_metrics
+from raft.sessions import ExactlyOnce
+from raft.util.variables import read_variable
+
+
+def application_name() -> str:
+    """Return the value of RAFT_APP, or "" if it is not set."""
+    return read_variable(os.environ, "RAFT_APP")
+
+
+class Application:
+    """The state machine or the node that a name such as `shop:Shop` stands for."""
+
+    def __init__(self, name: str, find_folder: Callable[[], Path]) -> None:
+        """`find_folder` returns the node's data directory. It is called only if that is needed."""
+        self._name = name
+        self._find_folder = find_folder
+        self.is_single_object = False  # True if loading again would give the same object
+
+    def load(self) -> Raft | FSM:
+        """Return the application's started node, or its state machine, inside `ExactlyOnce`."""
+        found = self._import()
+        is_object = not isinstance(found, type) and hasattr(found, "apply")
+        if callable(found) and not is_object:
+            found = self._call(found)
+        else:
+            self.is_single_object = True
+        return found if isinstance(found, Raft) else self._complete(found)
+
+    def load_machine(self) -> FSM | None:
+        """Return the state machine, or None if the application builds a node. Never start that."""
+        nodes: list[NodeArguments | None] = []
+        with intercepted(nodes.append):
+            found = self.load()
+        return None if nodes or isinstance(found, Raft) else found
+
+    def _import(self) -> object:
+        module, _, attribute = self._name.partition(":")
+        if sys.path[:1] != [os.getcwd()]:
+            sys.path.insert(0, os.getcwd())
+        try:
+            return getattr(importlib.import_module(module), attribute or "make_node")
+        except (ImportError, AttributeError, ValueError) as error:
+            raise RaftError(
+                f"{self._name} cannot be imported: {error}. Expected MODULE:NAME, for example"
+                " shop:Shop"
+            ) from error
+
+    def _call(self, make: Callable[..., object]) -> object:
+        needs_folder = False
+        try:
+            with suppress(ValueError):  # some built-in functions have no signature
+                signature = inspect.signature(make, follow_wrapped=False)
+                folder = signature.parameters.get("folder")
+                needs_folder = folder is not None and folder.default is folder.empty
+                signature.bind(**({"folder": None} if needs_folder else {}))
+        except TypeError as error:
+            raise RaftError(
+                f"{self._name} must be callable without arguments, or with `folder` alone: {error}"
+            ) from None
+        return make(folder=self._find_folder()) if needs_folder else make()
+
+    def _complete(self, found: object) -> FSM:
+        try:
+            check_fsm(found)
+        except TypeError as error:
+            raise RaftError(
+                f"{self._name} must return a started raft.Raft, as open_node does, or a state"
+                f" machine: {error}"
+            ) from None
+        fsm = cast(FSM, found)
+        layers = list(fsm_layers(fsm))
+        self._check_folder(layers[-1])
+        return fsm if any(isinstance(each, ExactlyOnce) for each in layers) else ExactlyOnce(fsm)
+
+    def _check_folder(self, machine: object) -> None:
+        """Refuse a `SQLiteFSM` with a folder of its own, with which tests would open real data."""
+        # The first check avoids the slow import of `SQLiteFSM` for other state machines.
+        is_on_disk = isinstance(machine, PersistentFSM)
+        if is_on_disk and isinstance(machine, raftsqlite.SQLiteFSM):
+            own, wanted = machine._folder.path.parent, self._find_folder()
+            if own.resolve() != wanted.resolve():
+                raise InvalidConfigError(
+                    f"{self._name} keeps its state in {own}, but the node's folder is {wanted}."
+                    " Name a function such as `def machine(folder): return SQLiteFSM(folder,"
+                    " apply)`"
+                )
+
+
+def open_member(fsm: FSM, server: ServerSettings, environment: Mapping[str, str]) -> Raft:
+    """Start a member of a cluster, with the transport and metrics that the environment selects."""
+    name, members, folder = server
+    config, serve_metrics = prepare_metrics(environment, name)
+    transport = open_transport(environment, members[name], folder)
+    node = open_node(folder, fsm, name, members, config=config, transport=transport)
+    with ExitStack() as cleanup:
+        cleanup.enter_context(node)
+        # Bind the metrics port only after `open_node` has waited for the previous process to exit.
+        serve_metrics()
+        cleanup.pop_all()
+    return node

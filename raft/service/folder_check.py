@@ -1,0 +1,91 @@
+"""Keeps the state machine that a tool has guessed away from an application's data.
+
+What the user has named or built is trusted, so classes can be renamed and wrappers added. Only
+`raft.shared` is ever guessed, when no application is named. The log shows whether it would meet
+foreign commands. A record in the stable store shows whether an application has written them, or
+whether they may be stray calls, which a node of `raft.shared` logs too.
+
+Snapshots and missing wrappers need no check here, because the state machine refuses them itself.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from raft.compat.shared_format import shared_version_of
+from raft.engine.log.raft_log import RaftLog
+from raft.engine.state import read_value
+from raft.errors import InvalidConfigError, RaftError
+from raft.interfaces import FSM, LogStore, PartsFSM, StableStore, fsm_layers
+from raft.logs import get_logger
+from raft.runtime import THREADS
+from raft.sessions import opens_session
+from raft.types import Log, LogType
+
+_log = get_logger(__name__)
+
+# The class of the state machine that last ran. It only appears in messages. Importing it would let
+# the data choose the code that root runs.
+_APPLICATION_KEY = b"Application"
+_SHARED_ALONE = "raft.shared"
+_ADVICE = (
+    "Set RAFT_APP=MODULE:NAME, or pass that name to this command. If you use only raft.shared, name"
+    " raft.shared:SharedMachine"
+)
+
+
+class Guessed:
+    """Marks a state machine that a tool has chosen because the user named none."""
+
+
+def check_before_start(fsm: FSM, folder: Path, stable: StableStore, logs: LogStore) -> None:
+    """Record which state machine runs in `folder`, or raise if a guess is known to be wrong."""
+    recorded, own = _read_record(stable), _name_application(fsm)
+    if recorded == own:
+        return
+    if isinstance(fsm, Guessed) and _has_foreign_command(logs):
+        if recorded:
+            raise InvalidConfigError(f"{_describe(folder, recorded)}. Nothing was changed")
+        _log.warning("%s", _describe(folder, recorded))
+        return
+    with suppress(RaftError):  # a node must start on a full disk, too
+        stable.set(_APPLICATION_KEY, own.encode())
+
+
+def check_before_recovery(fsm: FSM, folder: Path, stable: StableStore, logs: LogStore) -> None:
+    """Raise `InvalidConfigError` if a guessed state machine would drop a command.
+
+    A record of `raft.shared` proves nothing here, as RAFT_APP may have been missing from the start.
+    """
+    if isinstance(fsm, Guessed) and _has_foreign_command(logs):
+        raise InvalidConfigError(f"{_describe(folder, _read_record(stable))}. Nothing was changed")
+
+
+def _read_record(stable: StableStore) -> str:
+    return read_value(stable, _APPLICATION_KEY, bytes.decode, "")
+
+
+def _name_application(fsm: FSM) -> str:
+    layers = list(fsm_layers(fsm))
+    if any(isinstance(each, PartsFSM) and not each.has_application for each in layers):
+        return _SHARED_ALONE
+    return type(layers[-1]).__name__
+
+
+def _describe(folder: Path, recorded: str) -> str:
+    is_known = recorded not in ("", _SHARED_ALONE)
+    found = f"the data of {recorded}" if is_known else "commands that are not for raft.shared"
+    return f"{folder} has {found}, but no application is named. {_ADVICE}"
+
+
+def _has_foreign_command(logs: LogStore) -> bool:
+    with suppress(RaftError):  # starting or recovering reports a damaged log itself
+        return any(map(_is_foreign, RaftLog(THREADS, logs, memory_bytes=0).scan_store(1)))
+    return False
+
+
+def _is_foreign(log: Log) -> bool:
+    if log.type is not LogType.COMMAND or shared_version_of(log.data) or not log.is_intact():
+        return False
+    return not opens_session(log.extensions)

@@ -1,0 +1,42 @@
+"""Finds the variables of `raft serve` that a node which the application has built does not follow.
+
+The application may read them itself, so each one is compared with the node that it has built.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from raft.node import Raft
+from raft.transport.network import NetworkTransport
+from raft.transport.tcp import TCPStreamLayer
+from raft.transport.tls import TLSStreamLayer
+from raft.util.variables import read_variable
+
+
+def find_ignored_variables(node: Raft, environment: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables that are set, but that the node visibly ignores."""
+    core, folder = node._core, node.stats().get("folder")
+    members, wanted_folder, listen = (
+        read_variable(environment, name) for name in ("MEMBERS", "FOLDER", "RAFT_LISTEN")
+    )
+    is_ignored = {
+        "MEMBERS": any(each not in members for each in core.seed_addresses.values()),
+        "FOLDER": bool(folder) and not _is_inside(folder or "", wanted_folder),
+        "RAFT_METRICS": core.config.metrics is None,
+    }
+    layer = core.transport._layer if isinstance(core.transport, NetworkTransport) else None
+    if isinstance(layer, TCPStreamLayer):
+        is_tls = isinstance(layer, TLSStreamLayer)
+        # With RAFT_CLIENTS, the credentials protect that port.
+        has_port = bool(read_variable(environment, "RAFT_CLIENTS"))
+        is_ignored["SECRET_FILE"] = layer._secrets is None and not has_port
+        is_ignored["RAFT_TLS"] = not is_tls and not has_port
+        is_ignored["RAFT_LISTEN"] = layer._listener.peer != listen
+    return [name for name, flag in is_ignored.items() if flag and read_variable(environment, name)]
+
+
+def _is_inside(folder: str, parent: str) -> bool:
+    return Path(folder).resolve().is_relative_to(Path(os.path.expanduser(parent)).resolve())

@@ -1,0 +1,57 @@
+"""Test `raft serve --reload` with real processes."""
+
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from raft import RaftClient
+from raft.testing.cluster import wait_for
+from tests.e2e.processes.hosts import PATIENCE, ROOT
+from tests.integration.cli.conftest import SHOP
+
+pytestmark = pytest.mark.timeout(120)
+
+
+@pytest.fixture
+def folder():
+    with tempfile.TemporaryDirectory() as name:
+        Path(name, "shop.py").write_text(SHOP)
+        yield Path(name)
+
+
+@pytest.fixture
+def supervisor(folder):
+    command = [sys.executable, "-m", "raft", "serve", "shop:Shop", "--reload"]
+    variables = os.environ | {"PYTHONPATH": str(ROOT)}
+    with (
+        (folder / "log").open("w") as log,
+        subprocess.Popen(command, cwd=folder, env=variables, stderr=log) as process,
+    ):
+        yield process
+        process.terminate()
+
+
+def test_an_edit_restarts_the_node_also_after_a_syntax_error(folder, supervisor):
+    with RaftClient(folder / "data/raft.sock") as client:
+        assert client.call(b"3", PATIENCE) == 3
+
+        (folder / "shop.py").write_text("class Shop(")
+        wait_for(lambda: "the node has stopped" in (folder / "log").read_text(), PATIENCE)
+        (folder / "shop.py").write_text(SHOP.replace("+= int", "+= 10 * int"))
+
+        assert client.query(b"", PATIENCE) == 30
+
+
+@pytest.mark.parametrize(("stop", "status"), [("terminate", 0), ("kill", -9)])
+def test_the_node_ends_with_its_supervisor(folder, supervisor, stop, status):
+    with RaftClient(folder / "data/raft.sock") as client:
+        client.wait_for_leader(PATIENCE)
+
+    getattr(supervisor, stop)()
+
+    assert supervisor.wait(PATIENCE) == status
+    wait_for(lambda: not (folder / "data/raft.sock").exists(), PATIENCE)

@@ -1,0 +1,121 @@
+"""Test what `raft serve` makes of the name of an application."""
+
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from examples.kv.tour import free_address
+from raft import ExactlyOnce, InvalidConfigError, RaftError
+from raft.cli.admin import UsageError
+from raft.cli.application import start_node
+from raft.cli.main import main
+from raft.shared import Shared
+from raftsqlite import reading
+from tests.integration.cluster.helpers import ANSWER
+
+pytestmark = pytest.mark.usefixtures("project")
+
+
+@pytest.mark.parametrize(
+    "name", ["Shop", "instance", "function", "wrapped", "with_locks", "optional_folder"]
+)
+def test_a_state_machine_gets_a_development_node_and_exactly_once(name):
+    with start_node(f"shop:{name}") as node:
+        assert [node.call(b"3", ANSWER, operation_id="once") for _ in range(2)] == [3, 3]
+        assert node.stats()["folder"] == str(Path("data/dev").absolute())
+        assert sum(isinstance(each, ExactlyOnce) for each in node._core.fsm_layers) == 1
+
+
+def test_the_variable_names_the_application_and_an_argument_overrides_it(monkeypatch):
+    monkeypatch.setenv("RAFT_APP", '"shop:Shop"\r')
+    with start_node("") as node:
+        assert node.call(b"3", ANSWER) == 3
+
+    with start_node("shop:with_locks") as node:
+        assert (node.query(b"", ANSWER), Shared(node).counter("visits").add()) == (3, 1)
+
+
+def test_a_member_follows_the_variables(monkeypatch, tmp_path):
+    (tmp_path / "secret").write_text("s" * 32)
+    address, metrics = free_address(), free_address()
+    variables = {"HOST": "n1", "MEMBERS": f"n1={address}", "SECRET_FILE": "secret"}
+    for name, value in (variables | {"FOLDER": "disk/raft"}).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("RAFT_METRICS", metrics)
+
+    with start_node("shop:database") as node:
+        assert node.call(b"3", ANSWER) == 1
+        assert node._core.transport._layer._secrets
+        assert b"raft_" in urllib.request.urlopen(f"http://{metrics}/metrics").read()
+        with reading(node.stats()["folder"]) as db:
+            assert [*db["sales"].rows] == [{"count": 3}]
+    assert (tmp_path / "disk/raft/state").is_dir()
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("shop:fixed_database", r"def machine\(folder\)"),
+        ("shop:needs_more", "with `folder` alone"),
+        ("shop:ADDRESS", "str is not a state machine"),
+        ("shop:Missing", "cannot be imported"),
+    ],
+)
+def test_a_name_that_cannot_work_is_refused_before_any_file_is_written(name, message):
+    with pytest.raises(RaftError, match=message):
+        start_node(name)
+
+    assert not Path("data").exists()
+    assert not Path("elsewhere").exists()
+
+
+def test_a_development_node_refuses_a_folder_that_it_would_ignore(monkeypatch):
+    monkeypatch.setenv("FOLDER", "disk")
+
+    with pytest.raises(InvalidConfigError, match="FOLDER has no effect"):
+        start_node("shop:Shop")
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("FOLDER", "disk"),
+        ("MEMBERS", "n1=10.0.0.1:7000"),
+        ("SECRET_FILE", "secret"),
+        ("RAFT_TLS", "certificates"),
+        ("RAFT_LISTEN", "0.0.0.0:7000"),
+        ("RAFT_METRICS", "127.0.0.1:9100"),
+    ],
+)
+def test_a_node_that_the_application_builds_warns_of_an_ignored_variable(
+    name, value, monkeypatch, caplog
+):
+    monkeypatch.setenv(name, value)
+
+    with start_node("shop:own_node"):
+        assert f"{name} has no effect, because shop:own_node" in caplog.text
+
+
+def test_variables_that_the_application_follows_cause_no_warning(project, monkeypatch, caplog):
+    for name, value in {"FOLDER": ".", "MEMBERS": project, "RAFT_LISTEN": project}.items():
+        monkeypatch.setenv(name, value)
+
+    with start_node("shop:own_node"):
+        assert "has no effect" not in caplog.text
+
+
+def test_reload_refuses_a_node_that_the_application_builds():
+    with pytest.raises(UsageError, match="builds a node of its own"):
+        start_node("shop:own_node", is_reloading=True)
+
+    assert not Path("own").exists()
+
+
+def test_reload_refuses_a_cluster(monkeypatch, capsys):
+    monkeypatch.setenv("MEMBERS", "n1=127.0.0.1:1")
+
+    with pytest.raises(SystemExit):
+        main(["serve", "shop:Shop", "--reload", "--socket", "/nowhere/raft.sock"])
+
+    assert "MEMBERS asks for a cluster" in capsys.readouterr().err

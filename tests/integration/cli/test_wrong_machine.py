@@ -1,0 +1,165 @@
+"""Test that the default state machine never opens, recovers or compacts an application's data."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from raft import InvalidConfigError, SnapshotError, TooOldError
+from raft.cli.application import start_node
+from raft.cli.main import main
+from raft.cli.offline import inspect_data_directory
+from raft.shared import Shared
+from raft.shared.fsm.commands import ReleaseLeases, encode
+from raft.testing.cluster import wait_for
+from raftsqlite import SQLiteStore
+from tests.integration.cluster.helpers import ANSWER
+
+FOLDER = Path("data/n1")
+
+
+@pytest.fixture(autouse=True)
+def member(project, monkeypatch):
+    monkeypatch.setenv("HOST", "n1")
+    monkeypatch.setenv("MEMBERS", f"n1={project}")
+
+
+def sell(*, snapshot=False):
+    with start_node("shop:Shop") as node:
+        node.call(b"50", ANSWER)
+        if snapshot:
+            node.snapshot().result(ANSWER)
+
+
+def sold(name="shop:Shop"):
+    with start_node(name) as node:
+        return node.query(b"", ANSWER)
+
+
+def remove_record():
+    """Make the folder look as 0.2.0 has left it."""
+    with SQLiteStore(FOLDER / "raft.db") as store:
+        store.set(b"Application", b"")
+
+
+def send_stray_command(node):
+    with pytest.raises(ValueError, match=r"not of raft\.shared"):
+        node.call(b"50", ANSWER)
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+def test_the_default_does_not_open_the_folder_of_an_application(snapshot):
+    sell(snapshot=snapshot)
+
+    with pytest.raises(InvalidConfigError, match=r"has the data of Shop.* Set RAFT_APP"):
+        start_node("")
+
+    assert sold() == 50
+
+
+def test_a_named_machine_may_be_renamed_or_wrapped():
+    sell()
+
+    assert [sold("shop:Renamed"), sold("shop:with_locks"), sold()] == [50, 50, 50]
+
+
+def test_a_folder_that_an_application_never_wrote_to_is_free():
+    assert sold() == 0
+
+    with start_node("") as node:
+        assert Shared(node).counter("visits").add() == 1
+
+
+def test_an_older_folder_starts_with_a_warning_and_takes_no_snapshot(caplog):
+    sell()
+    remove_record()
+
+    with start_node("") as node:
+        assert "no application is named" in caplog.text
+        node.call(encode(ReleaseLeases(b"a client that has exited")), ANSWER)
+        with pytest.raises(SnapshotError, match="takes no snapshot"):
+            node.snapshot().result(ANSWER)
+        (problem,) = node.explain()
+        assert "RAFT_APP" in problem
+
+    assert sold("shop:with_locks") == 50
+
+
+def test_a_stray_command_stops_neither_a_restart_nor_snapshots_of_shared_data(caplog):
+    with start_node("") as node:
+        send_stray_command(node)
+        Shared(node).counter("visits").add()
+
+    with start_node("") as node:
+        assert Shared(node).counter("visits").add() == 2
+        node.snapshot().result(ANSWER)
+        assert node.explain() == []
+    assert "no application is named" not in caplog.text
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+@pytest.mark.parametrize("options", [[], ["--yes"]])
+def test_recover_needs_the_name_of_the_application(has_record, options, capsys):
+    sell()
+    if not has_record:
+        remove_record()
+    before = inspect_data_directory(FOLDER)
+
+    assert main(["recover", *options]) == 1
+
+    assert "Set RAFT_APP" in capsys.readouterr().err
+    assert inspect_data_directory(FOLDER) == before
+    assert main(["recover", "shop:Shop", "--yes"]) == 0
+    assert sold() == 50
+
+
+def test_recover_needs_no_name_for_the_shared_parts_alone():
+    with start_node("") as node:
+        Shared(node).counter("visits").add()
+
+    assert main(["recover", "--yes"]) == 0
+
+
+def test_recover_needs_the_name_on_a_host_that_never_had_it():
+    with start_node("") as node:
+        send_stray_command(node)
+        Shared(node).counter("visits").add()
+
+    assert main(["recover", "--yes"]) == 1
+    assert main(["recover", "raft.shared:SharedMachine", "--yes"]) == 0
+
+
+def test_a_snapshot_protects_an_application_whose_log_is_empty(capsys):
+    sell()
+    assert main(["recover", "shop:Shop", "--yes"]) == 0
+
+    assert main(["recover", "--yes"]) == 1
+    with pytest.raises(TooOldError, match=r"wrong state machine.* RAFT_APP"):
+        start_node("")
+
+    assert "move the snapshot" not in capsys.readouterr().err
+    assert sold() == 50
+
+
+def test_a_missing_wrapper_is_not_called_too_old():
+    with start_node("shop:with_locks") as node:
+        Shared(node).counter("visits").add()
+
+    with start_node("shop:Shop") as node:
+        failure = str(wait_for(lambda: node.failure, ANSWER))
+
+    assert "SharedMachine(YourMachine())" in failure
+    assert "too old" not in failure
+
+
+def test_a_recovery_with_a_wrong_name_can_be_undone(capsys):
+    Path("other.py").write_text(Path("shop.py").read_text().replace("+=", "-="))
+    sell()
+    assert main(["recover", "other:Shop", "--yes"]) == 0
+    assert f"kept in {FOLDER.resolve()}/before-recovery-1" in capsys.readouterr().out
+    assert sold() == -50
+
+    FOLDER.rename("undone")
+    shutil.move("undone/before-recovery-1", FOLDER)
+
+    assert sold() == 50
