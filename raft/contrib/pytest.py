@@ -1,6 +1,8 @@
-"""A pytest plugin whose `raft_node` fixture gives each test a fresh node. See docs/testing.md.
+"""A pytest plugin that gives each test a fresh node. See docs/testing.md.
 
     pytest_plugins = ["raft.contrib.pytest"]  # in conftest.py
+
+With RAFT_APP, every test gets one. Otherwise, those that use the fixture `raft_node` do.
 
 The plugin is deliberately not registered as an entry point. Otherwise pytest would import this
 library at the start of every test run, before anything else.
@@ -8,50 +10,47 @@ library at the start of every test run, before anything else.
 
 from __future__ import annotations
 
-import os
-import tempfile
 from collections.abc import Iterator
 
 import pytest
 
-from raft.endpoint import Endpoint
+from raft.contrib.testing import fresh_node, new_machine, temporary_folder, uses_real_node
 from raft.interfaces import FSM
 from raft.node import Raft
-from raft.service.dev_node import open_dev_node
-from raft.shared import SharedMachine
-from raft.shared.client.connection import redirect_to
-from raft.testing.clock import allow_skipping
+from raft.service.application import application_name
 
-_STARTUP_TIMEOUT = (
-    30.0  # seconds to wait for the node to become leader; allows for a heavily loaded machine
-)
-_MAX_TMPDIR_BYTES = 79  # leaves room for /raft-XXXXXXXX/raft.sock in a socket path of 103 bytes
+_FOLDER = pytest.StashKey[str]()
 
 
-@pytest.fixture
-def raft_machine() -> FSM:
-    """Return the state machine that `raft_node` runs. Override this fixture to use your own."""
-    return SharedMachine()
+def _node_folder(request: pytest.FixtureRequest) -> str:
+    """Return the test's data folder. Not a fixture, as a project may import `raft_node` alone."""
+    if _FOLDER not in request.node.stash:
+        folder = temporary_folder()
+        request.node.stash[_FOLDER] = folder.name
+        request.node.addfinalizer(folder.cleanup)
+        request.node.addfinalizer(lambda: request.node.stash.__delitem__(_FOLDER))
+    return str(request.node.stash[_FOLDER])
 
 
 @pytest.fixture
-def raft_node(raft_machine: FSM) -> Iterator[Raft]:
+def raft_machine(request: pytest.FixtureRequest) -> FSM:
+    """Return a new state machine for `raft_node`: that of RAFT_APP, or else `SharedMachine`."""
+    return new_machine(_node_folder(request))
+
+
+@pytest.fixture
+def raft_node(request: pytest.FixtureRequest, raft_machine: FSM) -> Iterator[Raft]:
     """Run a fresh single-node cluster for the duration of the test.
 
-    `Shared` objects and caches that were configured with an address are redirected to this node.
-    Child processes find the node through the RAFT_SOCKET environment variable.
+    The application's `RaftClient`s, `Shared` objects and caches are redirected to this node. Child
+    processes find it through the RAFT_SOCKET environment variable.
     """
-    allow_skipping(raft_machine)
-    # Avoid pytest's `tmp_path`, which can exceed the length limit for a Unix socket path.
-    is_short = len(os.fsencode(tempfile.gettempdir())) <= _MAX_TMPDIR_BYTES
-    with tempfile.TemporaryDirectory(prefix="raft-", dir=None if is_short else "/tmp") as folder:
-        address = f"unix://{folder}/raft.sock"
-        with (
-            open_dev_node(folder, raft_machine) as node,
-            Endpoint(node, address),
-            pytest.MonkeyPatch.context() as patch,
-            redirect_to(address),
-        ):
-            patch.setenv("RAFT_SOCKET", address)
-            node.wait_for_leader(_STARTUP_TIMEOUT)
-            yield node
+    with fresh_node(_node_folder(request), raft_machine) as node:
+        yield node
+
+
+@pytest.fixture(autouse=True)
+def _raft_isolation(request: pytest.FixtureRequest) -> None:
+    """Give every test a fresh node, if the project names its state machine."""
+    if application_name() and not uses_real_node():
+        request.getfixturevalue("raft_node")

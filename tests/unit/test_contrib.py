@@ -72,7 +72,7 @@ def manage(*arguments: str, **environment: str) -> str:
     [
         (["check"], "unix:///nowhere/raft.sock", "no issues"),
         (["check"], "n1:7000", "RAFT_SOCKET is invalid"),
-        (["migrate", "--plan"], "", "RAFT_SOCKET is not set: views that use the cluster will fail"),
+        (["migrate", "--plan"], "", "RAFT_SOCKET is not set, and no development node is running"),
         (["check", "--deploy"], "unix:///nowhere/raft.sock", "no node is listening at /nowhere"),
         (["raft", "--help"], "unix:///nowhere/raft.sock", "show the node's state"),
     ],

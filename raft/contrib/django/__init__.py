@@ -2,10 +2,11 @@
 
     INSTALLED_APPS = [..., "raft.contrib.django"]
     MIDDLEWARE = [..., "raft.contrib.django.errors"]
-    RAFT_SOCKET = "unix:///run/shop/raft.sock"
+    RAFT_APP = "shop:Shop"
+    TEST_RUNNER = "raft.contrib.django.testing.Runner"
 
-The node runs in its own process, started with `manage.py raft serve shop.machine:make_node`. This
-keeps `migrate` and additional web workers from starting a second node by accident.
+The node runs in its own process, started with `manage.py raft serve`. This keeps `migrate` and
+additional web workers from starting a second node by accident.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from raft.client import RaftClient
 from raft.contrib.http import answer_to
 from raft.errors import RaftError
 from raft.ipc.discovery import wait_for_address
+from raft.service.application import application_name
 from raft.types import sanitize_for_log
 
 _log = logging.getLogger("raft.contrib.django")
@@ -33,9 +35,12 @@ _cached_client = cache(RaftClient)
 def client() -> RaftClient:
     """Return this process's cached client for the node at `settings.RAFT_SOCKET`.
 
-    If that setting is missing, the node is discovered in the same way as for `Shared()`.
+    If that setting is missing, the node is discovered in the same way as for `RaftClient()`.
     """
-    return _cached_client(wait_for_address(getattr(settings, "RAFT_SOCKET", None)))
+    address = getattr(settings, "RAFT_SOCKET", None)
+    if not address and (hasattr(settings, "RAFT_APP") or application_name()):
+        return _cached_client()  # it finds its node on first use, so an import needs none
+    return _cached_client(wait_for_address(address))
 
 
 def call_on_commit(

@@ -1,0 +1,205 @@
+"""Run the tests of small projects beside a real node, and see which node their commands reach."""
+
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from raft import ExactlyOnce
+from raft.endpoint import Endpoint
+from raft.service.dev_node import open_dev_node
+from raft.testing.fsm import RecordingFSM
+from tests.integration.cli.conftest import SHOP
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+
+ROOT = Path(__file__).parents[3]
+PLUGIN = 'pytest_plugins = ["raft.contrib.pytest"]\n'
+RELEASED_CONFTEST = f"""{PLUGIN}
+import pytest, shop
+
+@pytest.fixture
+def raft_machine():
+    return shop.wrapped()
+
+@pytest.fixture(autouse=True)
+def fresh_node(raft_node):
+    pass
+"""
+TWO_TESTS = """
+import pytest
+{top}
+
+@pytest.mark.parametrize("number", range(2))
+def test_the_first_sale(number):
+    from web import cluster
+    assert cluster.call(b"1") == 1
+"""
+SETTINGS = """
+SECRET_KEY = "x"
+INSTALLED_APPS = ["raft.contrib.django"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+"""
+APP, RUNNER = 'RAFT_APP = "shop:Shop"\n', 'TEST_RUNNER = "raft.contrib.django.testing.Runner"\n'
+DJANGO_TESTS = """
+from django.test import TestCase
+from raft.contrib.django import client
+
+at_import = client()
+
+class First(TestCase):
+    def setUp(self):
+        self.sold = at_import.call(b"1")
+
+    def test_a_sale(self):
+        self.assertEqual(client().call(b"1"), self.sold + 1)
+        {check}
+
+class Second(First):
+    pass
+"""
+
+
+class Project:
+    def __init__(self, folder, real):
+        self.folder, self.real = folder, real
+        self.address = f"unix://{folder}/real.sock"
+
+    def run(self, arguments, files, **variables):
+        for name, text in ({"shop.py": SHOP} | files).items():
+            (self.folder / name).write_text(text)
+        inherited = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
+        own = {"RAFT_SOCKET": self.address, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        done = subprocess.run(
+            [sys.executable, "-W", "error", "-m", *arguments],
+            cwd=self.folder,
+            env=inherited | own | {"PYTHONPATH": str(ROOT)} | variables,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        print(done.stdout)
+        return done.returncode, done.stdout
+
+    def pytest(self, conftest, address="", top="import web", more="", **variables):
+        web = f"import os\nfrom raft import RaftClient\ncluster = RaftClient({address})"
+        tests = TWO_TESTS.format(top=top) + more
+        files = {"conftest.py": conftest, "web.py": web, "test_web.py": tests}
+        return self.run(["pytest", "-q"], files, **variables)
+
+    def django(self, settings, *arguments, is_fresh=True, **variables):
+        tests = DJANGO_TESTS.format(check="self.assertEqual(self.sold, 1)" * is_fresh)
+        files = {"settings.py": SETTINGS + settings, "tests.py": tests}
+        command = arguments or ("django", "test")
+        return self.run(command, files, DJANGO_SETTINGS_MODULE="settings", **variables)
+
+
+@pytest.fixture
+def project():
+    with (
+        tempfile.TemporaryDirectory() as name,
+        open_dev_node(f"{name}/real", ExactlyOnce(real := RecordingFSM())) as node,
+        Endpoint(node, f"{name}/real.sock"),
+    ):
+        yield Project(Path(name), real)
+
+
+@pytest.mark.parametrize("name", ["Shop", "database"])
+def test_with_raft_app_each_test_and_its_children_have_a_fresh_node(project, name):
+    more = """
+def test_a_child_process():
+    import subprocess, sys
+    program = "import pytest, web; web.cluster.call(b'1')"
+    subprocess.run([sys.executable, "-c", program], check=True)
+    assert web.cluster.call(b"1") == 2
+"""
+    assert project.pytest(PLUGIN, more=more, RAFT_APP=f"shop:{name}")[0] == 0
+    assert project.real.commands() == []
+    assert not (project.folder / "data").exists()
+
+
+@pytest.mark.parametrize("top", ["import web", ""], ids=["at the top", "inside the test"])
+@pytest.mark.parametrize("address", ["os.environ['RAFT_SOCKET']", "'real.sock'"])
+def test_the_imported_client_of_a_released_project_follows_the_fixture(project, address, top):
+    assert project.pytest(RELEASED_CONFTEST, address, top, RAFT_SOCKET="other.sock")[0] == 0
+    assert project.real.commands() == []
+
+
+def test_a_client_that_a_test_creates_keeps_any_address_but_the_real_one(project):
+    more = """
+from raft import RaftClient
+
+def test_both():
+    with RaftClient("real.sock") as own, RaftClient("production.sock") as usual:
+        own.call(b"own")
+        assert usual.call(b"7") == 7
+"""
+    assert project.pytest(RELEASED_CONFTEST, more=more, RAFT_SOCKET="production.sock")[0] == 0
+    assert project.real.commands() == [b"own"]
+
+
+@pytest.mark.parametrize(("address", "app"), [("", ""), ("'real.sock'", "shop:Shop")])
+def test_without_a_fresh_node_a_new_project_is_refused(project, address, app):
+    status, output = project.pytest("", address, RAFT_APP=app)
+
+    assert (status, project.real.commands()) == (1, [])
+    assert "raft.contrib.pytest" in output
+
+
+@pytest.mark.parametrize("name", ["instance", "own_node"])
+def test_an_application_that_cannot_be_made_again_is_refused(project, name):
+    conftest = f"{PLUGIN}import shop\nshop.ADDRESS = '127.0.0.1:1'"
+
+    status, output = project.pytest(conftest, RAFT_APP=f"shop:{name}")
+
+    assert (status, "each test needs a new state machine" in output) == (1, True)
+    assert not (project.folder / "own").exists()
+
+
+def test_raft_test_socket_selects_the_real_node(project):
+    project.pytest(PLUGIN, RAFT_APP="shop:Shop", RAFT_TEST_SOCKET="real.sock")
+
+    assert project.real.commands() == [b"1", b"1"]
+
+
+def test_a_released_project_without_the_fixture_keeps_its_real_node(project):
+    project.pytest(PLUGIN, "os.environ['RAFT_SOCKET']")
+
+    assert project.real.commands() == [b"1", b"1"]
+
+
+@pytest.mark.parametrize("options", [[], ["--parallel", "2"]])
+def test_djangos_runner_gives_each_test_a_fresh_node(project, options):
+    assert project.django(APP + RUNNER, "django", "test", *options)[0] == 0
+    assert project.real.commands() == []
+
+
+def test_django_needs_no_node_to_import_and_check_a_project(project):
+    status, output = project.django(APP + RUNNER, RAFT_SOCKET="")
+
+    assert (status, "W002" in output) == (0, False)
+
+
+def test_django_refuses_the_real_node_without_the_runner(project):
+    status, output = project.django(APP)
+
+    assert (status, project.real.commands()) == (1, [])
+    assert RUNNER.strip() in output
+
+
+def test_a_released_django_project_gets_one_notice(project):
+    status, output = project.django("", is_fresh=False)
+
+    assert (status, len(project.real.commands())) == (0, 4)
+    assert output.count("these tests use the real node") == 1
+
+
+def test_pytest_django_takes_the_application_from_the_settings(project):
+    (project.folder / "conftest.py").write_text(PLUGIN)
+
+    status, output = project.django(APP, "pytest", "-p", "pytest_django.plugin", "tests.py")
+
+    assert (status, "2 passed" in output, project.real.commands()) == (0, True, [])
