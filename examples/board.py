@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import json
-import os
 from pathlib import Path
 from typing import Any
 
-from raft import Log, Raft, SnapshotReader
-from raft.folder import open_node
-from raft.sessions import ExactlyOnce
+from raft import Log, SnapshotReader
 
 PAGE = Path(__file__).with_name("board.html").read_text()
 """The HTML template of the Flask and Django examples, in syntax that both engines support."""
@@ -41,9 +38,3 @@ class Board:
     def restore(self, reader: SnapshotReader) -> None:
         """Replace the state with the contents of a snapshot."""
         self.state = json.loads(reader.read())
-
-
-def make_node() -> Raft:
-    """Start this host's node. `raft serve` calls this factory."""
-    members = json.loads(os.environ["MEMBERS"])
-    return open_node(os.environ["FOLDER"], ExactlyOnce(Board()), os.environ["HOST"], members)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
@@ -17,7 +16,7 @@ from examples.kv.tour import free_address
 
 HOSTS = ("host1", "host2", "host3")
 _STOP_TIMEOUT = 10.0
-_BOARD_NODE = "examples.board:make_node"
+_BOARD_NODE = "examples.board:Board"
 
 
 class Host:
@@ -26,15 +25,15 @@ class Host:
     def __init__(
         self, name: str, folder: Path, members: dict[str, str], web: tuple[str, ...], node: str
     ):
-        self._node_factory = node
         self.name = name
         self.http = free_address()
         self.socket = f"unix://{folder}/{name}.sock"
         self.log = folder / f"{name}.log"
         self._environment = os.environ | {
+            "RAFT_APP": node,
             "HOST": name,
             "FOLDER": str(folder / name),
-            "MEMBERS": json.dumps(members),
+            "MEMBERS": ",".join(map("=".join, members.items())),
             "RAFT_SOCKET": self.socket,
         }
         self._web_command = [part.format(http=self.http) for part in web]
@@ -49,7 +48,7 @@ class Host:
 
     def start_node(self) -> subprocess.Popen[bytes]:
         """Start the node process, or restart it after a crash."""
-        self.node = self._start("raft", "serve", self._node_factory)
+        self.node = self._start("raft", "serve")
         return self.node
 
     def start_web(self) -> subprocess.Popen[bytes]:
@@ -72,8 +71,8 @@ class Host:
 def three_hosts(folder: Path, *web: str, node: str = _BOARD_NODE) -> Iterator[list[Host]]:
     """Run three hosts that keep their data and logs in `folder`.
 
-    `web` is the web server's Python module followed by its arguments. `node` is the node factory
-    that is passed to `raft serve`.
+    `web` is the web server's Python module followed by its arguments. `node` is the state machine,
+    as RAFT_APP names it.
     """
     members = {name: free_address() for name in HOSTS}
     hosts: list[Host] = []

@@ -21,6 +21,7 @@ x-node: &node
     start_period: 60s
 
 x-environment: &environment
+  RAFT_APP: board:Board
   MEMBERS: n1=n1:7000,n2=n2:7000,n3=n3:7000
   SECRET_FILE: /run/secrets/raft
   RAFT_CLIENTS: 0.0.0.0:7100

@@ -69,6 +69,7 @@ spec:
         - name: node
           image: raft-threads:0.3.0  # the name in your registry
           env:
+            - {name: RAFT_APP, value: "board:Board"}
             - name: HOST
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: MEMBERS

@@ -10,4 +10,6 @@ TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
 ROOT_URLCONF = "examples.django_app.urls"
 USE_TZ = True
 
+RAFT_APP = "examples.board:Board"
+TEST_RUNNER = "raft.contrib.django.testing.Runner"
 RAFT_SOCKET = os.environ.get("RAFT_SOCKET", "unix:///run/board/raft.sock")

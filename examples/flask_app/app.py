@@ -16,7 +16,7 @@ from raft.contrib.flask import handle_errors
 
 app = Flask(__name__)
 handle_errors(app)
-cluster = RaftClient(os.environ["RAFT_SOCKET"])
+cluster = RaftClient()
 
 
 @app.get("/")

@@ -2,7 +2,7 @@
 
 from examples.hosts import run
 
-NODE = "examples.shop.database:make_node"
+NODE = "examples.shop.database:machine"
 WEB = ("gunicorn", "--bind={http}", "--workers=3", "--threads=4", "examples.shop.app:app")
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from typing import Any
 
 from flask import Flask, abort, jsonify, request
@@ -39,7 +38,7 @@ curl {url}reports/orders
 app = Flask(__name__)
 app.config["MAX_CONTENT_LENGTH"] = 64 * 1024
 handle_errors(app)
-cluster = RaftClient(os.environ["RAFT_SOCKET"])
+cluster = RaftClient()
 
 
 @app.get("/")
@@ -74,7 +73,7 @@ def report(name: str) -> ResponseReturnValue:
     if name not in REPORTS:
         abort(404, f"the reports are: {', '.join(REPORTS)}")
     cluster.read_barrier(TIMEOUT).result()
-    with reading(os.environ["FOLDER"]) as db:
+    with reading(cluster.stats()["folder"]) as db:
         return jsonify(list(db.query(REPORTS[name])))
 
 

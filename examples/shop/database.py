@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
+from pathlib import Path
 
-from raft import Raft
-from raft.folder import open_node
 from raft.sessions import ExactlyOnce
 from raftsqlite import Database, SQLiteFSM
 
@@ -78,8 +76,6 @@ def apply(db: Database, command: bytes) -> object:
     raise ValueError(f"unknown command {command!r:.100}")
 
 
-def make_node() -> Raft:
-    """Start this host's node. `raft serve` calls this factory."""
-    folder, members = os.environ["FOLDER"], json.loads(os.environ["MEMBERS"])
-    fsm = SQLiteFSM(folder, apply, migrations=MIGRATIONS)
-    return open_node(folder, ExactlyOnce(fsm, lifetime=KEY_LIFETIME), os.environ["HOST"], members)
+def machine(folder: Path) -> ExactlyOnce:
+    """Return the state machine for a node's folder. `raft serve` calls this function."""
+    return ExactlyOnce(SQLiteFSM(folder, apply, migrations=MIGRATIONS), lifetime=KEY_LIFETIME)

@@ -17,7 +17,7 @@ _LINK = re.compile(r"\[([^]]*)\]\([^)]*\)")
 
 CONTENTS = {
     "The library": "tutorial porting state-machines sqlite servers testing interop faq compare",
-    "Built on top": "shared functions asyncio",
+    "Built on top": "shared functions asyncio testing-shared",
     "Running a cluster": "install containers operating web backup upgrading old-releases"
     " security transports metrics performance",
     "Contributing": "architecture stores verification references",
@@ -28,6 +28,7 @@ SECTIONS = {
     "serve": ("install", "Run the node as a service"),
     "status": ("operating", "Reading `raft status`"),
     "doctor": ("operating", "When something is wrong"),
+    "bootstrap": ("servers", "Building the node yourself"),
     "add": ("operating", "Adding a server"),
     "replace": ("operating", "Replacing a lost server"),
     "move": ("operating", "Moving a server"),

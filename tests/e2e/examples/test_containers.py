@@ -12,7 +12,7 @@ import re
 import shlex
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -20,7 +20,7 @@ import yaml
 
 import raft
 from examples.kv.tour import free_address
-from raft.shared import Shared
+from raft import RaftClient
 from raft.testing.cluster import wait_for
 from tests.e2e.processes.hosts import PATIENCE, ROOT
 from tests.e2e.processes.test_ports import probe
@@ -55,7 +55,9 @@ def kubernetes() -> list[dict[str, str]]:
 def systemd() -> list[dict[str, str]]:
     unit = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/install.md").read_text(), re.DOTALL)[0]
     assert re.search(r"^ExecStart=\S+/raft serve$", unit, re.MULTILINE)
-    given = assigned(re.findall(r"^Environment=(.*)$", unit, re.MULTILINE))
+    assert "\nEnvironmentFile=/etc/shop/raft.env\n" in unit
+    page = (ROOT / "docs/install.md").read_text()
+    given = assigned(re.findall(r"^ {3}([A-Z_]+=.*)$", page, re.MULTILINE))
     return [given | {"HOST": name, "RAFT_HEALTH": "added"} for name in ("n1", "n2", "n3")]
 
 
@@ -70,6 +72,8 @@ def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path,
             (folder := tmp_path / node["HOST"]).mkdir()
             here = {
                 "MEMBERS": ",".join(map("=".join, members.items())),
+                "RAFT_APP": node["RAFT_APP"].replace("shop:Shop", "board:Board"),
+                "PYTHONPATH": f"{ROOT}:{ROOT / 'examples'}",
                 "SECRET_FILE": str(secret),
                 "FOLDER": str(folder),
                 "RAFT_SOCKET": f"unix://{folder}/s",
@@ -81,7 +85,7 @@ def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path,
             node |= {name: here[name] for name in node.keys() & here.keys()}
             command = [sys.executable, "-m", *json.loads(*of_image("CMD"))]
             environment = os.environ | {
-                "PYTHONPATH": str(ROOT),
+                "PYTHONPATH": here["PYTHONPATH"],
                 "RAFT_SOCKET": f"unix://{folder}/s",
             }
             process = subprocess.Popen(command, cwd=folder, env=environment | node)
@@ -92,8 +96,8 @@ def test_three_nodes_become_ready_and_serve_an_application(deployment, tmp_path,
         monkeypatch.setenv("SECRET_FILE", str(secret))
         for count, node in enumerate(nodes, 1):
             address = node.get("RAFT_SOCKET") or f"tcp://{node['RAFT_CLIENTS']}"
-            with closing(Shared(address, timeout=PATIENCE)) as shared:
-                assert shared.counter("visits").add() == count
+            with RaftClient(address) as client:
+                assert client.call(b'{"count": 1}', PATIENCE) == count
 
 
 def test_systemd_signals_only_the_main_process_of_a_worker():

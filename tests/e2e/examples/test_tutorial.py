@@ -23,7 +23,9 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs/tutorial.md").read_text()
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-USE = re.compile(r"^from (\w+) import|(?:python|pytest --quiet) (\w+)\.py|(\w+):app", re.MULTILINE)
+USE = re.compile(
+    r"^from (\w+) import|(?:python|pytest --quiet) (\w+)\.py|(\w+):app|RAFT_APP=(\w+)", re.MULTILINE
+)
 TIMEOUT = 240  # seconds, on a busy machine
 
 
@@ -48,7 +50,7 @@ def translate(page):
             unused.add(name[1])
         elif language == "sh":
             script.append(f'{{\n{text}}} >"$HOME/{number}.out"')
-            unused -= used_by(text, files)
+            unused -= used_by(text, files) | ({"conftest"} if "pytest --" in text else set())
         else:
             assert (language, previous) == ("text", "sh"), f"nothing runs this block: {text}"
             outputs[f"{number - 1}.out"] = text

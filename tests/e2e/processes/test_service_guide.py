@@ -54,7 +54,7 @@ def hosts(tmp_path: Path) -> Iterator[list[str]]:
     files = re.findall(r"```python\n# ((?:shop|web|tasks)\.py)\n(.*?)```", text, re.DOTALL)
     for name, content in files:
         (tmp_path / name).write_text(content)
-    (script,) = re.findall(r"```\n(for n in .*?done)\n", text, re.DOTALL)
+    (script,) = re.findall(r"```\n(export RAFT_APP.*?done)\n", text, re.DOTALL)
     with (tmp_path / "log").open("wb") as log:
         shell = subprocess.Popen(
             ["bash", "-c", f"{script}\nwait"],

@@ -32,7 +32,7 @@ def test_the_list_and_the_readme_have_all_pages_in_one_order_with_the_library_fi
 
 
 @pytest.mark.parametrize(
-    "word", ["add_voter", "add_nonvoter", "recover_cluster", "peers.json", "freezegun", "choose"]
+    "word", ["add_voter", "add_nonvoter", "recover_cluster", "peers.json", "freezegun", "RAFT_APP"]
 )
 def test_a_user_of_the_go_library_finds_a_section_by_a_name(word):
     assert word in show([word], {}).partition("\n")[0]
@@ -62,7 +62,7 @@ def test_whole_words_of_headings_come_first():
 
 
 def test_a_comment_in_a_program_does_not_end_a_section():
-    assert "gunicorn --bind" in show(["with your own state machine"], {})
+    assert "uWSGI" in show(["inside the web server"], {})
 
 
 def test_each_command_has_its_arguments_an_example_and_its_section():

@@ -57,12 +57,17 @@ class TestOwnMachine:
 """
 
 
+def programs_of(page: str) -> dict[str, str]:
+    guide = (ROOT / f"docs/{page}.md").read_text()
+    return dict(re.findall(r"```python\n# (\S+\.py)\n(.*?)```", guide, re.DOTALL))
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_each_test_of_the_guide_and_of_others_has_a_fresh_node(tmp_path: Path) -> None:
-    guide = (ROOT / "docs/testing.md").read_text()
-    files = dict(re.findall(r"```python\n# (\S+\.py)\n(.*?)```", guide, re.DOTALL))
-    for name, content in (files | {"test_more.py": MORE}).items():
+@pytest.mark.parametrize(("page", "count"), [("testing", 3), ("testing-shared", 11)])
+def test_each_test_of_the_guide_has_a_fresh_node(tmp_path: Path, page: str, count: int) -> None:
+    more = programs_of("servers") if page == "testing" else {"test_more.py": MORE}
+    for name, content in (more | programs_of(page)).items():
         (tmp_path / name).write_text(content)
 
     (long := tmp_path / ("long" * 30)).mkdir()  # too long for the path of a socket
@@ -81,4 +86,4 @@ def test_each_test_of_the_guide_and_of_others_has_a_fresh_node(tmp_path: Path) -
     )
 
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "11 passed" in done.stdout
+    assert f"{count} passed" in done.stdout
