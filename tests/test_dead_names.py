@@ -8,7 +8,11 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from tests.test_porting import exported_names, snake_case
+
+pytestmark = pytest.mark.timeout(120)  # reading all sources takes long on a busy machine
 
 ROOT = Path(__file__).parents[1]
 PRODUCT = [path for folder in ("raft", "raftsqlite") for path in (ROOT / folder).rglob("*.py")]

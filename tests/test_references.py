@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.timeout(120)  # reading all sources takes long on a busy machine
+
 ROOT = Path(__file__).resolve().parent.parent
 MOST_EXCUSED = 59
 

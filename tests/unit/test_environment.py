@@ -33,6 +33,7 @@ def test_eventlet_is_refused_by_name(eventlet):
         TCPTransport("127.0.0.1:0")
 
 
+@pytest.mark.slow
 def test_an_old_cbor2_is_called_that():
     script = """
 import cbor2
@@ -53,6 +54,7 @@ def run(script: str) -> str:
     return found.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["raft", "raftsqlite"])
 def test_windows_is_named_when_the_package_is_imported(package):
     script = f"""
@@ -87,6 +89,7 @@ def test_another_package_of_the_same_import_name_is_called_that(tmp_path):
     assert "`pip uninstall raft`, then run `pip install" in ran.stderr
 
 
+@pytest.mark.slow
 def test_a_lack_of_threads_at_the_end_of_the_program_is_called_that():
     script = """
 import threading

@@ -162,6 +162,7 @@ def run(script: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "say", ["log.warning('the last')", "import atexit; atexit.register(log.warning, 'the last')"]
 )
@@ -198,5 +199,6 @@ os.fdopen(out, "rb", closefd=False).read(MUCH - 1)
 """
 
 
+@pytest.mark.slow
 def test_a_child_of_a_fork_without_hooks_writes_its_own_records_alone():
     assert run(FORK).stdout == "the child's, the parent's, "

@@ -145,6 +145,7 @@ def test_a_guard_lets_its_own_process_pass():
     ForkGuard("node n1").check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("advice", [18, -1])  # -1 stands for a system without it
 @pytest.mark.parametrize("fork", ["os.fork()", "ctypes.PyDLL(None).fork()"])
 def test_a_guard_names_the_cure_in_a_forked_child(fork, advice):

@@ -462,6 +462,7 @@ def test_a_newer_version_is_refused(log, folder, stable):
         SegmentLog(folder, stable)
 
 
+@pytest.mark.slow
 def test_the_log_of_an_sqlite_store_moves_and_is_missed_there(tmp_path, folder):
     logs = [*entries(3, 400, size=30_000), Log(401, 2, LogType.NOOP).sealed()]
     with SQLiteStore(tmp_path / "raft.db") as stable:

@@ -64,6 +64,7 @@ def operator(
         yield Operator(address, capsys)
 
 
+@pytest.mark.slow
 def test_a_script_gets_the_status_as_json(cluster: Cluster, operator: Operator) -> None:
     leader = cluster.leader()
 
@@ -85,6 +86,7 @@ def test_every_command_takes_json() -> None:
     ] == []
 
 
+@pytest.mark.slow
 def test_a_script_gets_changes_of_the_members_as_json(cluster: Cluster, operator: Operator) -> None:
     old, new = cluster.followers()[0], cluster.add()
     named = {"id": new.id, "address": new.address}
@@ -101,6 +103,7 @@ def test_a_script_gets_changes_of_the_members_as_json(cluster: Cluster, operator
     assert f"there is no server {new.id!r}" in json.loads(operator.errors)["error"]
 
 
+@pytest.mark.slow
 def test_a_script_learns_what_a_restore_has_kept(operator: Operator, tmp_path: Path) -> None:
     backup = str(tmp_path / "monday.raft")
     index = json.loads(operator.run("backup", backup, "--json"))["index"]
@@ -111,6 +114,7 @@ def test_a_script_learns_what_a_restore_has_kept(operator: Operator, tmp_path: P
     assert [found["kept"]] == [str(path) for path in tmp_path.glob("before-*.raft")]
 
 
+@pytest.mark.slow
 def test_what_cron_runs_is_silent_until_something_is_wrong(
     cluster: Cluster, operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,6 +194,7 @@ def test_a_write_is_timed_on_its_way(cluster: Cluster, operator: Operator) -> No
     assert operator.run("ping").startswith("A write takes ")
 
 
+@pytest.mark.slow
 def test_a_server_comes_in_without_a_vote(cluster: Cluster, operator: Operator) -> None:
     new = cluster.add()
 
@@ -202,6 +207,7 @@ def test_a_server_comes_in_without_a_vote(cluster: Cluster, operator: Operator) 
     assert f"{new.id} is already a voter" in operator.errors
 
 
+@pytest.mark.slow
 def test_a_replacement_goes_on_where_an_interrupted_one_has_ended(
     cluster: Cluster, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -263,6 +269,7 @@ def test_people_see_how_far_a_new_server_is(
     assert words[0].partition(" (")[0].endswith(" entries behind")
 
 
+@pytest.mark.slow
 def test_the_last_majority_cannot_be_removed(cluster: Cluster, operator: Operator) -> None:
     leader, (lost, healthy) = cluster.leader(), cluster.followers()
     cluster.stop(lost)
@@ -279,6 +286,7 @@ def test_the_last_majority_cannot_be_removed(cluster: Cluster, operator: Operato
         assert f"{leader.id} is the only voter, and a cluster needs at least one" in operator.errors
 
 
+@pytest.mark.slow
 def test_a_mistyped_id_gets_the_same_answer_from_each_command(operator: Operator) -> None:
     for command, *rest in (["remove"], ["demote"], ["transfer"], ["move", "n9:1"]):
         operator.run(command, "n9", *rest, status=EXIT_FAILED)
@@ -314,6 +322,7 @@ def test_a_server_that_answers_is_not_moved(
     assert cluster.leader().node.get_configuration().result() == before
 
 
+@pytest.mark.slow
 def test_settings_change_while_the_node_runs(cluster: Cluster, operator: Operator) -> None:
     before = operator.run("config", "get").splitlines()
     assert "trailing_logs=10240" in before
@@ -419,6 +428,7 @@ def test_a_command_for_the_leader_names_the_host_to_run_it_on(
     assert operator.errors.endswith(f". Run this on the host of {leader}\n")
 
 
+@pytest.mark.slow
 def test_commands_for_the_leader_work_on_any_host(
     cluster: Cluster, operator: Operator, tmp_path: Path
 ) -> None:
@@ -463,6 +473,7 @@ def test_a_transfer_without_effect_has_failed(
         assert said.startswith(f"the leader is {leader.id}. The election of ")
 
 
+@pytest.mark.slow
 def test_the_state_of_another_cluster_comes_only_if_that_is_meant(
     cluster: Cluster, operator: Operator, tmp_path: Path
 ) -> None:
@@ -483,6 +494,7 @@ def test_the_state_of_another_cluster_comes_only_if_that_is_meant(
     assert cluster.assert_same_state() == [b"test-0"]
 
 
+@pytest.mark.slow
 def test_a_wrong_restore_is_taken_back(
     cluster: Cluster, operator: Operator, tmp_path: Path
 ) -> None:
@@ -624,6 +636,7 @@ def test_wrong_arguments_have_a_status_of_their_own(
     assert ended.value.code == 2
 
 
+@pytest.mark.slow
 def test_what_is_typed_and_would_not_be_used_is_an_error(
     cluster: Cluster, operator: Operator, capsys: pytest.CaptureFixture[str]
 ) -> None:

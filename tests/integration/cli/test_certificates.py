@@ -49,6 +49,7 @@ def test_servers_with_its_certificates_talk(folder):
     assert ask(folder) == RESPONSE
 
 
+@pytest.mark.slow
 def test_it_is_a_command_of_raft_with_answers_for_scripts(tmp_path, capsys):
     folder = tmp_path / "authority"
 

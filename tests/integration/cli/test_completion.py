@@ -71,6 +71,7 @@ def cluster(tab: Tab, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_servers_are_offered_to_the_commands_that_can_take_them(
     cluster: Cluster, tab: Tab, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -91,6 +91,7 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 @in_segments
 def test_inspect_shows_what_a_stopped_server_has_and_changes_nothing(
     stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
@@ -299,6 +300,7 @@ def have_leader_do(change: Callable[[Raft], IndexFuture], *nodes: Raft) -> bool:
     return bool(leaders) and change(leaders[0]).exception(ANSWER) is None
 
 
+@pytest.mark.slow
 def test_nothing_is_recovered_beside_a_server_that_was(
     app: str, stopped: Path, members: dict[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -313,6 +315,7 @@ def test_nothing_is_recovered_beside_a_server_that_was(
     assert f"n2 at {members['n2']} belongs to another cluster" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_nothing_is_recovered_while_a_server_knows_a_leader(
     app: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -383,6 +386,7 @@ def test_recover_is_for_a_service_that_was_stopped(
     assert capsys.readouterr().err.endswith(". Stop this service first\n")
 
 
+@pytest.mark.slow
 def test_recover_needs_a_server_with_data(
     app: str, stopped: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -421,6 +425,7 @@ def test_the_log_of_a_command_does_not_control_the_terminal(arguments: list[str]
     assert r"cause=x\x1b[2J" in said
 
 
+@pytest.mark.slow
 def test_a_service_logs_json_if_that_is_wanted() -> None:
     command = [sys.executable, "-c", LOGGING, "serve", "app", "--socket=unix:///s", "--json"]
 

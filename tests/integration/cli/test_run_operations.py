@@ -77,6 +77,7 @@ def suspended(run):
 # ---- schedules ----
 
 
+@pytest.mark.slow
 def test_a_schedule_is_shown_with_its_zone_and_next_due_time(worker, raft, visitor):
     row = f"new year @yearly Asia/Tokyo {NEXT_YEAR}-01-01 00:00:00 JST"
 
@@ -93,6 +94,7 @@ def test_a_schedule_is_shown_with_its_zone_and_next_due_time(worker, raft, visit
     ]
 
 
+@pytest.mark.slow
 def test_doctor_names_a_schedule_without_a_worker_until_it_is_removed(worker, shared, raft):
     remove = "runs", "new year", "--remove-schedule"
     assert "new year" not in raft("doctor")[1]
@@ -158,6 +160,7 @@ def test_a_node_without_the_queries_shows_no_schedules(worker, shared, raft, vis
 # ---- runs ----
 
 
+@pytest.mark.slow
 def test_doctor_names_a_run_that_waits_for_other_code(shared, raft):
     run = shared.durable(lambda order: 1, name="sell").start(17)
     shared.durable(lambda: 2, name="sell")
@@ -199,6 +202,7 @@ def test_doctor_does_not_name_runs_that_sleep_or_wait_for_a_retry(shared):
     assert list(diagnose_functions(shared._parts, time.time())) == []
 
 
+@pytest.mark.slow
 def test_a_failed_run_names_its_failing_step(shared, raft, visitor):
     sell = shared.durable(lambda: [step(str), step(int, "x")], name="sell", tries=1)
     with shared.work(1), pytest.raises(RunFailedError):
@@ -249,6 +253,7 @@ def test_the_page_deletes_a_run(shared, visitor):
         run.look()
 
 
+@pytest.mark.slow
 def test_an_operator_sends_messages(shared, raft, visitor):
     chat = shared.durable(lambda: [receive("the user"), receive("the user")], name="chat")
     with shared.work(1):
@@ -313,6 +318,7 @@ def test_an_operator_cancels_a_run_with_cleanup(shared, raft, visitor, way):
     assert released == ["seat"]
 
 
+@pytest.mark.slow
 def test_the_page_names_the_zone_of_a_time(shared, visitor):
     run = shared.durable(lambda: 1, name="sell").start()
     zone = re.escape(run.look().started.astimezone().tzname())

@@ -36,6 +36,7 @@ def client(cluster: Cluster, tmp_path: Path) -> Iterator[RaftClient]:
         yield served.enter_context(RaftClient(f"unix://{tmp_path}/{follower.id}.sock"))
 
 
+@pytest.mark.slow
 def test_members_change_from_any_host(cluster: Cluster, client: RaftClient) -> None:
     new = cluster.add()
 
@@ -54,6 +55,7 @@ def test_leadership_is_handed_over_from_any_host(cluster: Cluster, client: RaftC
     assert client.leadership_transfer(own) == own  # which asks for its own election
 
 
+@pytest.mark.slow
 def test_a_host_that_does_not_lead_replaces_the_state_of_all(
     cluster: Cluster, client: RaftClient, tmp_path: Path
 ) -> None:

@@ -36,6 +36,7 @@ def test_every_server_takes_commands_and_shows_them_at_once() -> None:
         cluster.assert_same_state()
 
 
+@pytest.mark.slow
 def test_many_callers_of_one_follower_get_each_their_own_answer() -> None:
     with Cluster(3) as cluster:
         cluster.leader()
@@ -98,6 +99,7 @@ class Counted(RecordingFSM):
         return len(self.commands()) + len(question)
 
 
+@pytest.mark.slow
 def test_every_server_answers_questions() -> None:
     with Cluster(3, make_fsm=Counted) as cluster:
         cluster.leader()

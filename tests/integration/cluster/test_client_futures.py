@@ -92,6 +92,7 @@ def test_errors_arrive_in_the_future(either):
         either.apply("text")
 
 
+@pytest.mark.slow
 def test_commands_keep_their_order_when_the_queue_is_full(either, leader):
     commands = [b"%04d" % number for number in range(100)]
 
@@ -151,6 +152,7 @@ def test_a_follower_rejects_writes_and_serves_read_barriers(cluster, leader, add
         assert isinstance(client.barrier().exception(ANSWER), NotLeaderError)
 
 
+@pytest.mark.slow
 def test_a_future_keeps_its_client_connected(client, leader, address):
     future = RaftClient(address).apply(b"wait")
     gc.collect()
@@ -159,6 +161,7 @@ def test_a_future_keeps_its_client_connected(client, leader, address):
     assert future.result(ANSWER) == 1
 
 
+@pytest.mark.slow
 def test_the_outcome_is_unknown_if_the_connection_ends(leader, address):
     with RaftClient(address) as client:
         with Endpoint(leader.node, address):
@@ -195,6 +198,7 @@ def test_a_forked_child_cannot_wait_for_its_parents_request(client, monkeypatch)
             future.result()
 
 
+@pytest.mark.slow
 def test_apply_does_not_block_a_thread_on_a_node_that_reads_nothing(client, monkeypatch):
     client.barrier().result(ANSWER)
     resume = threading.Event()

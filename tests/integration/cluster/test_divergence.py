@@ -70,6 +70,7 @@ def test_the_one_that_differs_is_named(caplog: pytest.LogCaptureFixture) -> None
     assert f"the state machine of {odd.id} differs from the others" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_restart_mends_no_state() -> None:
     with Cluster(3, make_fsm=DigestFSM) as cluster:
         leader = cluster.leader()
@@ -101,6 +102,7 @@ def test_who_is_down_is_silent_and_of_two_both_differ(caplog: pytest.LogCaptureF
     assert caplog.text.count("find out which state is correct before you remove any") == 2
 
 
+@pytest.mark.slow
 def test_an_operator_compares_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     address = f"unix://{tmp_path}/raft.sock"
     with Cluster(3, make_fsm=DigestFSM) as cluster, Endpoint(cluster.leader().node, address):

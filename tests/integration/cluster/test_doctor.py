@@ -58,6 +58,7 @@ def says(node: Raft, pattern: str) -> str:
     return str(found[0])
 
 
+@pytest.mark.slow
 def test_a_healthy_cluster(doctor: Doctor) -> None:
     with Cluster(3) as cluster:
         leader, follower = cluster.leader(), cluster.followers()[0]
@@ -125,6 +126,7 @@ def test_servers_that_cannot_be_reached_and_one_that_lost_its_folder(
     assert doctor(leader)[0] == EXIT_UNHEALTHY
 
 
+@pytest.mark.slow
 def test_a_cluster_that_no_server_may_leave(doctor: Doctor) -> None:
     with Cluster(2) as cluster:
         leader = cluster.leader()

@@ -110,6 +110,7 @@ def client(follower: Member, address: str) -> Iterator[RaftClient]:
         yield client
 
 
+@pytest.mark.slow
 def test_commands_and_questions_are_answered(client: RaftClient) -> None:
     assert [client.call(b"a", ANSWER), client.call(b"a", ANSWER)] == [1, 2]
     assert client.query(b"a", ANSWER) == 2
@@ -192,6 +193,7 @@ def test_a_signal_handler_that_raises_spoils_no_later_call(
                 return
 
 
+@pytest.mark.slow
 def test_a_call_that_an_exception_has_ended_is_withdrawn(
     client: RaftClient, cluster: Cluster, follower: Member
 ) -> None:
@@ -216,6 +218,7 @@ def test_a_call_that_an_exception_has_ended_is_withdrawn(
     assert follower.fsm.fsm.commands() == [b"first", b"last"]
 
 
+@pytest.mark.slow
 def test_a_client_works_without_poll(client: RaftClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """eventlet takes it away."""
     monkeypatch.delattr(select, "poll")
@@ -223,6 +226,7 @@ def test_a_client_works_without_poll(client: RaftClient, monkeypatch: pytest.Mon
     assert [client.call(b"a", ANSWER) for _ in range(3)] == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("most", [2, raft.ipc.connection.MAX_IN_FLIGHT_REQUESTS])
 def test_many_threads_share_a_client(
     client: RaftClient, monkeypatch: pytest.MonkeyPatch, most: int
@@ -322,6 +326,7 @@ def test_readers_wait_for_those_who_were_answered_with_them(cluster: Cluster) ->
     assert batch.send() is None
 
 
+@pytest.mark.slow
 def test_members_are_changed_on_the_leader(cluster: Cluster, address: str) -> None:
     leader, new = cluster.leader(), cluster.add()
     with Endpoint(leader.node, address), RaftClient(address) as client:
@@ -460,6 +465,7 @@ def test_a_file_that_a_process_left_behind_is_replaced(follower: Member, address
     assert not os.path.exists(path)
 
 
+@pytest.mark.slow
 def test_a_file_that_was_removed_is_made_anew(
     follower: Member,
     address: str,
@@ -606,6 +612,7 @@ def test_a_request_that_is_too_large_is_refused_and_not_kept(
     assert client.call(b"a", ANSWER) == 1
 
 
+@pytest.mark.slow
 def test_requests_that_would_fill_the_memory_are_refused_at_once(
     cluster: Cluster, client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -666,6 +673,7 @@ def test_a_client_that_reads_late_holds_nobody_up(client: RaftClient, address: s
         assert answer_to(slow, dump_value(["query", b"a", ANSWER, False]), 2) == LARGE
 
 
+@pytest.mark.slow
 def test_a_client_that_does_not_read_on_is_let_go(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -741,6 +749,7 @@ def test_an_endpoint_outlives_a_lack_of_threads(
     assert client.call(b"a", ANSWER) == 1
 
 
+@pytest.mark.slow
 def test_who_finds_no_place_waits_no_longer_than_asked(
     client: RaftClient, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -766,6 +775,7 @@ def test_clients_that_nobody_has_closed_give_their_places_back(
     assert answers == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.slow
 def test_an_endpoint_that_hangs_up_is_not_asked_for_ever(address: str) -> None:
     """It lets everybody in, and answers nobody."""
     listening = socket.socket(socket.AF_UNIX)
@@ -957,6 +967,7 @@ def test_connections_that_are_reset_hold_nobody_up(
     assert "endpoint cannot take a connection" not in caplog.text
 
 
+@pytest.mark.slow
 def test_new_certificates_count_at_once(follower: Member, port: str, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     first, second = Authority(tmp_path), Authority(tmp_path / "new")

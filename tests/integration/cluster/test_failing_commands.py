@@ -40,6 +40,7 @@ class JsonFSM(RecordingFSM):
         return super().apply(log)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "expected"), [(NESTED, RecursionError), (MISSING, FileNotFoundError)]
 )

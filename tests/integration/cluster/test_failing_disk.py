@@ -113,6 +113,7 @@ class BlindStore(InmemStore):
         return super().last_index()
 
 
+@pytest.mark.slow
 def test_a_store_that_cannot_be_read_when_leadership_ends_is_tried_again() -> None:
     with Cluster(0) as cluster:
         store = BlindStore()

@@ -64,6 +64,7 @@ def start(tmp_path: Path, members: dict[str, str]) -> Iterator[Start]:
         yield start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [("n1", "n2", "n3"), ("n3", "n2", "n1")])
 def test_servers_form_a_cluster_in_any_order(start: Start, order: tuple[str, ...]) -> None:
     nodes = [start(name) for name in order[:2]]
@@ -98,6 +99,7 @@ def test_a_node_tells_how_much_room_its_disk_has(start: Start, members: dict[str
     assert start("n1").store_stats()["room_bytes"] > 0
 
 
+@pytest.mark.slow
 def test_a_server_that_lost_its_folder_forms_no_other_cluster(
     start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -123,6 +125,7 @@ def test_a_restart_finds_everything(start: Start, members: dict[str, str]) -> No
     assert start("n1").call(b"y", ANSWER) == 2
 
 
+@pytest.mark.slow
 def test_a_later_server_is_added_by_the_leader(start: Start, members: dict[str, str]) -> None:
     later = members.pop("n3")
     nodes = [start("n1"), start("n2")]

@@ -70,5 +70,6 @@ assert [type(each) for each in load_value(data)] == [datetime.datetime, datetime
 """
 
 
+@pytest.mark.slow
 def test_dates_are_real_again_after_freeze_time():
     subprocess.run([sys.executable, "-c", FIRST_DECODED_WHILE_FROZEN], check=True, timeout=25)

@@ -53,6 +53,7 @@ def test_a_candidate_with_a_short_log_loses_and_is_freed_by_an_election() -> Non
         assert len(cluster.assert_same_state()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_heard", [True, False], ids=["heard by one", "heard by nobody"])
 def test_with_pre_votes_a_candidate_disturbs_neither_leader_nor_term(is_heard: bool) -> None:
     """ETC-11, PRE-07"""
@@ -120,6 +121,7 @@ def test_a_server_is_freed_whose_term_ran_away_before_it_had_pre_votes(leader_di
 # ---- replication ----
 
 
+@pytest.mark.slow
 def test_a_newer_entry_that_no_quorum_has_is_overwritten() -> None:
     """ETC-07: two have an entry of term 1, one has an entry of term 2, for which two have voted.
 

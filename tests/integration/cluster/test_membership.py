@@ -96,6 +96,7 @@ def test_a_removal_without_quorum_fails() -> None:
         assert isinstance(future.error(ANSWER), LeadershipLostError | NotLeaderError)
 
 
+@pytest.mark.slow
 def test_a_server_gets_a_log_in_which_its_leader_was_removed_once() -> None:
     """And added again later. All that were members meanwhile are gone."""
 

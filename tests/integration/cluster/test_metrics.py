@@ -228,6 +228,7 @@ class LookingSink:
     set_gauge = incr_counter = add_sample = look
 
 
+@pytest.mark.slow
 def test_a_sink_is_called_under_no_lock_of_the_nodes(monkeypatch):
     monkeypatch.setattr(threads, "Gauges", partial(Gauges, period=0.02 * SCALE))
     monkeypatch.setattr(THREADS, "lock", KnownLock)

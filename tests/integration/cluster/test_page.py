@@ -81,6 +81,7 @@ def press(visitor: FlaskClient, action: str, **data: str) -> str:
     return visitor.post(f"/do/{action}", data=data, headers=headers, follow_redirects=True).text
 
 
+@pytest.mark.slow
 def test_an_operator_sees_the_cluster_and_changes_it(
     visitor: FlaskClient, cluster: Cluster
 ) -> None:
@@ -121,6 +122,7 @@ def test_the_page_of_any_host_shows_and_changes_all(cluster: Cluster, tmp_path: 
         assert "Promote" not in visitor.get("/").text
 
 
+@pytest.mark.slow
 def test_a_host_that_cannot_ask_the_leader_offers_no_change(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -147,6 +149,7 @@ def test_a_node_that_is_away_is_reported_soon(
         assert "Nothing was changed: the local node" in press(visitor, "snapshot")
 
 
+@pytest.mark.slow
 def test_a_server_without_a_vote_gets_one(
     visitor: FlaskClient, cluster: Cluster, client: RaftClient
 ) -> None:
@@ -245,6 +248,7 @@ def test_a_visit_ends_when_the_operator_wants(visitor: FlaskClient) -> None:
     assert visitor.get("/").status_code == 401
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("logins", [0, 1])
 def test_a_copy_of_the_cookie_ends_with_the_visit(visitor: FlaskClient, logins: int) -> None:
     thief, colleague = visitor.application.test_client(), visitor.application.test_client()
@@ -330,6 +334,7 @@ def test_a_stranger_writes_no_lines_into_the_log(
     assert "path=/x\\noperator requested" in caplog.text
 
 
+@pytest.mark.slow
 def test_strangers_see_whether_the_node_can_serve_and_no_more(
     visitor: FlaskClient, cluster: Cluster
 ) -> None:

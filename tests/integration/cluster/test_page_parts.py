@@ -164,6 +164,7 @@ def test_a_ready_run_says_what_it_lacks(visitor: FlaskClient, shared: Shared) ->
         assert re.search(r"Workers .* process \d+ 1$", read(visitor, "/runs", function="single"))
 
 
+@pytest.mark.slow
 def test_a_run_leads_to_its_child_and_names_the_code_that_it_waits_for(
     visitor: FlaskClient, shared: Shared
 ) -> None:
@@ -223,6 +224,7 @@ def test_an_operator_cancels_and_repeats_a_run(visitor: FlaskClient, shared: Sha
     assert "Nothing was changed: run" in press(visitor, failed, "Repeat", id=done)
 
 
+@pytest.mark.slow
 def test_a_lock_is_taken_from_the_owner_that_was_shown_and_from_no_other(
     visitor: FlaskClient, shared: Shared
 ) -> None:
@@ -354,6 +356,7 @@ def test_without_a_majority_the_page_shows_what_it_has_and_offers_nothing(tmp_pa
     assert refusal.startswith("Nothing was changed: the local node knows of no leader")
 
 
+@pytest.mark.slow
 def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
     cluster: Cluster, client: RaftClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

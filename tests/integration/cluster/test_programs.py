@@ -175,6 +175,7 @@ def test_all_go_by_the_old_rules_until_the_last_voter_has_the_program():
         status(first, "state machine: version 1")
 
 
+@pytest.mark.slow
 def test_a_new_cluster_begins_with_the_newest_rules():
     with cluster_of(Shop) as cluster:
         assert cluster.leader().node.apply(b"x").result(ANSWER) == 1
@@ -367,6 +368,7 @@ def test_parts_that_are_in_use_go_on_beside_a_voter_without_them():
         says(wrong, "needs raft.shared.")
 
 
+@pytest.mark.slow
 def test_a_leader_of_an_early_release_gets_no_first_command_of_the_parts(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(VersionTracker, "header_versions", lambda _: ())
@@ -401,6 +403,7 @@ def test_the_next_version_of_the_parts_begins_at_its_first_use_once_all_voters_k
         assert other.fsm.fsm.fsm.given == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_leader", [False, True])
 def test_the_first_function_starts_with_a_server_down_although_the_others_have_restarted(
     was_leader,
@@ -469,6 +472,7 @@ def test_tokens_rise_over_a_restore_and_close_the_way_back_only_if_they_must(ahe
         status(cluster["n1"], f"raft.shared: version {version}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "reason"),
     [

@@ -107,6 +107,7 @@ def test_a_server_left_behind_is_refused() -> None:
         assert survivor.node.cluster_id() != left_behind.node.cluster_id()
 
 
+@pytest.mark.slow
 def test_a_survivor_goes_on_with_blank_servers(tmp_path: Path) -> None:
     """SNP-08 with what holds here: protocol 3 only, so the file names ids as well."""
     with Cluster(3, configure=setting(trailing_logs=10)) as cluster:

@@ -21,6 +21,7 @@ def snapshot_all(cluster: Cluster) -> None:
         assert error is None or isinstance(error, NothingNewToSnapshotError)
 
 
+@pytest.mark.slow
 def test_a_hundred_threads_apply_at_once() -> None:
     """REP-03"""
     with Cluster(3) as cluster:

@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from raft import RaftError, ReloadableConfig
 from raft.testing.cluster import SCALE, Cluster, Member, wait_for
 
@@ -71,6 +73,7 @@ def hand_over_and_stop(member: Member) -> None:
     member.is_running = False
 
 
+@pytest.mark.slow
 def test_writers_wait_for_no_election_while_servers_are_restarted() -> None:
     with Cluster(3) as cluster:
         cluster.leader()

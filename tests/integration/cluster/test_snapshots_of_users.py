@@ -17,6 +17,7 @@ from raft.testing.fsm import ConfigurationRecordingFSM, RecordedSnapshot, Record
 from tests.integration.cluster.helpers import ANSWER, apply_count, setting
 
 
+@pytest.mark.slow
 def test_a_configuration_store_hears_the_members_after_an_install_and_after_a_restart() -> None:
     with Cluster(
         3, make_fsm=ConfigurationRecordingFSM, configure=setting(trailing_logs=0)
@@ -131,6 +132,7 @@ class GreedyFSM(RecordingFSM):
         return GreedyView(self.logs())
 
 
+@pytest.mark.slow
 def test_a_stall_while_a_snapshot_is_written_names_the_likely_cause(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

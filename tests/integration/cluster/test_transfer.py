@@ -41,6 +41,7 @@ def test_another_voter_takes_over() -> None:
         assert cluster.leader() is first
 
 
+@pytest.mark.slow
 def test_a_writer_sees_only_errors_that_tell_it_to_try_again() -> None:
     """XFR-09, XFR-10: while one of seven takes over that was named."""
     expected = (NotLeaderError, LeadershipTransferInProgressError, LeadershipLostError)

@@ -314,6 +314,7 @@ def test_a_snapshot_that_may_be_stored_is_taken_back_or_its_outcome_unknown(
         assert cluster.leader().node.apply(b"x").result(ANSWER) == 6
 
 
+@pytest.mark.slow
 def test_what_follows_a_snapshot_that_could_not_be_taken_back_outlives_a_restart() -> None:
     """A later term proves that it never happened. In the same one it would take the log's place."""
     with Cluster(0, bootstrap=False) as cluster:
@@ -364,6 +365,7 @@ def test_leadership_lost_while_copying_leaves_the_cluster_as_it_was() -> None:
         wait_for_settled(cluster)
 
 
+@pytest.mark.slow
 def test_a_restore_that_only_its_leader_has_is_given_up() -> None:
     """Covers a user restore on an isolated leader: the others' next snapshot replaces it."""
 
@@ -393,6 +395,7 @@ def test_a_restore_that_only_its_leader_has_is_given_up() -> None:
         wait_for_settled(cluster)
 
 
+@pytest.mark.slow
 def test_a_restore_survives_its_leader_once_a_majority_has_it() -> None:
     with snapshot_of_five() as (cluster, leader, meta, data):
         apply_count(leader, 5)

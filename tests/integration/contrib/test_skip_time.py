@@ -85,6 +85,7 @@ def test_a_missing_worker_is_named_and_nothing_is_skipped_later(shared):
     assert run.look().why == "sleeps"
 
 
+@pytest.mark.slow
 def test_an_ordinary_node_cannot_skip_time(tmp_path):
     with open_dev_node(tmp_path, SharedMachine()) as node:
         node.wait_for_leader(20)

@@ -166,6 +166,7 @@ def test_a_watch_that_cannot_begin_raises_at_its_first_iteration(shared, monkeyp
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])
 @pytest.mark.parametrize("is_async", [False, True])
 def test_on_lost_reaches_an_idle_event_loop(shared: Shared, kind, is_async) -> None:

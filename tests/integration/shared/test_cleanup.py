@@ -58,6 +58,7 @@ def test_a_block_releases_its_lock_after_close(node, tmp_path):
             assert other.is_held()
 
 
+@pytest.mark.slow
 def test_the_thread_of_a_discarded_copy_ends(node, monkeypatch):
     ended, flags = threading.Event(), Shared(node).dict("flags")
 

@@ -35,6 +35,7 @@ def test_every_server_applies_each_write(hosts, writer):
         until(lambda index=index: all(node.applied_index() >= index for node in nodes))
 
 
+@pytest.mark.slow
 def test_the_last_of_many_concurrent_writes_is_announced(hosts):
     nodes = [each._parts.node for each in hosts]
     for _ in range(5):
@@ -44,6 +45,7 @@ def test_the_last_of_many_concurrent_writes_is_announced(hosts):
         until(lambda index=index: all(node.applied_index() >= index for node in nodes))
 
 
+@pytest.mark.slow
 def test_a_result_reaches_a_host_without_a_worker(hosts):
     _, worker, web = hosts
     functions = [each.durable(abs, name="abs") for each in (worker, web)]

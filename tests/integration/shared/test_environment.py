@@ -114,6 +114,7 @@ def test_a_server_listens_elsewhere_than_it_is_dialed(n2: dict[str, str], addres
         assert node._core.header.address == address
 
 
+@pytest.mark.slow
 def test_metrics_are_served(n2: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     servers, start, at = [], prometheus_client.start_http_server, free_address()
     monkeypatch.setattr(

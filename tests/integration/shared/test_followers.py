@@ -56,6 +56,7 @@ def follow(shared: Shared) -> list[list[DictChange]]:
     return told
 
 
+@pytest.mark.slow
 def test_all_hear_each_change_once_and_by_one_question(target: Target) -> None:
     shared = Shared(target, timeout=ANSWER)
     flags = shared.dict("flags")

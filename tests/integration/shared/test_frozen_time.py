@@ -111,6 +111,7 @@ def test_the_end_of_a_freeze_in_the_past_expires_nothing(alone):
     assert offers.items() == {"before": 1, "during": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("year", [2001, 2040])
 def test_time_that_the_clock_passes_twice_counts_once(alone, year):
     offers = alone.dict("offers")

@@ -46,6 +46,7 @@ PROMISES = {
 }
 
 
+@pytest.mark.slow
 def test_each_never_and_once_of_the_page_names_a_test():
     page = " ".join((ROOT / "docs/functions.md").read_text().split())
     tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))

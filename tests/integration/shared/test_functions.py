@@ -217,6 +217,7 @@ def test_each_wait_for_one_answer_has_its_own_time(shared, acts, act):
     assert [each.name for each in run.look().steps][-2:] == ["3 wait_for paid", "4 act"]
 
 
+@pytest.mark.slow
 def test_sleep_and_delay_are_never_too_short_and_take_no_thread(shared):
     @shared.durable
     def nap():

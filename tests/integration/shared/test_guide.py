@@ -57,6 +57,7 @@ def test_each_program_of_the_guide_runs(known, capsys):
     assert "go on" in said
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 def test_each_program_of_the_guide_to_functions_runs(known, capsys):
     for program in blocks("docs/functions.md"):

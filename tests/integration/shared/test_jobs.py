@@ -37,6 +37,7 @@ def shared() -> Iterator[Shared]:
 # ---- queues ----
 
 
+@pytest.mark.slow
 def test_each_item_is_for_one_taker_and_in_order(shared: Shared) -> None:
     mails = shared.queue("mails")
     for number in range(30):
@@ -229,6 +230,7 @@ def test_one_process_has_the_loop_and_another_takes_over(shared: Shared) -> None
         assert runner.stop(ANSWER)  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 def test_each_due_time_is_begun_once(shared: Shared, clock) -> None:
     begun: list[int] = []
 

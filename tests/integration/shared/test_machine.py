@@ -88,6 +88,7 @@ def test_what_is_due_ends_at_the_next_command_and_not_before() -> None:
     assert machine.table.wake() is None
 
 
+@pytest.mark.slow
 def test_a_snapshot_has_all_and_what_comes_after_is_the_same() -> None:
     one, other = Machine(RecordingFSM()), Machine(RecordingFSM())
     for number in range(2500):

@@ -86,6 +86,7 @@ def test_threads_that_send_their_first_commands_at_once_open_one_session(site):
     assert len(site.member.fsm._sessions) == before + 1
 
 
+@pytest.mark.slow
 def test_a_lease_from_an_earlier_session_is_released(holding):
     """A 0.1.0 client also has several sessions on one connection if its threads race."""
     holding.member.fsm._sessions.clear()  # as after an hour without a command
@@ -94,6 +95,7 @@ def test_a_lease_from_an_earlier_session_is_released(holding):
     holding.assert_kill_releases_the_item()
 
 
+@pytest.mark.slow
 def test_an_idle_holder_reconnects_so_that_a_restarted_node_sees_its_exit(holding):
     holding.endpoint.close()
     holding.open_endpoint()
@@ -112,6 +114,7 @@ def test_an_exit_long_after_the_client_was_closed_is_reported(holding, monkeypat
     holding.assert_kill_releases_the_item()
 
 
+@pytest.mark.slow
 def test_an_exit_is_seen_although_a_child_keeps_the_socket_open(holding):
     """A fork from C code, as in uWSGI, skips the hook that closes the socket."""
     holding.execute("ctypes.PyDLL(None).fork() or (os.read(0, 1), os._exit(0))")
@@ -119,6 +122,7 @@ def test_an_exit_is_seen_although_a_child_keeps_the_socket_open(holding):
     holding.assert_kill_releases_the_item()
 
 
+@pytest.mark.slow
 def test_the_exit_of_a_forked_child_releases_only_its_own_leases(holding):
     holding.mails.put("b")
     holding.execute(f"pid = os.fork(); pid or (exec({TAKE!r}), os._exit(0)); os.waitpid(pid, 0)")
@@ -127,6 +131,7 @@ def test_the_exit_of_a_forked_child_releases_only_its_own_leases(holding):
     holding.assert_kill_releases_the_item()
 
 
+@pytest.mark.slow
 def test_a_child_that_gets_no_session_does_not_use_that_of_its_parent(holding, monkeypatch):
     """Its commands would have the same sequence numbers as the parent's, and count as repeats."""
 
@@ -140,6 +145,7 @@ def test_a_child_that_gets_no_session_does_not_use_that_of_its_parent(holding, m
     assert Shared(holding.member.node).counter("calls").get() == 2
 
 
+@pytest.mark.slow
 def test_a_release_that_fails_is_retried(holding, monkeypatch):
     node, failures = holding.member.node, [EnqueueTimeoutError("no leader")]
     call = node.call

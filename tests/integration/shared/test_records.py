@@ -543,6 +543,7 @@ def test_data_that_is_assigned_to_another_object_is_reported_as_lost(cls, value)
     assert not StepArguments(None, [cls()], {}).reapply(arguments.changes())
 
 
+@pytest.mark.slow
 def test_a_change_that_is_too_large_is_reported_as_lost():
     _, again, is_complete = replay_changes(lambda: [[]], lambda rows: rows.extend(range(200_000)))
 

@@ -271,6 +271,7 @@ def test_many_outages_do_not_hide_that_a_clock_was_far_ahead(machine):
     assert machine.serve(2, 4, 96, 98, 99, 100) == [99, 100]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_no_due_time_starts_twice_and_a_restored_server_agrees(seed):
     rng, steady, restoring = random.Random(seed), Hourly(), Hourly()

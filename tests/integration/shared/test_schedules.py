@@ -233,6 +233,7 @@ def test_a_worker_stores_its_schedule_once_version_4_is_available(shared, monkey
             until(lambda: stored(shared), ANSWER)
 
 
+@pytest.mark.slow
 def test_a_worker_without_the_schedule_removes_it_so_nothing_is_made_up(shared):
     hours = queue.Queue()
 
@@ -273,6 +274,7 @@ def test_a_keyword_only_parameter_called_due_gets_the_due_time():
     assert function.prepare(dump_value([[], {}, 60]))() == datetime.fromtimestamp(60, UTC)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize("cron", ["*/30 * * * *", "*/30 * * * sun", "30 */2 * * *", "30 2 * * *"])
 @pytest.mark.parametrize("day", ["2040-03-25", "2040-10-28"])

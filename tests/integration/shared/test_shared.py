@@ -277,6 +277,7 @@ def test_status_tells_what_the_parts_hold(cluster: Cluster, tmp_path: Path) -> N
     assert data["shared"]["keys"]["dict/prices"] == 30
 
 
+@pytest.mark.slow
 def test_a_host_may_have_many_processes_that_write(cluster: Cluster, tmp_path: Path) -> None:
     address = f"unix://{tmp_path}/socket"
     with Endpoint(cluster.leader().node, address):

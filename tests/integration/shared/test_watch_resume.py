@@ -218,6 +218,7 @@ def apply(mirror, changes):
     return mirror
 
 
+@pytest.mark.slow
 def test_a_mirror_that_resumes_after_random_gaps_equals_the_dict(node, shared, flags):
     chance, mirror, since, expirations = random.Random(1), {}, 0, 0
     actions = [

@@ -548,6 +548,7 @@ def test_failures_are_waited_out_longer_each_time():
     assert waits == pytest.approx([0.01, 0.02, 0.04, 0.08, 0.16], abs=0.002)
 
 
+@pytest.mark.slow
 def test_an_answered_heartbeat_ends_the_patience():
     """Covers peer reconnection."""
     bench = Bench(1, peer_beats=False, heartbeat_timeout=0.1)

@@ -261,6 +261,7 @@ def test_a_log_that_grows_fast_does_not_wait_for_the_next_look(state, threshold,
     assert apply_much(view, threshold).indexes() == taken
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_failed_is_tried_again_when_the_log_has_grown_as_much_again():
     view = Watched(fails=True)
     bench = apply_much(view)
@@ -272,6 +273,7 @@ def test_a_snapshot_that_failed_is_tried_again_when_the_log_has_grown_as_much_ag
     assert bench.indexes() == [21]
 
 
+@pytest.mark.slow
 def test_what_a_start_has_applied_counts_as_growth():
     """`Config.restore_committed_logs` applies it before there is a snapshot thread."""
     view = Watched(fails=True)
@@ -374,6 +376,7 @@ class LargeFSMOnDisk(LargeFSM, PersistentFSM):
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fsm", "size", "is_due"),
     [(LargeFSM, 100, True), (LargeFSMOnDisk, 100, False), (LargeFSMOnDisk, MIB // 2, True)],

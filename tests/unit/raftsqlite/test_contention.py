@@ -139,6 +139,7 @@ def test_a_backup_is_a_whole_store_and_lets_writers_in_meanwhile(store, tmp_path
         assert all(log.is_intact() for log in copy.get_range(1, 4000, 1 << 30))
 
 
+@pytest.mark.slow
 def test_a_backup_that_cannot_be_written_does_not_blame_the_store(store, path, tmp_path):
     store.store_logs(entries(1, 100, size=2000))
     (tmp_path / "copies").mkdir()
@@ -254,6 +255,7 @@ def test_a_store_closed_while_its_reopening_waits_for_a_backup_stays_closed(stor
     SQLiteStore(path).close()
 
 
+@pytest.mark.slow
 def test_threads_that_write_at_once_lose_nothing(store):
     def write(start):
         for index in range(start, 200, 4):

@@ -79,6 +79,7 @@ def test_a_second_process_is_refused_until_the_first_closes(path):
     assert opens(path)
 
 
+@pytest.mark.slow
 def test_the_file_cannot_be_opened_by_another_name(store, path, tmp_path):
     (tmp_path / "other").symlink_to(path.parent)
 
@@ -188,6 +189,7 @@ os.kill(os.getpid(), signal.SIGKILL)
         assert stored(store) == [(index, 1) for index in range(1, 101)]
 
 
+@pytest.mark.slow
 def test_a_fork_in_the_middle_of_a_commit_costs_nothing(path):
     status, output = run(
         """
@@ -251,6 +253,7 @@ def test_every_public_call_is_refused_in_a_forked_child(store, path):
     assert len(stored(store)) == 5
 
 
+@pytest.mark.slow
 def test_a_child_that_leaves_the_block_it_was_forked_in_is_not_disturbed(path):
     status, output = run(
         """
@@ -266,6 +269,7 @@ with SQLiteStore(path) as store:
     assert (status, output) == (0, "0\n")
 
 
+@pytest.mark.slow
 def test_the_end_of_a_child_does_not_unlock_the_file(store, path, tmp_path):
     assert in_child(lambda: 0) == 0
     shutil.copy(path, tmp_path / "copy.db")  # so that only the lock file is left

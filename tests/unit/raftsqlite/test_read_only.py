@@ -79,6 +79,7 @@ def warnings_of_losses(caplog):
     return [r for r in caplog.records if "may have lost entries" in r.getMessage()]
 
 
+@pytest.mark.slow
 def test_who_reads_a_log_that_was_longer_is_told_so(crashed, caplog):
     """Else an operator who compares survivors takes a damaged one for one that lags."""
     with SQLiteStore(crashed, read_only=True):

@@ -486,6 +486,7 @@ def test_reopening_writes_the_whole_write_ahead_log_into_the_file(store, path):
     assert len(stored(store)) == 100
 
 
+@pytest.mark.slow
 def test_opening_writes_what_a_crash_left_in_the_write_ahead_log_into_the_file(path):
     from tests.unit.raftsqlite.processes import run
 

@@ -56,6 +56,7 @@ def test_a_folder_without_a_store_is_refused(tmp_path):
         raftsqlite.tables(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_node_does_not_import_it():
     """That would take a third of a second at each start."""
     code = "import sys, raft.folder, raftsqlite; sys.exit('sqlite_utils' in sys.modules)"

@@ -76,6 +76,7 @@ def test_a_rolled_back_server_never_campaigns():
     assert keep_asking(node, SHORTER, 3.0) is RaftState.FOLLOWER
 
 
+@pytest.mark.slow
 def test_it_raises_no_term_in_vain_and_gives_up_when_the_candidate_is_gone():
     node = follower(pre_vote_disabled=True)
     keep_asking(node, SHORTER, 2 * WAIT)

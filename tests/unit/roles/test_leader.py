@@ -897,6 +897,7 @@ def test_a_new_leader_has_a_heartbeat_timeout_to_be_heard():
     assert bench.is_leading()
 
 
+@pytest.mark.slow
 def test_a_leader_with_a_quorum_goes_on():
     """ETC-30"""
     bench = Bench(servers("n1", "n2", "n3", "n4", "n5"))

@@ -169,6 +169,7 @@ def fits(order):
     return True
 
 
+@pytest.mark.slow
 def test_it_agrees_with_trying_every_order():
     chance = random.Random(1)
     verdicts = []

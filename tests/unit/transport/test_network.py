@@ -1036,6 +1036,7 @@ def test_a_request_not_answered_is_let_go_on_closing(make):
     assert transport_threads() == []
 
 
+@pytest.mark.slow
 def test_opening_and_closing_leaves_nothing_behind():
     def answer_all(rpc):
         is_snapshot = isinstance(rpc.command, InstallSnapshotRequest)

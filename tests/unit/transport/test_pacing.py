@@ -71,6 +71,7 @@ def test_the_queue_of_a_slow_link_stays_short_and_never_empty(rate, round_trip):
     assert size / took > 0.88 * rate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_trip", [0.001, 0.1, 0.25])
 def test_a_fast_link_is_filled_after_a_moment(round_trip):
     link = Link(20e6, round_trip)

@@ -188,6 +188,7 @@ def test_signs_of_life_do_not_keep_it_waiting_for_ever(monkeypatch):
     assert isinstance(error, RPCTimeoutError)
 
 
+@pytest.mark.slow
 def test_neither_side_holds_more_than_a_few_chunks():
     size = 64 * 1024 * 1024
     with connected() as (ours, theirs):

@@ -798,6 +798,7 @@ def test_a_reload_of_what_nobody_would_accept_changes_nothing(make, authority, s
     assert call(a, b) == RESPONSE
 
 
+@pytest.mark.slow
 def test_opening_and_closing_leaves_nothing_behind(authority):
     contexts = {each: authority.contexts(each) for each in "ab"}
 
@@ -825,6 +826,7 @@ def test_opening_and_closing_leaves_nothing_behind(authority):
 GUIDE = Path(__file__).parents[3] / "docs" / "transports.md"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="the recipe is for openssl")
 def test_certificates_made_by_the_recipe_are_good(make, inbox, tmp_path):
     recipe = re.search(r"```sh\n(openssl.*?)```", GUIDE.read_text(), re.DOTALL)[1]

@@ -49,6 +49,7 @@ def receive(stream, count):
     return bytes(data)
 
 
+@pytest.mark.slow
 def test_both_ends_send_and_receive_at_once(streams):
     blocks = [bytes([side]) * 70_000 + b"end" for side in (1, 2)]
     whole = [block * 100 for block in blocks]

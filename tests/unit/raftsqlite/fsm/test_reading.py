@@ -122,6 +122,7 @@ def test_a_snapshot_does_not_drop_the_lock_on_the_file(machine):
     assert "state-1.db-wal" in machine.files()
 
 
+@pytest.mark.slow
 def test_overlapping_readers_do_not_make_the_write_ahead_log_grow_forever(machine, monkeypatch):
     monkeypatch.setattr(writer, "_MAINTENANCE_INTERVAL", 0)
     monkeypatch.setattr(wal, "_RESTART_BYTES", 6 << 20)

@@ -173,6 +173,7 @@ create virtual table four using fts4(a);
 """
 
 
+@pytest.mark.slow
 def test_each_difference_in_schema_or_rows_changes_the_digest(start):
     changes = [
         "select 1",
