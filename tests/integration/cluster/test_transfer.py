@@ -188,6 +188,8 @@ def patient() -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.timeout(90)  # the first election may have to wait for the long timeouts
+@pytest.mark.slow
 @pytest.mark.parametrize("leave", ["shutdown", "with"])
 def test_a_leader_that_is_shut_down_hands_over_first(patient: Cluster, leave: str) -> None:
     leader = patient.leader(20)
