@@ -139,14 +139,14 @@ BUGS = (
         "old program restores a newer snapshot",
         "it goes on behind the entry at which it should have waited",
         "VersionTracker._check_snapshot",
-        "if lacking := self.supported.describe_missing(needed):",
+        "if lacking := self._describe_lacking(needed):",
         "if lacking := False:",
     ),
     bug(
         "old program passes a raised version",
         "it applies what follows by its old rules",
         "VersionTracker.next_batch",
-        "if lacking := self.supported.describe_missing(needed):",
+        "if lacking := self._describe_lacking(needed):",
         "if lacking := False:",
     ),
     bug(
