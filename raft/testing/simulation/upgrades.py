@@ -184,4 +184,4 @@ class UpgradeTrials(ClientTrials):
 
 def _reports_too_old(server: SimServer) -> bool:
     _, explanation = server.call(lambda node: " ".join(node.explain()), RECOVERY_TIMEOUT)
-    return "too old" in str(explanation)
+    return any(text in str(explanation) for text in ("too old", "wrong state machine"))

@@ -112,9 +112,7 @@ def leader(hosts: list[Host]) -> Host:
     return next(host for host in hosts if host.name == name)
 
 
-def play(
-    folder: Path, seconds: float, program: str = "examples.board:make_node"
-) -> tuple[Load, int]:
+def play(folder: Path, seconds: float, program: str = "examples.board:Board") -> tuple[Load, int]:
     """Run hosts and clients; return what they saw, and the count at the end."""
     load, is_over = Load(), threading.Event()
     with three_hosts(folder, *WEB.split(), node=program) as hosts:
@@ -157,7 +155,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--quick", action="store_true", help="with timeouts of 0.2 s")
     options = parser.parse_args()
-    program = "tests.e2e.processes.quick:make_node" if options.quick else "examples.board:make_node"
+    program = "tests.e2e.processes.quick:make_node" if options.quick else "examples.board:Board"
     with tempfile.TemporaryDirectory() as folder:
         load, count = play(Path(folder), options.seconds, program)
     print(load.report())
