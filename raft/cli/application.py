@@ -11,6 +11,7 @@ from raft.cli.admin import UsageError
 from raft.engine.lifecycle import interception
 from raft.errors import InvalidConfigError, RaftError, StoreLockedError
 from raft.interfaces import FSM
+from raft.ipc.node_internals import internals_of
 from raft.node import Raft
 from raft.service.application import Application, application_name, open_member
 from raft.service.dev_node import open_dev_node
@@ -65,7 +66,10 @@ def start_node(name: str, *, is_reloading: bool = False) -> Raft:
             _log.warning("%s has no effect, because %s builds a node of its own", variable, name)
         return found
     member = server()
-    return open_member(found, member, os.environ) if member else _start_dev_node(found)
+    node = open_member(found, member, os.environ) if member else _start_dev_node(found)
+    commands = internals_of(node).fsm.commands
+    commands.application = commands.application and name
+    return node
 
 
 def _start_dev_node(fsm: FSM) -> Raft:

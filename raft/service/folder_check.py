@@ -14,10 +14,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from raft.compat.shared_format import shared_version_of
+from raft.engine.fsm.command_stats import name_application
 from raft.engine.log.raft_log import RaftLog
 from raft.engine.state import read_value
 from raft.errors import InvalidConfigError, RaftError
-from raft.interfaces import FSM, LogStore, PartsFSM, StableStore, fsm_layers
+from raft.interfaces import FSM, LogStore, StableStore
 from raft.logs import get_logger
 from raft.runtime import THREADS
 from raft.sessions import opens_session
@@ -41,7 +42,7 @@ class Guessed:
 
 def check_before_start(fsm: FSM, folder: Path, stable: StableStore, logs: LogStore) -> None:
     """Record which state machine runs in `folder`, or raise if a guess is known to be wrong."""
-    recorded, own = _read_record(stable), _name_application(fsm)
+    recorded, own = _read_record(stable), name_application(fsm) or _SHARED_ALONE
     if recorded == own:
         return
     if isinstance(fsm, Guessed) and _has_foreign_command(logs):
@@ -64,13 +65,6 @@ def check_before_recovery(fsm: FSM, folder: Path, stable: StableStore, logs: Log
 
 def _read_record(stable: StableStore) -> str:
     return read_value(stable, _APPLICATION_KEY, bytes.decode, "")
-
-
-def _name_application(fsm: FSM) -> str:
-    layers = list(fsm_layers(fsm))
-    if any(isinstance(each, PartsFSM) and not each.has_application for each in layers):
-        return _SHARED_ALONE
-    return type(layers[-1]).__name__
 
 
 def _describe(folder: Path, recorded: str) -> str:

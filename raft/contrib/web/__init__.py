@@ -1,6 +1,6 @@
-"""The admin web page: a WSGI application that shows the cluster, its locks, runs and queues.
+"""The admin web page: a WSGI application that shows the cluster and its application.
 
-    client = RaftClient("unix:///run/shop/raft.sock")
+    client = RaftClient()
     application = make_page(client, token=os.environ["OPERATOR_TOKEN"])
 
 Serve the page with `raft web`, or mount it under a path in your own application (see docs/web.md).
@@ -251,7 +251,7 @@ class _AdminPage:
     # ---- views and actions ----
 
     def overview(self) -> ResponseReturnValue:
-        """Render the overview: the cluster's health, the shared primitives and the servers."""
+        """Render the overview: the cluster's health, the application and the servers."""
         return self._render_view("home", lambda parts, view: overview_context(parts, view.now))
 
     def list_runs(self) -> ResponseReturnValue:

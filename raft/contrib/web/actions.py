@@ -71,9 +71,14 @@ def _take_snapshot(client: RaftClient, _: Form) -> str:
         return "Nothing was applied since the last snapshot."
 
 
-def _add_voter(client: RaftClient, form: Form) -> str:
+def _add_server(client: RaftClient, form: Form) -> str:
     server_id, address = form.get("id", ""), form.get("address", "")
     check_id_unused(client, server_id, address)
+    if "nonvoter" in form:
+        if client.get_configuration().has_vote(server_id):
+            raise NotAppliedError(f"{server_id} is already a voter: use Demote instead")
+        client.add_nonvoter(server_id, address, timeout=_MEMBERSHIP_CHANGE_TIMEOUT)
+        return f"{server_id} is now a non-voter."
     client.add_voter(server_id, address, timeout=_MEMBERSHIP_CHANGE_TIMEOUT, catch_up=True)
     return f"{server_id} is now a voter."
 
@@ -170,7 +175,7 @@ def _parse_int_field(form: Form, name: str) -> int:
 ACTIONS: dict[str, Callable[[RaftClient, Form], str]] = {
     "transfer": _transfer_leadership,
     "snapshot": _take_snapshot,
-    "add": _add_voter,
+    "add": _add_server,
     "demote": _demote_voter,
     "remove": _remove_server,
     "free": _free_lock,

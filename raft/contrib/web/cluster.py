@@ -82,6 +82,12 @@ class ClusterView:
         """The local node's wall-clock time, as a Unix timestamp."""
         return float(self.stats["wall_clock"])
 
+    @property
+    def recent_failures(self) -> list[tuple[str, str]]:
+        """The index and the error class of the application's latest commands that raised."""
+        listed = filter(None, self.stats.get("fsm_recent_failures", "").split("; "))
+        return [each.partition(" ")[::2] for each in listed]
+
 
 class _SingleFlightQuery(Generic[T]):
     """Runs a potentially slow query on a background thread, at most once at a time.

@@ -17,7 +17,7 @@ from raft.types import PROTOCOL_VERSION, SNAPSHOT_VERSION, Peer, RaftState
 
 def collect_stats(core: Core) -> dict[str, str]:
     """Return the node's current statistics. Thread-safe."""
-    now = core.state.published()
+    now, commands = core.state.published(), core.fsm.commands
     return {
         "server_id": core.local_id,
         "cluster_id": core.cluster_id or "",
@@ -30,6 +30,9 @@ def collect_stats(core: Core) -> dict[str, str]:
         "applied_index": str(now.applied_index),
         "fsm_pending": str(core.fsm.pending()),
         "fsm_failed_commands": str(core.fsm.failed_commands()),
+        "fsm_application": commands.application,
+        "fsm_commands_per_second": f"{commands.per_second(core.runtime.monotonic()):.1f}",
+        "fsm_recent_failures": "; ".join(f"{i} {name}" for i, name in commands.recent_failures()),
         "fsm_versions": _describe_versions(core),
         "disk_seconds": f"{core.disk.average_write_seconds:.6f}",
         "last_snapshot_index": str(now.last_snapshot.index),

@@ -143,6 +143,7 @@ class VersionTracker:
     """
 
     def __init__(self, fsm: FSM) -> None:
+        self.fsm = fsm
         inside = list(fsm_layers(fsm))
         self.sessions = fsm if isinstance(fsm, ExactlyOnce) else None
         self.shared_fsm = next((each for each in inside if isinstance(each, PartsFSM)), None)

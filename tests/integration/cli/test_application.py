@@ -23,6 +23,7 @@ pytestmark = pytest.mark.usefixtures("project")
 def test_a_state_machine_gets_a_development_node_and_exactly_once(name):
     with start_node(f"shop:{name}") as node:
         assert [node.call(b"3", ANSWER, operation_id="once") for _ in range(2)] == [3, 3]
+        assert node.stats()["fsm_application"] == f"shop:{name}"
         assert node.stats()["folder"] == str(Path("data/dev").absolute())
         assert sum(isinstance(each, ExactlyOnce) for each in node._core.fsm_layers) == 1
 

@@ -90,7 +90,7 @@ def test_an_operator_sees_the_cluster_and_changes_it(
     assert re.search(
         rf"<h1>The cluster is up.*{leader.id} has been leader for \d+ s", page, re.DOTALL
     )
-    assert "This node does not run" in page
+    assert "raft.shared" not in page
     assert "This node does not run" in visitor.get("/runs").text
 
     page = press(visitor, "transfer", id=other.id)
@@ -147,6 +147,32 @@ def test_a_node_that_is_away_is_reported_soon(
         assert "<h1>The local node is not responding." in log_in(visitor)
         assert visitor.get("/runs").status_code == 503
         assert "Nothing was changed: the local node" in press(visitor, "snapshot")
+
+
+def test_the_page_shows_the_application_and_the_commands_that_raised(visitor, cluster, monkeypatch):
+    leader = cluster.leader()
+    assert "No command has raised" in log_in(visitor)
+    monkeypatch.setattr(RecordingFSM, "apply", lambda *_: {}["a secret"])
+    failed = leader.node.apply(b"bad")
+    assert isinstance(failed.exception(ANSWER), KeyError)
+
+    page = " ".join(re.sub("<.*?>", " ", visitor.get("/").text).split())
+
+    assert re.search(r"State machine RecordingFSM Commands a second \d\.\d ", page)
+    assert f"Log index KeyError {failed.index()} Servers" in page
+    assert "a secret" not in page
+
+
+def test_the_form_adds_a_non_voter_but_does_not_pretend_to_demote(visitor, cluster):
+    voter, new = cluster.followers()[0], cluster.add()
+    assert 'name="nonvoter"' in log_in(visitor)
+
+    page = press(visitor, "add", id=new.id, address=new.address, nonvoter="on")
+
+    assert f"{new.id} is now a non-voter." in page
+    assert f'aria-label="Promote: {new.id}"' in page
+    page = press(visitor, "add", id=voter.id, address=voter.address, nonvoter="on")
+    assert f"Nothing was changed: {voter.id} is already a voter" in page
 
 
 @pytest.mark.slow

@@ -1,0 +1,62 @@
+"""Statistics about the application's own commands, for `Raft.stats` and the web page."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Any
+
+from raft.compat.shared_format import SHARED_COMMAND_PREFIX
+from raft.encoding.results import Raised
+from raft.interfaces import FSM, PartsFSM, fsm_layers
+from raft.sessions import opens_session
+from raft.types import Log, LogType
+
+_WINDOW_SECONDS = 5  # the rate is the average of this many whole seconds
+_MAX_FAILURES = 10
+
+
+def name_application(fsm: FSM) -> str:
+    """Return the class name of the user's state machine, or "" if `raft.shared` runs alone."""
+    layers = list(fsm_layers(fsm))
+    if any(isinstance(each, PartsFSM) and not each.has_application for each in layers):
+        return ""
+    return type(layers[-1]).__name__
+
+
+class CommandStats:
+    """Counts the commands of the last seconds, and remembers the latest ones that raised.
+
+    Only the FSM thread records. Any thread may read, because copying a deque is atomic.
+    """
+
+    def __init__(self, fsm: FSM) -> None:
+        self.application = name_application(fsm)  # `raft serve` replaces it with MODULE:NAME
+        self._counts: deque[list[int]] = deque(maxlen=_WINDOW_SECONDS + 1)  # [second, commands]
+        self._failures: deque[tuple[int, str]] = deque(maxlen=_MAX_FAILURES)
+
+    def record(self, logs: Sequence[Log], results: Sequence[Any], now: float) -> None:
+        """Note a batch that was applied at the monotonic time `now`."""
+        if not self.application:
+            return
+        count, command = 0, LogType.COMMAND
+        for log, result in zip(logs, results, strict=True):
+            if log.type is not command or log.data.startswith(SHARED_COMMAND_PREFIX):
+                continue
+            if not (log.extensions and opens_session(log.extensions)):
+                count += 1
+                if isinstance(result, Raised):
+                    self._failures.append((log.index, type(result.error).__name__))
+        if self._counts and self._counts[-1][0] == int(now):
+            self._counts[-1][1] += count
+        else:
+            self._counts.append([int(now), count])
+
+    def per_second(self, now: float) -> float:
+        """Return the number of commands a second, shortly before the monotonic time `now`."""
+        window = range(int(now) - _WINDOW_SECONDS, int(now))
+        return sum(n for second, n in self._counts.copy() if second in window) / _WINDOW_SECONDS
+
+    def recent_failures(self) -> list[tuple[int, str]]:
+        """Return the index and the error class of the latest commands that raised, newest first."""
+        return list(reversed(self._failures.copy()))
