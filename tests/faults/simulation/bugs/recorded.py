@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from tests.patching import Change
 
-# One disk access or wake-up more or less shifts most schedules, and finding all seeds again takes
-# over an hour. So the search undoes such changes since its seeds, except with `--elections`.
+# One disk access, wake-up or byte in a message shifts most schedules, and finding all seeds again
+# takes over an hour. So the search undoes such changes since its seeds, except with `--elections`.
 # `make simulate` keeps them. Empty this tuple when you record the seeds of `--from-zero`.
 NEWER_DISK_ACCESSES = (
     Change(
@@ -18,6 +18,10 @@ NEWER_DISK_ACCESSES = (
         "return False",
     ),
     Change("CommitHistory.load", "known + _sample_log(log, stored)", "known"),
+    Change("assemble", "resolve_interrupted_recovery(logs, stable, snapshots)", "pass"),
+    Change("load_state", "load_legacy_limit(core", "False and load_legacy_limit(core"),
+    Change("Leader._append_forwarded", "self.upgrades.add_session_limits(received)", "received"),
+    Change("VersionTracker.header_versions", "if self.sessions is not None:", "if False:"),
     Change("FsmRunner.commit", "if wake: self.wake()", "self._wakeup.open()"),
     Change("Leader.on_commit", "if members:", "if False:"),
     Change("_new_entries", "request.entries[0].index > core.raft_log.last_index()", "False"),
