@@ -169,7 +169,9 @@ class VersionTracker:
     def in_use(self) -> Versions:
         """Return the versions that the state uses. A server needs all of them to apply the log."""
         has_sessions = self.sessions is not None and self.sessions.is_used()
-        has_parts = self.shared_fsm is not None and self.shared_fsm.is_used()
+        shared = self.shared_fsm
+        # A server that was started without its application must not impose `raft.shared` on others.
+        has_parts = bool(shared and shared.is_used() and not shared.describe_missing_application())
         return self._activated.join(Versions(has_sessions, has_parts))
 
     def missing_on_peer(self, other: RPCHeader) -> str:

@@ -146,7 +146,7 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             result = command.apply(self.runs if on_runs else keyspace)
             if isinstance(command, ReleaseLeases):
                 command.apply_to_workers(self.runs)
-            else:  # the node itself sends `ReleaseLeases` whenever any client exits
+            else:  # a node may have sent `ReleaseLeases` just because some client has exited
                 self._has_shared_data = True
             return result
         finally:
@@ -292,7 +292,7 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def farewell(self, session: bytes) -> bytes:
         """Return the command that releases all leases of a client whose process has exited."""
-        return encode(ReleaseLeases(session))
+        return b"" if self.describe_missing_application() else encode(ReleaseLeases(session))
 
     def holds_resources(self, session: bytes) -> bool:
         return session in self.keyspace.leases_by_owner or bool(self.runs.workers_of(session))
@@ -429,7 +429,10 @@ class _NullFSM:
 
     def apply(self, _: Log) -> None:
         self.refused += 1
-        raise ValueError("the command is not of raft.shared, and there is no other state machine")
+        raise ValueError(
+            "the command is not of raft.shared, and there is no other state machine. If you have"
+            " one, name it in RAFT_APP, and restart this host's node"
+        )
 
     def snapshot(self) -> bytes:
         return b""

@@ -499,3 +499,21 @@ def test_a_command_that_would_halt_servers_does_not_get_into_the_log(command, re
         assert (answer.first_index, answer.refused) == (0, (1,))
         with pytest.raises(NotAppliedError, match=reason):
             call(follower, command)
+
+
+@pytest.mark.slow
+def test_a_leader_that_lacks_the_application_does_not_stop_the_others():
+    """RAFT_APP is missing on one host, so its node runs `raft.shared` alone."""
+    machines = iter([SharedMachine(), ExactlyOnce(Plain()), ExactlyOnce(Plain())])
+    with Cluster(3, make_fsm=lambda: next(machines)) as cluster:
+        default, other, _ = cluster.members.values()
+        if cluster.leader() is not default:
+            hand_over(cluster, default)
+        other.node.call(b"first", ANSWER)
+        wait_for(lambda: "RAFT_APP" in str(default.node.explain()))
+
+        assert default.fsm.fsm.farewell(b"a client that has exited") == b""
+        with pytest.raises(NotAppliedError):
+            Shared(default.node, timeout=SHORT).counter("visits").add()
+
+        other.node.call(b"second", ANSWER)
