@@ -161,6 +161,10 @@ class FarewellFSM(ABC):
         `session` is the session name that the client's entries carry in `Log.extensions`.
         """
 
+    def needs_farewells(self) -> bool:
+        """Return False if no client has ever asked for anything that a farewell would release."""
+        return True
+
     def absence(self, who: bytes) -> bytes:
         """Return the command to apply when clients may have exited, or `b""` for no command.
 

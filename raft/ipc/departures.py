@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import product
 
 from raft.errors import RaftError
@@ -17,6 +17,7 @@ from raft.ipc.process_watch import PeerProcess
 from raft.node import Raft
 
 _PROCESS_EXIT_GRACE = 1.0  # seconds that a disconnected client has to exit or to reconnect
+_CATCH_UP_TIMEOUT = 10.0  # seconds to wait for the node to apply the committed log
 _RETRY_DELAY = 0.2  # seconds before a failed farewell is sent again
 
 
@@ -28,7 +29,8 @@ class DepartureReporter:
         self._node = node
         self._is_in_use = is_in_use
         self._closed = threading.Event()
-        self.machines = [m for m in internals_of(node).fsm_layers if isinstance(m, FarewellFSM)]
+        layers = internals_of(node).fsm_layers
+        self.machines: list[FarewellFSM] = [m for m in layers if isinstance(m, FarewellFSM)]
 
     def close(self) -> None:
         """Stop waiting for exits, and stop retrying."""
@@ -50,10 +52,16 @@ class DepartureReporter:
                 if not self._wait_for_exit(process, sessions):
                     return
         urgent_first = sorted(sessions, key=self._holds_resources, reverse=True)
-        for session, machine in product(urgent_first, self.machines):
+        for session, machine in product(urgent_first, self._machines_in_use()):
             while not self._apply(machine.farewell(session)) and machine.holds_resources(session):
                 if self._closed.wait(_RETRY_DELAY):
                     return
+
+    def _machines_in_use(self) -> list[FarewellFSM]:
+        if not all(machine.needs_farewells() for machine in self.machines):
+            with suppress(RaftError):  # a restarted node may still be replaying its log
+                self._node.read_barrier(_CATCH_UP_TIMEOUT).result(_CATCH_UP_TIMEOUT)
+        return [machine for machine in self.machines if machine.needs_farewells()]
 
     def _wait_for_exit(self, process: PeerProcess, sessions: list[bytes]) -> bool:
         """Return True when the process exits, or False once its exit no longer matters here."""

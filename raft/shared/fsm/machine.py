@@ -16,6 +16,7 @@ from math import inf
 from typing import Any, BinaryIO
 
 from raft.codec import decode_configuration
+from raft.compat.shared_format import SHARED_COMMAND_PREFIX
 from raft.encoding.results import Raised
 from raft.encoding.values import dump_value, load_value
 from raft.engine.fsm.validation import is_comparable, is_queryable
@@ -105,6 +106,7 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
             self.digest = self._digest
         self._reset_state(Keyspace(LogClock(), 0))
         self.has_application = fsm is not None
+        self._has_shared_client = False  # True once a client of this node sends a shared command
         # Command prefixes of the enabled versions.
         self._enabled_prefixes: tuple[bytes, ...] = (V1_PREFIX,)
 
@@ -250,6 +252,9 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def anticipate(self, command: bytes) -> bool:
         """Tell an idle worker of a start now, so that its claim can share the start's round."""
+        self._has_shared_client = self._has_shared_client or command.startswith(
+            SHARED_COMMAND_PREFIX
+        )
         if command.startswith(_START_HEAD) and self.run_queries.has_idle_worker():
             with suppress(RaftError, TypeError, ValueError):  # `apply` reports a malformed command
                 start = StartRun(*_fields_of(command))
@@ -292,7 +297,11 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
 
     def farewell(self, session: bytes) -> bytes:
         """Return the command that releases all leases of a client whose process has exited."""
-        return b"" if self.describe_missing_application() else encode(ReleaseLeases(session))
+        return encode(ReleaseLeases(session))
+
+    def needs_farewells(self) -> bool:
+        # A farewell is a shared command, after which every server must have `raft.shared`.
+        return self._has_shared_data or self._has_shared_client
 
     def holds_resources(self, session: bytes) -> bool:
         return session in self.keyspace.leases_by_owner or bool(self.runs.workers_of(session))

@@ -1,6 +1,9 @@
 """Test that the default state machine never opens, recovers or compacts an application's data."""
 
 import shutil
+import subprocess
+import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -9,6 +12,7 @@ from raft import InvalidConfigError, SnapshotError, TooOldError
 from raft.cli.application import start_node
 from raft.cli.main import main
 from raft.cli.offline import inspect_data_directory
+from raft.endpoint import Endpoint
 from raft.shared import Shared
 from raft.shared.fsm.commands import ReleaseLeases, encode
 from raft.testing.cluster import wait_for
@@ -83,6 +87,19 @@ def test_an_older_folder_starts_with_a_warning_and_takes_no_snapshot(caplog):
         assert "RAFT_APP" in problem
 
     assert sold("shop:with_locks") == 50
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["", "shop:with_locks"])
+def test_a_client_that_exits_does_not_put_the_shared_parts_into_use(name):
+    program = "import raft; raft.RaftClient('raft.sock').call(b'50')"
+    with start_node(name) as node, Endpoint(node, "raft.sock") as endpoint:
+        report, reported = endpoint.departures.report, threading.Event()
+        endpoint.departures.report = lambda *arguments: (report(*arguments), reported.set())
+        subprocess.run([sys.executable, "-c", program], capture_output=True)
+        assert reported.wait(ANSWER)
+
+    assert sold() == 50
 
 
 def test_a_stray_command_stops_neither_a_restart_nor_snapshots_of_shared_data(caplog):

@@ -512,7 +512,6 @@ def test_a_leader_that_lacks_the_application_does_not_stop_the_others():
         other.node.call(b"first", ANSWER)
         wait_for(lambda: "RAFT_APP" in str(default.node.explain()))
 
-        assert default.fsm.fsm.farewell(b"a client that has exited") == b""
         with pytest.raises(NotAppliedError):
             Shared(default.node, timeout=SHORT).counter("visits").add()
 
