@@ -213,6 +213,9 @@ class PartsFSM(ABC):
     has_application = True
     """False if the shared primitives run alone, without a state machine of the user."""
 
+    peer_has_application: Callable[[], bool] = staticmethod(bool)
+    """Returns True if another server is known to run one beside them. The node sets this."""
+
     def describe_missing_application(self) -> str:
         """Return a problem if the log is evidently that of an application which does not run."""
         return ""

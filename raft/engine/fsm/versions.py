@@ -99,6 +99,11 @@ def reads_session_limits(header: RPCHeader) -> bool:
     return len(header.versions) > 2
 
 
+def has_application_beside_shared(header: RPCHeader) -> bool:
+    """Return True if a server reports that it runs `SharedMachine` around an application."""
+    return any(header.versions[3:4])
+
+
 def make_version_entry(to: Versions, used: Versions) -> tuple[LogType, bytes, bytes]:
     """Return the type, data and extensions of the version entry that activates `to`.
 
@@ -163,7 +168,8 @@ class VersionTracker:
     def header_versions(self) -> tuple[int, ...]:
         """Return the value for `RPCHeader.versions`, which is empty for a plain FSM."""
         if self.sessions is not None:
-            return *self.supported[1:], self.sessions._max_sessions
+            has_both = self.shared_fsm is not None and self.shared_fsm.has_application
+            return *self.supported[1:], self.sessions._max_sessions, *([1] if has_both else [])
         return self.supported[1:] if any(self.supported) else ()
 
     def in_use(self) -> Versions:

@@ -218,8 +218,15 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
         return self.keyspace.version > 0 or isinstance(self.fsm, _NullFSM)
 
     def describe_missing_application(self) -> str:
-        if not isinstance(self.fsm, _NullFSM) or not self.fsm.refused or self._has_shared_data:
+        if not isinstance(self.fsm, _NullFSM) or not self.fsm.refused:
             return ""
+        if self.peer_has_application():
+            return (
+                "This server runs raft.shared alone, but its cluster has an application, so it"
+                " takes no snapshot. Name that application in RAFT_APP, and restart it."
+            )
+        if self._has_shared_data:
+            return ""  # the other commands may be stray calls
         return (
             f"This server runs raft.shared alone, but all {self.fsm.refused:,} commands in its log"
             " are for another state machine, so it takes no snapshot. Name your application in"

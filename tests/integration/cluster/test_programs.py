@@ -516,3 +516,19 @@ def test_a_leader_that_lacks_the_application_does_not_stop_the_others():
             Shared(default.node, timeout=SHORT).counter("visits").add()
 
         other.node.call(b"second", ANSWER)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leads", [False, True])
+def test_a_server_that_lacks_the_application_takes_no_snapshot_of_the_shared_parts(leads):
+    machines = iter([SharedMachine(), SharedMachine(Plain()), SharedMachine(Plain())])
+    with Cluster(3, make_fsm=lambda: next(machines)) as cluster:
+        default, other, _ = cluster.members.values()
+        if cluster.leader() is not (leader := default if leads else other):
+            hand_over(cluster, leader)
+        Shared(other.node, timeout=ANSWER).counter("visits").add()
+        other.node.call(b"sale", ANSWER)
+
+        wait_for(lambda: "its cluster has an application" in str(default.node.explain()))
+        with pytest.raises(RaftError, match="RAFT_APP"):
+            default.node.snapshot().result(ANSWER)
