@@ -546,7 +546,10 @@ def _build_node(name: str) -> object:
         return start_node(name)
     except Exception as error:  # the user's node factory may raise anything
         if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
-            raise RaftError(f"{error.strerror}. Stop this service first") from error
+            raise RaftError(
+                "the node is still running, or another program has its address. Stop this service"
+                " first"
+            ) from error
         if isinstance(error, RaftError):
             raise
         raise RaftError(

@@ -221,7 +221,9 @@ def _next_steps(
         ]
     steps = [
         f"{own} is a cluster of its own, with everything up to entry {last}.",
-        "1. Start its service.",
+        "1. Start its service. It first waits some seconds for the other servers in MEMBERS."
+        if len(stopped.members) > 1
+        else "1. Start its service.",
     ]
     if others:
         steps += [

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raft.config import Config
+from raft.engine.lifecycle import interception
 from raft.errors import InvalidConfigError
 from raft.ipc.credentials import BLANK_SECRET_MESSAGE, STRAY_CHARACTER, read_secret_or_tls
 from raft.logs import get_logger
@@ -188,10 +189,11 @@ def open_transport(
     secret, tls = read_secret_or_tls(environment)
     if any(map(is_blank, secret or ())):
         _refuse_unless_deployed(BLANK_SECRET_MESSAGE, folder)
+    wait = 0.0 if interception.is_active() else _BIND_TIMEOUT  # `raft recover` replaces no process
     if tls:
-        return TLSTransport(*where, ssl_context=tls, bind_timeout=_BIND_TIMEOUT)
+        return TLSTransport(*where, ssl_context=tls, bind_timeout=wait)
     if secret is not None or listen:
-        return TCPTransport(*where, secret=secret, bind_timeout=_BIND_TIMEOUT)
+        return TCPTransport(*where, secret=secret, bind_timeout=wait)
     return None
 
 

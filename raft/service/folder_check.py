@@ -50,6 +50,7 @@ def check_before_start(fsm: FSM, folder: Path, stable: StableStore, logs: LogSto
             raise InvalidConfigError(f"{_describe(folder, recorded)}. Nothing was changed")
         _log.warning("%s", _describe(folder, recorded))
         return
+    _warn_of_another_class(folder, recorded, own)
     with suppress(RaftError):  # a node must start on a full disk, too
         stable.set(_APPLICATION_KEY, own.encode())
 
@@ -59,8 +60,19 @@ def check_before_recovery(fsm: FSM, folder: Path, stable: StableStore, logs: Log
 
     A record of `raft.shared` proves nothing here, as RAFT_APP may have been missing from the start.
     """
+    recorded = _read_record(stable)
     if isinstance(fsm, Guessed) and _has_foreign_command(logs):
-        raise InvalidConfigError(f"{_describe(folder, _read_record(stable))}. Nothing was changed")
+        raise InvalidConfigError(f"{_describe(folder, recorded)}. Nothing was changed")
+    _warn_of_another_class(folder, recorded, name_application(fsm) or _SHARED_ALONE)
+
+
+def _warn_of_another_class(folder: Path, recorded: str, own: str) -> None:
+    if recorded not in ("", _SHARED_ALONE, own) and own != _SHARED_ALONE:
+        _log.warning(
+            "%s was last run with the state machine %s, and this is %s. Unless you have renamed it,"
+            " stop now and correct the name",
+            *(folder, recorded, own),
+        )
 
 
 def _read_record(stable: StableStore) -> str:

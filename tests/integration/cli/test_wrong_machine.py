@@ -61,10 +61,24 @@ def test_the_default_does_not_open_the_folder_of_an_application(snapshot):
     assert sold() == 50
 
 
-def test_a_named_machine_may_be_renamed_or_wrapped():
+def test_a_named_machine_may_be_wrapped_and_a_new_class_name_only_warns(caplog):
     sell()
 
-    assert [sold("shop:Renamed"), sold("shop:with_locks"), sold()] == [50, 50, 50]
+    assert [sold("shop:with_locks"), sold()] == [50, 50]
+    assert "was last run" not in caplog.text
+    assert main(["recover", "shop:Renamed"]) == 0
+    assert [sold("shop:Renamed"), sold("shop:Renamed")] == [50, 50]
+    assert caplog.text.count("last run with the state machine Shop, and this is Renamed") == 2
+
+
+def test_recover_says_at_once_that_the_node_still_runs(monkeypatch, capsys):
+    Path("secret").write_text("s" * 32)
+    monkeypatch.setenv("SECRET_FILE", "secret")
+
+    with start_node("shop:Shop"):
+        assert main(["recover", "shop:Shop"]) == 1
+
+    assert "the node is still running" in capsys.readouterr().err
 
 
 def test_a_folder_that_an_application_never_wrote_to_is_free():
