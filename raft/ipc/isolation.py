@@ -19,10 +19,14 @@ from raft.errors import InvalidConfigError
 from raft.ipc.protocol import Address, normalize_address
 from raft.util.variables import read_variable
 
+_PLUGIN_ADVICE = 'put pytest_plugins = ["raft.contrib.pytest"] into conftest.py'
 _ADVICE = {
-    "pytest": 'put pytest_plugins = ["raft.contrib.pytest"] into conftest.py',
+    "pytest": _PLUGIN_ADVICE,
     "django": 'add the setting TEST_RUNNER = "raft.contrib.django.testing.Runner"',
+    "unittest": f"{_PLUGIN_ADVICE}, and run the tests with pytest",
 }
+# The module that gives each test of a runner a fresh node.
+_PROVIDERS = {"pytest": "raft.contrib.pytest", "django": "raft.contrib.django.testing"}
 
 
 class _Redirect(NamedTuple):
@@ -51,13 +55,16 @@ def fresh_node_address() -> Address | None:
 
 
 def test_runner() -> str:
-    """Return "pytest" or "django" if this process runs tests, and otherwise ""."""
+    """Return "pytest", "django" or "unittest" if this process runs tests, and otherwise ""."""
     # Child processes inherit the variables. pytest before 8.2 sets only the second one.
     if "pytest" in sys.modules and (
         "PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ
     ):
         return "pytest"
-    return "django" if _is_django_testing() else ""
+    if _is_django_testing():
+        return "django"
+    main = getattr(sys.modules.get("__main__"), "__spec__", None)
+    return "unittest" if main is not None and main.name == "unittest.__main__" else ""
 
 
 def _is_django_testing() -> bool:
@@ -72,7 +79,8 @@ def is_application_client(address: str, default: Callable[[], str]) -> bool:
     `default` returns the address that a client without one would use.
     """
     redirects = _redirects.copy()
-    if not (redirects or "PYTEST_CURRENT_TEST" in os.environ or _is_django_testing()):
+    is_in_test = "PYTEST_CURRENT_TEST" in os.environ or test_runner() in ("django", "unittest")
+    if not (redirects or is_in_test):
         return True
     usual = [name for each in redirects for name in (str(each.fresh), each.real)] or [default()]
     return address in usual or _is_importing()
@@ -86,13 +94,19 @@ def _is_importing() -> bool:
 
 def check_real_node(address: str, *, was_discovered: bool) -> None:
     """Raise `InvalidConfigError`, or print a notice, if a test is about to use the real node."""
-    if address == normalize_address(read_variable(os.environ, "RAFT_TEST_SOCKET")):
+    allowed = normalize_address(read_variable(os.environ, "RAFT_TEST_SOCKET"))
+    if address == allowed:
         return
     runner = test_runner()
-    if was_discovered or read_variable(os.environ, "RAFT_APP"):
+    has_name = bool(read_variable(os.environ, "RAFT_APP"))
+    if has_name and not allowed and _PROVIDERS.get(runner) in sys.modules:
         raise InvalidConfigError(
-            f"a test must not use the real node at {address}. {_advice(runner, address)}. That node"
-            " does not exist yet during imports, setUpTestData, or fixtures with a wider scope"
+            "there is no node outside a single test: not during imports, setUpTestData, or fixtures"
+            " of a wider scope. Move this call into setUp, or into a fixture with the default scope"
+        )
+    if was_discovered or has_name:
+        raise InvalidConfigError(
+            f"a test must not use the real node at {address}. {_advice(runner, address)}"
         )
     if runner == "django":
         _print_notice(address)
@@ -100,8 +114,8 @@ def check_real_node(address: str, *, was_discovered: bool) -> None:
 
 def _advice(runner: str, address: str) -> str:
     return (
-        f"If you mean to use it, set RAFT_TEST_SOCKET={address}. To give each test a fresh node,"
-        f" name your state machine in RAFT_APP, and {_ADVICE[runner]}"
+        f"To give each test a fresh node, name your state machine in RAFT_APP, and"
+        f" {_ADVICE[runner]}. If you mean the real node, set RAFT_TEST_SOCKET={address}"
     )
 
 

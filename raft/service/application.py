@@ -71,7 +71,7 @@ class Application:
         except (ImportError, AttributeError, ValueError) as error:
             raise RaftError(
                 f"{self._name} cannot be imported: {error}. Expected MODULE:NAME, for example"
-                " shop:Shop"
+                " shop:Shop, with a module that is installed or in the working directory"
             ) from error
 
     def _call(self, make: Callable[..., object]) -> object:

@@ -159,6 +159,32 @@ def test_an_application_that_cannot_be_made_again_is_refused(project, name):
     assert not (project.folder / "own").exists()
 
 
+def test_a_fixture_of_a_wider_scope_is_told_where_the_call_belongs(project):
+    more = """
+@pytest.fixture(scope="module", autouse=True)
+def seed():
+    web.cluster.call(b"1")
+"""
+    status, output = project.pytest(PLUGIN, more=more, RAFT_APP="shop:Shop")
+
+    assert (status, project.real.commands()) == (1, [])
+    assert "InvalidConfigError: there is no node outside a single test" in output
+
+
+def test_plain_unittest_is_refused_too(project):
+    test = """
+import unittest, raft
+
+class Sale(unittest.TestCase):
+    def test_it(self):
+        raft.RaftClient().call(b"1")
+"""
+    status, output = project.run(["unittest"], {"test_sale.py": test})
+
+    assert (status, project.real.commands()) == (1, [])
+    assert "run the tests with pytest" in output
+
+
 def test_raft_test_socket_selects_the_real_node(project):
     project.pytest(PLUGIN, RAFT_APP="shop:Shop", RAFT_TEST_SOCKET="real.sock")
 
