@@ -2,7 +2,7 @@
 
 Set the environment variables described in docs/shared.md, and run this on each host:
 
-    raft serve raft.shared:make_node
+    raft serve
     gunicorn --workers 4 examples.scheduled:app
 
 The web page lists the latest reports. With `--preload`, call `run_on_one` from gunicorn's
