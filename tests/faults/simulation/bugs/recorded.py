@@ -188,8 +188,8 @@ RECORDED = {
     "admission is lost in a restart": (7, "liveness"),
     "wiped voter inherits an admission": (0, "invariant"),
     "outdated server keeps the longest log to itself": (2, "liveness"),
-    "outdated server campaigns at once": (2, "liveness"),
+    "outdated server campaigns at once": (11, "liveness"),
     "caretaker never hands over": (2, "liveness"),
-    "sole voter steps down after a clock step": (0, "liveness"),
+    "sole voter steps down after a clock step": (1, "liveness"),
     "non-voter hides the lagging voters": (3, "liveness"),
 }
