@@ -216,6 +216,10 @@ class PartsFSM(ABC):
     peer_has_application: Callable[[], bool] = staticmethod(bool)
     """Returns True if another server is known to run one beside them. The node sets this."""
 
+    def lacks_application_of_peers(self) -> bool:
+        """Return True if this server has skipped commands of an application that a peer runs."""
+        return False
+
     def describe_missing_application(self) -> str:
         """Return a problem if the log is evidently that of an application which does not run."""
         return ""

@@ -97,7 +97,9 @@ def is_ready(core: Core) -> bool:
     """Return True if this node is ready to serve clients. Thread-safe and lock-free."""
     is_sound = core.storage_error is None and core.disk.is_healthy() and not core.disk.is_full
     is_answering = core.fsm.restores.failure is None and _busy_seconds(core) < _STUCK_APPLY_SECONDS
-    is_led = bool(core.state.published().leader_id)
+    is_led, shared = bool(core.state.published().leader_id), core.features.shared_fsm
+    if shared is not None and shared.lacks_application_of_peers():
+        return False
     return is_led and is_sound and is_answering and core.fsm.pending() < _MAX_LAG_ENTRIES
 
 

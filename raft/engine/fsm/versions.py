@@ -22,7 +22,10 @@ from contextlib import contextmanager
 from io import BufferedReader, BytesIO
 from typing import NamedTuple
 
-from raft.compat.shared_format import VERSION_ENTRY_DATA, describe_shared_version
+from raft.compat.shared_format import (
+    VERSION_ENTRY_DATA,
+    describe_shared_version,
+)
 from raft.engine.fsm.streams import RestoreReader
 from raft.errors import SnapshotError, too_old_error
 from raft.interfaces import FSM, FSMSnapshot, PartsFSM, SnapshotSink, VersionedFSM, fsm_layers
@@ -38,6 +41,7 @@ from raft.types import Log, LogType
 
 _MAX_VERSION = 10**9 - 1
 _VERSION_PREFIX = b"version "  # prefix of a version entry's extensions
+_LIBRARY_PREFIX = b"\0raft."  # of the commands of the shared primitives and of `skip_time`
 _VERSION_PATTERN = re.compile(rb"version (\d{1,9}) (\d{1,9})\n?")
 
 VERSION_HEADER_PREFIX = SESSION_TABLE_MAGIC + b"\0\0\0\1\xc1"
@@ -99,9 +103,9 @@ def reads_session_limits(header: RPCHeader) -> bool:
     return len(header.versions) > 2
 
 
-def has_application_beside_shared(header: RPCHeader) -> bool:
-    """Return True if a server reports that it runs `SharedMachine` around an application."""
-    return any(header.versions[3:4])
+def reports_application(header: RPCHeader) -> bool:
+    """Return True if a header shows that its server runs a state machine of the user."""
+    return any(header.versions[3:4]) or header.versions[:1] == (0,)
 
 
 def make_version_entry(to: Versions, used: Versions) -> tuple[LogType, bytes, bytes]:
@@ -194,6 +198,12 @@ class VersionTracker:
     def rejection_reason(self, command: bytes) -> str:
         """Return why a `raft.shared` command must not be appended, or "" if it is valid."""
         return "" if self.shared_fsm is None else self.shared_fsm.fault_of(command)
+
+    def is_for_missing_application(self, command: bytes) -> bool:
+        """Return True if `raft.shared` runs alone, and a command is not addressed to it."""
+        if self.shared_fsm is None or self.shared_fsm.has_application:
+            return False
+        return bool(command) and not command.startswith(_LIBRARY_PREFIX)
 
     # ---- entries ----
 

@@ -217,13 +217,17 @@ class SharedFSM(WrappingFSM, TimedFSM, FarewellFSM, PartsFSM):
     def is_used(self) -> bool:
         return self.keyspace.version > 0 or isinstance(self.fsm, _NullFSM)
 
+    def lacks_application_of_peers(self) -> bool:
+        has_refused = isinstance(self.fsm, _NullFSM) and self.fsm.refused > 0
+        return has_refused and self.peer_has_application()
+
     def describe_missing_application(self) -> str:
         if not isinstance(self.fsm, _NullFSM) or not self.fsm.refused:
             return ""
-        if self.peer_has_application():
+        if self.lacks_application_of_peers():
             return (
-                "This server runs raft.shared alone, but its cluster has an application, so it"
-                " takes no snapshot. Name that application in RAFT_APP, and restart it."
+                "This server runs raft.shared alone, but its cluster has an application, so it is"
+                " not ready and takes no snapshot. Name that application in RAFT_APP, and restart."
             )
         if self._has_shared_data:
             return ""  # the other commands may be stray calls
@@ -445,10 +449,7 @@ class _NullFSM:
 
     def apply(self, _: Log) -> None:
         self.refused += 1
-        raise ValueError(
-            "the command is not of raft.shared, and there is no other state machine. If you have"
-            " one, name it in RAFT_APP, and restart this host's node"
-        )
+        raise ValueError("the command is not of raft.shared, and there is no other state machine")
 
     def snapshot(self) -> bytes:
         return b""

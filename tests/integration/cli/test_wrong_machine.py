@@ -47,8 +47,11 @@ def remove_record():
 
 
 def send_stray_command(node):
-    with pytest.raises(ValueError, match=r"not of raft\.shared"):
-        node.call(b"50", ANSWER)
+    """Log a command that is not for `raft.shared`, as a node of 0.2.0 does."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(node._core.features, "is_for_missing_application", lambda _: False)
+        with pytest.raises(ValueError, match=r"not of raft\.shared"):
+            node.call(b"50", ANSWER)
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
@@ -79,6 +82,15 @@ def test_recover_says_at_once_that_the_node_still_runs(monkeypatch, capsys):
         assert main(["recover", "shop:Shop"]) == 1
 
     assert "the node is still running" in capsys.readouterr().err
+
+
+def test_the_default_refuses_a_command_of_an_application_before_it_is_logged():
+    with start_node("") as node:
+        for send in (node.call, lambda command: node.apply(command).result(ANSWER)):
+            with pytest.raises(ValueError, match=r"was not sent.* RAFT_APP"):
+                send(b"50")
+
+    assert sold() == 0
 
 
 def test_a_folder_that_an_application_never_wrote_to_is_free():
@@ -113,7 +125,7 @@ def test_a_client_that_exits_does_not_put_the_shared_parts_into_use(name):
         subprocess.run([sys.executable, "-c", program], capture_output=True)
         assert reported.wait(ANSWER)
 
-    assert sold() == 50
+    assert sold() == (50 if name else 0)
 
 
 def test_a_stray_command_stops_neither_a_restart_nor_snapshots_of_shared_data(caplog):

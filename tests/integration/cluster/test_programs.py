@@ -511,6 +511,7 @@ def test_a_leader_that_lacks_the_application_does_not_stop_the_others():
             hand_over(cluster, default)
         other.node.call(b"first", ANSWER)
         wait_for(lambda: "RAFT_APP" in str(default.node.explain()))
+        assert not default.node.is_ready()
 
         with pytest.raises(NotAppliedError):
             Shared(default.node, timeout=SHORT).counter("visits").add()
