@@ -66,10 +66,23 @@ def start_node(name: str, *, is_reloading: bool = False) -> Raft:
             _log.warning("%s has no effect, because %s builds a node of its own", variable, name)
         return found
     member = server()
+    if name and member is None:
+        _check_not_a_member()
     node = open_member(found, member, os.environ) if member else _start_dev_node(found)
     commands = internals_of(node).fsm.commands
     commands.application = commands.application and name
     return node
+
+
+def _check_not_a_member() -> None:
+    """Refuse to serve an empty development node in place of this host's member of a cluster."""
+    host = read_variable(os.environ, "HOST")
+    folder = os.path.join("data", host)
+    if host and folder != _DEV_FOLDER and os.path.exists(os.path.join(folder, "raft.db")):
+        raise InvalidConfigError(
+            f"{folder} has the data of {host}, but MEMBERS is not set. Set it to start that server,"
+            " or unset HOST to run a development node"
+        )
 
 
 def _start_dev_node(fsm: FSM) -> Raft:

@@ -69,8 +69,8 @@ def check_before_recovery(fsm: FSM, folder: Path, stable: StableStore, logs: Log
 def _warn_of_another_class(folder: Path, recorded: str, own: str) -> None:
     if recorded not in ("", _SHARED_ALONE, own) and own != _SHARED_ALONE:
         _log.warning(
-            "%s was last run with the state machine %s, and this is %s. Unless you have renamed it,"
-            " stop now and correct the name",
+            "%s was last run with the state machine %s, and this is %s. Unless you have renamed the"
+            " class, one of the two is the wrong one",
             *(folder, recorded, own),
         )
 

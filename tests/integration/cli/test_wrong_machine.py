@@ -93,6 +93,14 @@ def test_the_default_refuses_a_command_of_an_application_before_it_is_logged():
     assert sold() == 0
 
 
+def test_a_member_without_members_does_not_become_a_development_node(monkeypatch):
+    sell()
+    monkeypatch.delenv("MEMBERS")
+
+    with pytest.raises(InvalidConfigError, match="has the data of n1, but MEMBERS is not set"):
+        start_node("shop:Shop")
+
+
 def test_a_folder_that_an_application_never_wrote_to_is_free():
     assert sold() == 0
 
