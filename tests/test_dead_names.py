@@ -37,6 +37,7 @@ CALLED_BY_OTHERS = {
     "supports_on_conflict": "sqlite-utils reads it",
     "_check_thread": "asyncio's event loop calls it",
     "Command": "Django finds it in `management.commands.raft`",
+    "_raft_guard": "pytest finds it",
     "_raft_isolation": "pytest finds it",
     "RaftConfig": "Django finds it in `apps`",
     "run_from_argv": "Django calls it",

@@ -14,7 +14,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from raft.contrib.testing import fresh_node, new_machine, temporary_folder, uses_real_node
+from raft.contrib.testing import (
+    fresh_node,
+    guard_real_node,
+    new_machine,
+    temporary_folder,
+    uses_real_node,
+)
 from raft.interfaces import FSM
 from raft.node import Raft
 from raft.service.application import application_name
@@ -54,3 +60,9 @@ def _raft_isolation(request: pytest.FixtureRequest) -> None:
     """Give every test a fresh node, if the project names its state machine."""
     if application_name() and not uses_real_node():
         request.getfixturevalue("raft_node")
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _raft_guard() -> Iterator[None]:
+    with guard_real_node():
+        yield

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 from raft.endpoint import Endpoint
 from raft.errors import InvalidConfigError
 from raft.interfaces import FSM
+from raft.ipc.discovery import default_address
+from raft.ipc.isolation import GUARDED_VARIABLE
 from raft.node import Raft
 from raft.service.application import Application, application_name
 from raft.service.dev_node import open_dev_node
@@ -26,6 +28,13 @@ _MAX_TMPDIR_BYTES = 79  # leaves room for /raft-XXXXXXXX/raft.sock in a socket p
 def uses_real_node() -> bool:
     """Return True if the user has named a running node for the tests."""
     return bool(read_variable(os.environ, "RAFT_TEST_SOCKET"))
+
+
+def guard_real_node() -> AbstractContextManager[None]:
+    """Make child processes refuse the real node during the block, if RAFT_APP is set."""
+    if not application_name() or uses_real_node():
+        return nullcontext()
+    return _exported(GUARDED_VARIABLE, default_address())
 
 
 def temporary_folder() -> tempfile.TemporaryDirectory[str]:

@@ -101,6 +101,7 @@ class Route:
         """Validate `address` now. Without one, read the environment on first use."""
         self._given = None if address is None else normalize_address(address)
         self._credentials = secret, tls, authorize
+        self._guarded = os.environ.get(isolation.GUARDED_VARIABLE)
         self._own: list[Address] = []  # if threads race to add it, the first one counts
         if self._given is not None:
             self.own_address()
@@ -133,6 +134,6 @@ class Route:
         if self._follows_tests:
             if test_node := isolation.fresh_node_address():
                 return test_node
-            if isolation.test_runner():
+            if isolation.test_runner() or (self._guarded and self._guarded == self._own_name()):
                 isolation.check_real_node(self._own_name(), was_discovered=self._given is None)
         return self.own_address()

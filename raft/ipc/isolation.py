@@ -19,6 +19,9 @@ from raft.errors import InvalidConfigError
 from raft.ipc.protocol import Address, normalize_address
 from raft.util.variables import read_variable
 
+GUARDED_VARIABLE = "RAFT_TEST_GUARDED_SOCKET"
+"""Tells the child processes of a test run the address of the real node, which they must not use."""
+
 _PLUGIN_ADVICE = 'put pytest_plugins = ["raft.contrib.pytest"] into conftest.py'
 _ADVICE = {
     "pytest": _PLUGIN_ADVICE,
@@ -93,13 +96,21 @@ def _is_importing() -> bool:
 
 
 def check_real_node(address: str, *, was_discovered: bool) -> None:
-    """Raise `InvalidConfigError`, or print a notice, if a test is about to use the real node."""
+    """Raise `InvalidConfigError`, or print a notice, if a test is about to use the real node.
+
+    Call this only in a test run, or in its child for the address in `GUARDED_VARIABLE`.
+    """
     allowed = normalize_address(read_variable(os.environ, "RAFT_TEST_SOCKET"))
     if address == allowed:
         return
     runner = test_runner()
     has_name = bool(read_variable(os.environ, "RAFT_APP"))
-    if has_name and not allowed and _PROVIDERS.get(runner) in sys.modules:
+    if not runner and allowed:
+        raise InvalidConfigError(
+            f"a child process of a test must not use the real node at {address}. Use the address"
+            " in RAFT_SOCKET, as RaftClient() does"
+        )
+    if not runner or (has_name and not allowed and _PROVIDERS.get(runner) in sys.modules):
         raise InvalidConfigError(
             "there is no node outside a single test: not during imports, setUpTestData, or fixtures"
             " of a wider scope. Move this call into setUp, or into a fixture with the default scope"

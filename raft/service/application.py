@@ -23,7 +23,7 @@ from raft.engine.fsm.validation import check_fsm
 from raft.engine.lifecycle.interception import NodeArguments, intercepted
 from raft.errors import InvalidConfigError, RaftError
 from raft.folder import open_node
-from raft.interfaces import FSM, fsm_layers
+from raft.interfaces import FSM, WithClose, fsm_layers
 from raft.node import Raft
 from raft.persistent import PersistentFSM
 from raft.service.environment import ServerSettings, open_transport, prepare_metrics
@@ -60,6 +60,9 @@ class Application:
         nodes: list[NodeArguments | None] = []
         with intercepted(nodes.append):
             found = self.load()
+        for transport in [cast(object, each.transport) for each in nodes if each is not None]:
+            if isinstance(transport, WithClose):
+                transport.close()
         return None if nodes or isinstance(found, Raft) else found
 
     def _import(self) -> object:

@@ -6,6 +6,7 @@ import os
 
 from django.conf import settings
 
+from raft.ipc.isolation import GUARDED_VARIABLE
 from raft.util.variables import read_variable
 
 
@@ -15,3 +16,6 @@ def export_settings() -> None:
         value = getattr(settings, name, None)
         if value and not read_variable(os.environ, name):
             os.environ[name] = str(value)
+    test_node = read_variable(os.environ, "RAFT_TEST_SOCKET")
+    if test_node and test_node == os.environ.get("RAFT_SOCKET") and GUARDED_VARIABLE in os.environ:
+        settings.RAFT_SOCKET = test_node  # this is a child process of a test with a fresh node

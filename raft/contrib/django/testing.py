@@ -15,7 +15,13 @@ from django.test.runner import DiscoverRunner
 from django.test.utils import iter_test_cases
 
 from raft.contrib.django.environment import export_settings
-from raft.contrib.testing import fresh_node, new_machine, temporary_folder, uses_real_node
+from raft.contrib.testing import (
+    fresh_node,
+    guard_real_node,
+    new_machine,
+    temporary_folder,
+    uses_real_node,
+)
 
 __all__ = ["Runner"]
 
@@ -30,6 +36,10 @@ class Runner(DiscoverRunner):
             for test in iter_test_cases(suite):
                 test.setUp = partial(_set_up, test)  # not a closure, as --parallel pickles it
         return suite
+
+    def run_suite(self, *arguments: Any, **named: Any) -> Any:
+        with guard_real_node():
+            return super().run_suite(*arguments, **named)
 
 
 def _set_up(test: TestCase) -> None:

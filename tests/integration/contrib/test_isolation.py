@@ -171,6 +171,34 @@ def seed():
     assert "InvalidConfigError: there is no node outside a single test" in output
 
 
+def test_a_child_process_outside_a_single_test_is_refused(project):
+    more = """
+@pytest.fixture(scope="module", autouse=True)
+def seed():
+    import subprocess, sys
+    child = subprocess.run([sys.executable, "-c", "import web; web.cluster.call(b'1')"])
+    assert child.returncode == 1
+"""
+    assert project.pytest(PLUGIN, more=more, RAFT_APP="shop:Shop")[0] == 0
+    assert project.real.commands() == []
+
+
+def test_a_child_process_of_django_ignores_the_socket_in_the_settings(project):
+    (project.folder / "test_child.py").write_text("""
+import subprocess, sys
+from django.test import SimpleTestCase
+from raft.contrib.django import client
+
+class Child(SimpleTestCase):
+    def test_it(self):
+        program = "import django; django.setup(); import tests; tests.at_import.call(b'5')"
+        subprocess.run([sys.executable, "-c", program], check=True)
+        self.assertEqual(client().query(b""), 5)
+""")
+    assert project.django(f'{APP}{RUNNER}RAFT_SOCKET = "real.sock"', RAFT_SOCKET="")[0] == 0
+    assert project.real.commands() == []
+
+
 def test_plain_unittest_is_refused_too(project):
     test = """
 import unittest, raft
