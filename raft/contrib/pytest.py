@@ -11,6 +11,7 @@ library at the start of every test run, before anything else.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
@@ -25,33 +26,38 @@ from raft.interfaces import FSM
 from raft.node import Raft
 from raft.service.application import application_name
 
-_FOLDER = pytest.StashKey[str]()
+_folders: list[str] = []  # has the running test's data folder
 
 
-def _node_folder(request: pytest.FixtureRequest) -> str:
-    """Return the test's data folder. Not a fixture, as a project may import `raft_node` alone."""
-    if _FOLDER not in request.node.stash:
-        folder = temporary_folder()
-        request.node.stash[_FOLDER] = folder.name
-        request.node.addfinalizer(folder.cleanup)
-        request.node.addfinalizer(lambda: request.node.stash.__delitem__(_FOLDER))
-    return str(request.node.stash[_FOLDER])
+@contextmanager
+def _node_folder() -> Iterator[str]:
+    """Share one folder among the fixtures. Not a fixture, as a project may import them singly."""
+    if _folders:
+        yield _folders[0]
+        return
+    with temporary_folder() as folder:
+        _folders.append(folder)
+        try:
+            yield folder
+        finally:
+            _folders.clear()
 
 
 @pytest.fixture
-def raft_machine(request: pytest.FixtureRequest) -> FSM:
+def raft_machine() -> Iterator[FSM]:
     """Return a new state machine for `raft_node`: that of RAFT_APP, or else `SharedMachine`."""
-    return new_machine(_node_folder(request))
+    with _node_folder() as folder:
+        yield new_machine(folder)
 
 
 @pytest.fixture
-def raft_node(request: pytest.FixtureRequest, raft_machine: FSM) -> Iterator[Raft]:
+def raft_node(raft_machine: FSM) -> Iterator[Raft]:
     """Run a fresh single-node cluster for the duration of the test.
 
     The application's `RaftClient`s, `Shared` objects and caches are redirected to this node. Child
     processes find it through the RAFT_SOCKET environment variable.
     """
-    with fresh_node(_node_folder(request), raft_machine) as node:
+    with _node_folder() as folder, fresh_node(folder, raft_machine) as node:
         yield node
 
 
