@@ -88,7 +88,7 @@ def queues():
 
 def connections():
     with raises(InvalidConfigError):
-        Shared("/run/raft.sock")
+        Shared("unix://raft.sock")
     with RaftClient(address) as client:
         given = Shared(client)
         given.close()
