@@ -171,7 +171,7 @@ def test_wrong_commands_say_what_to_do(tmp_path: Path) -> None:
     assert "give --socket /run/app/raft.sock, or set RAFT_SOCKET" in run("status", status=2)
     assert "is not a valid socket address" in run("status", "--socket", "n1:7000", status=2)
     assert "nothing cannot be imported: No module named" in run("serve", "nothing", *socket)
-    assert "must return a started raft.Raft, not str" in run("serve", "os:getcwd", *socket)
+    assert "or a state machine: str is not a state machine" in run("serve", "os:getcwd", *socket)
 
 
 def test_a_served_node_has_settings_for_its_process(tmp_path: Path) -> None:

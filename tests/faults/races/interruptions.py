@@ -331,6 +331,9 @@ def a_client(stack: ExitStack, folder: Path) -> World:
         "describe_state": client.describe_state,
         "save_backup": lambda: client.save_backup(f"{folder}/{next(backups)}"),
         "restore_backup": lambda: client.restore_backup(f"{folder}/none"),
+        "state": client.state,
+        "wait_for_leader": lambda: client.wait_for_leader(SOON),
+        "bootstrap_cluster": lambda: client.bootstrap_cluster(CONFIGURATION),
         "close": close_another,
     }
     for name in ("stats", "store_stats", "explain", "peers", "is_ready", "history"):
@@ -405,6 +408,7 @@ def an_sqlite_store(stack: ExitStack, folder: Path) -> World:
     calls = calls_of_log(store) | calls_of_keys(store)
     calls |= {name: getattr(store, name) for name in ("maintain", "is_full", "stats", "check")}
     calls["backup"] = lambda: store.backup(folder / f"copy{next(backups)}")
+    calls["copy_for_recovery"] = lambda: store.copy_for_recovery(tempfile.mkdtemp(dir=folder))
     calls["reopen"] = store.reopen
     calls["close"] = open_and_close
     return World("SQLiteStore", SQLiteStore, calls, go_on)
@@ -441,6 +445,7 @@ def a_segment_log(stack: ExitStack, folder: Path) -> World:
 
     calls = calls_of_log(log) | {"close": open_and_close}
     calls |= {name: getattr(log, name) for name in ("is_monotonic", "maintain", "stats", "reopen")}
+    calls["copy_for_recovery"] = lambda: log.copy_for_recovery(tempfile.mkdtemp(dir=folder))
     return World("SegmentLog", SegmentLog, calls, lambda: (use_log(log), open_and_close()))
 
 
@@ -490,6 +495,7 @@ def snapshots(kind: type[Any], make: Callable[[Path], Any]) -> Make:
             "remove": lambda: store.remove(take(store)),
         }
         if kind is FileSnapshotStore:
+            calls["keep_recovery_copy"] = lambda: store.keep_recovery_copy([])
             calls |= {"reap_snapshots": store.reap_snapshots, "lost": lambda: store.lost}
             calls |= {"check_room": lambda: store.check_room(1), "publish": lambda: take(store)}
             calls |= {"scratch": lambda: store.scratch(1).close()}

@@ -366,7 +366,7 @@ def test_a_state_machine_that_hangs_does_not_hold_the_page_up(
     monkeypatch.setattr(
         "raft.shared.fsm.machine._NullFSM.apply", lambda *_: has_begun.set() or go_on.wait(ANSWER)
     )
-    cluster.leader().node.apply(b"hang")
+    cluster.leader().node.apply(b"")
     has_begun.wait(ANSWER)
 
     text = read(operator(client), "/")
