@@ -353,11 +353,15 @@ def test_a_cancelled_watch_goes_on_without_losing_a_change(shared, monkeypatch, 
 
 def long_polls(machine):
     """Return the number of long polls that are waiting in the node."""
+    return len(waiting_polls(machine))
+
+
+def waiting_polls(machine):
     table = machine._table
     groups = list(table.run_queries._result_waiters.values())
     for prefixes in list(table.keyspace.history._watchers.values()):
         groups += list(prefixes.values())
-    return sum(not future.done() for group in groups for future in list(group))
+    return [future for group in groups for future in list(group) if not future.done()]
 
 
 def welcome():
@@ -418,11 +422,15 @@ def test_the_next_waiter_takes_over_a_cancelled_long_poll(shared, machine, monke
         first = asyncio.create_task(start())
         await asyncio.to_thread(wait_for, lambda: long_polls(machine), ANSWER, "the long poll")
         [thread] = wait_for(lambda: threads("call")[1:] == [] and threads("call"), ANSWER, "one")
+        [poll] = waiting_polls(machine)
         second = asyncio.create_task(start())
         await asyncio.sleep(0)
         first.cancel()
         await asyncio.to_thread(thread.join, ANSWER)
         assert not thread.is_alive()
+        # The node drops the poll a moment later. Until then, it could get the release's only
+        # wake-up, and the next waiter would need its retry interval, which is endless here.
+        await asyncio.to_thread(poll.exception, ANSWER)
         holder.release()
         shared.dict("flags").set("a", 1)
         await asyncio.wait_for(second, ANSWER)
