@@ -642,8 +642,8 @@ def test_a_client_that_reads_no_answers_is_let_go(
     monkeypatch.setattr("raft.endpoint._MAX_UNREAD_RESPONSES", 10)
     client.call(b"a", ANSWER)
     with dial(address) as deaf:
-        for number in range(12):
-            deaf.sendall(frame(number, dump_value(["call", b"wait", "", b""])))
+        request = dump_value(["call", b"wait", "", b""])
+        deaf.sendall(b"".join(frame(number, request) for number in range(12)))
         with suppress(ConnectionResetError):
             while deaf.recv(100):
                 pass
