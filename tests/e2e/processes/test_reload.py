@@ -29,7 +29,9 @@ def supervisor(folder):
     variables = os.environ | {"PYTHONPATH": str(ROOT)}
     with (
         (folder / "log").open("w") as log,
-        subprocess.Popen(command, cwd=folder, env=variables, stderr=log) as process,
+        subprocess.Popen(
+            command, cwd=folder, env=variables, stdout=subprocess.PIPE, stderr=log
+        ) as process,
     ):
         yield process
         process.terminate()
@@ -53,5 +55,8 @@ def test_the_node_ends_with_its_supervisor(folder, supervisor, stop, status):
 
     getattr(supervisor, stop)()
 
-    assert supervisor.wait(PATIENCE) == status
-    wait_for(lambda: not (folder / "data/raft.sock").exists(), PATIENCE)
+    # The node inherits the pipe, so its end shows that the node has exited too. The socket file
+    # disappears earlier, while the node still writes to its folder.
+    supervisor.communicate(timeout=PATIENCE)
+    assert supervisor.returncode == status
+    assert not (folder / "data/raft.sock").exists()
