@@ -50,6 +50,7 @@ class Bench:
         self.promise = 0
         self.incarnations = {}  # by peer id, for the peers that report an incarnation
         self.runs = {}
+        self.priorities = {}
         self.lagging = set()  # the peers that report that they should not lead
         self.transport.has_pipelines = False
         self.transport.respond = self._respond
@@ -68,6 +69,7 @@ class Bench:
         peer = replace(
             header(call.server_id),
             incarnation=self.incarnations.get(call.server_id, ""),
+            priority=self.priorities.get(call.server_id, 0),
             lacks_room=call.server_id in self.lagging,
         )
         return AppendEntriesResponse(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.engine.inbox_messages import NewerTermSeen
+from raft.engine.inbox_messages import Apply, NewerTermSeen
 from raft.engine.roles.leadership.transfer import most_up_to_date_voter
 from raft.errors import (
     LeadershipLostError,
@@ -10,6 +10,7 @@ from raft.errors import (
     LeadershipTransferInProgressError,
     RPCTimeoutError,
 )
+from raft.futures import IndexFuture
 from raft.messages import TimeoutNowRequest, TimeoutNowResponse
 from raft.testing.script import header, servers
 from raft.types import ChangeKind, LogType, RaftState
@@ -281,3 +282,27 @@ def test_a_voter_that_does_not_count_is_not_told_to_campaign():
     assert isinstance(error, LeadershipTransferError)
     assert "n2 has lost data" in str(error)
     assert not bench.transport.open_calls(TimeoutNowRequest)
+
+
+@pytest.mark.parametrize("preferred", ["n2", "n3"])
+def test_a_transfer_without_a_target_goes_to_the_highest_priority(preferred):
+    bench = ready()
+    bench.priorities[preferred] = 1
+    bench.runtime.advance(0.1)
+
+    bench.transfer()
+
+    assert [call.server_id for call in timeout_now(bench)] == [preferred]
+
+
+def test_a_transfer_passes_over_a_preferred_voter_that_is_far_behind():
+    bench = Bench(storing=["n2", "n3"], max_append_entries=1, max_inflight_appends=1)
+    bench.priorities["n2"] = 1
+    bench.storing.remove("n2")
+    for _ in range(5):
+        bench.ask(Apply(LogType.COMMAND, b"x", b"", IndexFuture(bench.node.host)))
+    bench.runtime.advance(0.05)
+
+    bench.transfer()
+
+    assert [call.server_id for call in timeout_now(bench)] == ["n3"]

@@ -20,11 +20,11 @@ from raft.engine.inbox_messages import LeaderCallback, SnapshotNeeded, TailWrite
 from raft.engine.log.writer import Write
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.timers import LeaderTimers
-from raft.engine.roles.leadership.transfer import LeadershipTransfers
+from raft.engine.roles.leadership.transfer import LeadershipTransfers, is_ready_to_lead
 from raft.engine.roles.leadership.user_restore import UserRestores
 from raft.engine.state import HardState
 from raft.errors import DiskFullError, LeadershipTransferInProgressError
-from raft.types import Peer, ServerID, ServerSuffrage
+from raft.types import Peer, ServerID
 
 # The leader transfers leadership if its entry timestamps differ from the wall clock by this many
 # nanoseconds. A smaller difference does not justify the interruption.
@@ -57,7 +57,7 @@ class CaretakerHandover:
     nothing but its no-op, and transfers leadership as soon as a voter has caught up.
 
     A header does not tell a failed state machine from a slow one. So the caretaker asks the voters
-    in turn, healthy ones first. Those that cannot lead refuse TimeoutNow.
+    in turn, by health and then by priority. Those that cannot lead refuse TimeoutNow.
     """
 
     def __init__(self, core: Core, peers: Peers, transfers: LeadershipTransfers) -> None:
@@ -95,7 +95,11 @@ class CaretakerHandover:
         if ready:
             target = min(
                 ready,
-                key=lambda peer: (self._asked_at.get(peer.id, -math.inf), peer.id not in healthy),
+                key=lambda peer: (
+                    self._asked_at.get(peer.id, -math.inf),
+                    peer.id not in healthy,
+                    -peer.priority,
+                ),
             )
             self._asked_at[target.id] = now
             self._transfers.transfer_to(target, "has caught up with the log")
@@ -272,7 +276,7 @@ class PriorityHandover:
     def select_target(self, now: float) -> Peer | None:
         """Return the higher-priority peer that should take over leadership now, or None."""
         core = self._core
-        eligible = [peer for peer in core.peers() if self._is_eligible(peer)]
+        eligible = [peer for peer in core.peers() if is_ready_to_lead(peer, core.config)]
         best = max(eligible, key=lambda peer: peer.priority, default=None)
         if best is None or best.priority <= core.config.priority:
             self._preferred_id = ""
@@ -291,11 +295,3 @@ class PriorityHandover:
             min(2.0 * backoff, _MAX_PRIORITY_BACKOFF),
         )
         return best
-
-    def _is_eligible(self, peer: Peer) -> bool:
-        """Return True if the peer counts toward a quorum, is reachable and is nearly caught up."""
-        config = self._core.config
-        is_reachable = not peer.failures and (peer.last_contact or 0.0) < config.heartbeat_timeout
-        is_close = (peer.lag or 0) <= 2 * config.max_append_entries
-        counts = peer.counts is True and peer.suffrage is ServerSuffrage.VOTER
-        return is_reachable and is_close and counts

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 
+from raft.config import Config
 from raft.engine.core import Core
 from raft.engine.inbox_messages import LeaderCallback, TransferLeadership
 from raft.engine.replication.commitment import Commitment
@@ -25,7 +26,7 @@ from raft.errors import (
 )
 from raft.futures import Future
 from raft.messages import TimeoutNowRequest
-from raft.types import Configuration, Peer, Server, ServerID
+from raft.types import Configuration, Peer, Server, ServerID, ServerSuffrage
 
 
 def most_up_to_date_voter(
@@ -36,6 +37,14 @@ def most_up_to_date_voter(
     """Return the most up-to-date eligible voter, or None. Ties go to the first one listed."""
     others = [s for s in configuration.voters() if s.id in eligible and s.id in next_indexes]
     return max(others, key=lambda server: next_indexes[server.id], default=None)
+
+
+def is_ready_to_lead(peer: Peer, config: Config) -> bool:
+    """Return True if the peer counts toward a quorum, is reachable and is nearly caught up."""
+    is_reachable = not peer.failures and (peer.last_contact or 0.0) < config.heartbeat_timeout
+    is_close = (peer.lag or 0) <= 2 * config.max_append_entries
+    counts = peer.counts is True and peer.suffrage is ServerSuffrage.VOTER
+    return is_reachable and is_close and counts
 
 
 def choose_target(
@@ -126,7 +135,7 @@ class LeadershipTransfers:
             core.membership.latest,
             core.local_id,
             self._peers.next_indexes(),
-            self._peers.transfer_candidates(),
+            self._preferred_candidates(),
         )
         if target.id in self._peers.voters.excluded:
             raise LeadershipTransferError(
@@ -138,6 +147,20 @@ class LeadershipTransfers:
         self._peers.kick()
         core.state.record_event(f"{core.local_id} hands leadership to {target.id}")
         core.logger.info("starting leadership transfer target=%s", target.id)
+
+    def _preferred_candidates(self) -> set[ServerID]:
+        """Return the voters with the highest priority among those that could take over.
+
+        The priority of a voter that lags does not count, because the transfer would time out.
+        """
+        candidates = self._peers.transfer_candidates()
+        priorities = {
+            peer.id: peer.priority if is_ready_to_lead(peer, self._core.config) else 0
+            for peer in self._peers.states()
+            if peer.id in candidates
+        }
+        highest = max(priorities.values(), default=0)
+        return {each for each, priority in priorities.items() if priority == highest}
 
     def has_healthy_voter(self) -> bool:
         """Return True if another voter responds and has neither a full disk nor a lagging FSM."""
