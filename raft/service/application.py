@@ -15,10 +15,12 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
 import raftsqlite
+from raft.config import Config
 from raft.engine.fsm.validation import check_fsm
 from raft.engine.lifecycle.interception import NodeArguments, intercepted
 from raft.errors import InvalidConfigError, RaftError
@@ -26,7 +28,13 @@ from raft.folder import open_node
 from raft.interfaces import FSM, WithClose, fsm_layers
 from raft.node import Raft
 from raft.persistent import PersistentFSM
-from raft.service.environment import ServerSettings, open_transport, prepare_metrics
+from raft.service.environment import (
+    ServerSettings,
+    open_transport,
+    prepare_metrics,
+    read_priority,
+    read_remove_dead_after,
+)
 from raft.sessions import ExactlyOnce
 from raft.util.variables import read_variable
 
@@ -119,11 +127,15 @@ class Application:
 
 
 def open_member(fsm: FSM, server: ServerSettings, environment: Mapping[str, str]) -> Raft:
-    """Start a member of a cluster, with the transport and metrics that the environment selects."""
+    """Start a member of a cluster, with the settings that the environment selects."""
     name, members, folder = server
     config, serve_metrics = prepare_metrics(environment, name)
+    config = replace(config or Config(local_id=name), priority=read_priority(environment))
+    dead_after = read_remove_dead_after(environment)
     transport = open_transport(environment, members[name], folder)
-    node = open_node(folder, fsm, name, members, config=config, transport=transport)
+    node = open_node(
+        folder, fsm, name, members, config=config, transport=transport, remove_dead_after=dead_after
+    )
     with ExitStack() as cleanup:
         cleanup.enter_context(node)
         # Bind the metrics port only after `open_node` has waited for the previous process to exit.

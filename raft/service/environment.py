@@ -7,12 +7,14 @@ exists may have been running like that under 0.1.0, so it starts as it did then,
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from raft.config import Config
+from raft.config import _MAX_PRIORITY, Config
 from raft.engine.lifecycle import interception
 from raft.errors import InvalidConfigError
 from raft.ipc.credentials import BLANK_SECRET_MESSAGE, STRAY_CHARACTER, read_secret_or_tls
@@ -160,8 +162,10 @@ def check_unused_variables(environment: Mapping[str, str], folder: str) -> None:
                 f" MEMBERS=n1=127.0.0.1:7000, or unset {name} to run a development node",
                 folder,
             )
-    if read_variable(environment, "HOST"):  # some shells set it, so it is never refused
-        _log.warning("HOST has no effect without MEMBERS")
+    # Some shells set HOST, and the others change nothing for one server, so they are not refused.
+    for name in ("HOST", "RAFT_PRIORITY", "RAFT_REMOVE_DEAD_AFTER"):
+        if read_variable(environment, name):
+            _log.warning("%s has no effect without MEMBERS", name)
 
 
 def warn_of_unused_variables(environment: Mapping[str, str]) -> None:
@@ -236,3 +240,28 @@ def read_address(environment: Mapping[str, str], name: str) -> str:
     if not address or (_is_address(address) and all(split_address(address))):
         return address
     raise InvalidConfigError(f"{name} must be HOST:PORT, for example 0.0.0.0:7000, not {address!r}")
+
+
+def read_priority(environment: Mapping[str, str]) -> int:
+    """Return the value of RAFT_PRIORITY, or 0 if it is unset."""
+    text = read_variable(environment, "RAFT_PRIORITY") or "0"
+    if not (text.isascii() and text.isdigit() and int(text) <= _MAX_PRIORITY):
+        raise InvalidConfigError(
+            f"RAFT_PRIORITY must be a whole number from 0 to {_MAX_PRIORITY}, not {text!r}. To keep"
+            " a host out of the lead, give the others a higher priority"
+        )
+    return int(text)
+
+
+def read_remove_dead_after(environment: Mapping[str, str]) -> float | None:
+    """Return the seconds in RAFT_REMOVE_DEAD_AFTER, or None if it is unset."""
+    text = read_variable(environment, "RAFT_REMOVE_DEAD_AFTER")
+    if not text:
+        return None
+    with suppress(ValueError):
+        if 0 < float(text) < math.inf:
+            return float(text)
+    raise InvalidConfigError(
+        f"RAFT_REMOVE_DEAD_AFTER must be a number of seconds, as in 86400 for a day, not {text!r}."
+        " Unset it to remove no server"
+    )

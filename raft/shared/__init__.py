@@ -277,5 +277,6 @@ def make_node(environment: Mapping[str, str] = os.environ) -> Raft:
     - `FOLDER`: the data directory, `data/<HOST>` by default.
     - `RAFT_LISTEN`: the address to bind, if it differs from the address that peers dial.
     - `RAFT_METRICS`: the address at which to serve Prometheus metrics.
+    - `RAFT_PRIORITY`, `RAFT_REMOVE_DEAD_AFTER`: see `Config.priority` and `open_node`.
     """
     return open_member(SharedMachine(), read_server(environment), environment)

@@ -1,5 +1,6 @@
 """Test what `raft serve` makes of the name of an application."""
 
+import threading
 import urllib.request
 from pathlib import Path
 
@@ -44,8 +45,12 @@ def test_a_member_follows_the_variables(monkeypatch, tmp_path):
     for name, value in (variables | {"FOLDER": "disk/raft"}).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("RAFT_METRICS", metrics)
+    monkeypatch.setenv("RAFT_PRIORITY", "7")
+    monkeypatch.setenv("RAFT_REMOVE_DEAD_AFTER", "86400")
 
     with start_node("shop:database") as node:
+        assert node.reloadable_config().priority == 7
+        assert "raft-n1-dead" in [thread.name for thread in threading.enumerate()]
         assert node.call(b"3", ANSWER) == 1
         assert node._core.transport._layer._secrets
         assert b"raft_" in urllib.request.urlopen(f"http://{metrics}/metrics").read()
@@ -71,6 +76,23 @@ def test_a_name_that_cannot_work_is_refused_before_any_file_is_written(name, mes
     assert not Path("elsewhere").exists()
 
 
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *[("RAFT_PRIORITY", each) for each in ("-1", "1001", "high", "1.5", "²")],
+        *[("RAFT_REMOVE_DEAD_AFTER", each) for each in ("0", "1d", "inf", "nan")],
+    ],
+)
+def test_a_malformed_number_is_refused_before_any_file_is_written(name, value, monkeypatch):
+    for each, text in {"HOST": "n1", "MEMBERS": f"n1={free_address()}", name: value}.items():
+        monkeypatch.setenv(each, text)
+
+    with pytest.raises(InvalidConfigError, match=f"{name} must be"):
+        start_node("shop:Shop")
+
+    assert not Path("data").exists()
+
+
 def test_a_development_node_refuses_a_folder_that_it_would_ignore(monkeypatch):
     monkeypatch.setenv("FOLDER", "disk")
 
@@ -87,6 +109,8 @@ def test_a_development_node_refuses_a_folder_that_it_would_ignore(monkeypatch):
         ("RAFT_TLS", "certificates"),
         ("RAFT_LISTEN", "0.0.0.0:7000"),
         ("RAFT_METRICS", "127.0.0.1:9100"),
+        ("RAFT_PRIORITY", "1"),
+        ("RAFT_REMOVE_DEAD_AFTER", "86400"),
     ],
 )
 def test_a_node_that_the_application_builds_warns_of_an_ignored_variable(
