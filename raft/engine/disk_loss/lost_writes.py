@@ -21,6 +21,7 @@ from raft.engine.disk_loss.commit_history import (
     range_at,
     ranges_of,
 )
+from raft.engine.disk_loss.entry_types import operation_id_of, scan_with_types
 from raft.errors import CommittedConflictError, LogNotFoundError, describe_error
 from raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from raft.types import NO_INDEX, EntryID, Log, ServerID
@@ -146,8 +147,8 @@ def _save(core: Core, conflict: Conflict, last_committed: int) -> bool:
 
     def save() -> None:
         nonlocal path, error
-        logs = core.raft_log.scan_store(conflict.last_shared + 1)
-        lines = (_encode(log, _status(log, conflict, last_committed)) for log in logs)
+        logs = scan_with_types(core, conflict.last_shared + 1)
+        lines = (_encode(log, _status(log, conflict, last_committed), kind) for log, kind in logs)
         try:
             path = "" if files is None else files.save_lost_entries(name, lines)
         except Exception as exc:  # noqa: BLE001 - reported; the log's own disk may be healthy
@@ -176,17 +177,18 @@ def _status(log: Log, conflict: Conflict, last_committed: int) -> str:
     return "lost" if log.index <= last_committed else "maybe_committed"
 
 
-def _encode(log: Log, status: str) -> bytes:
+def _encode(log: Log, status: str, kind: str) -> bytes:
     """Return one line of a file of lost entries, as docs/backup.md describes it."""
     fields = {
         "index": log.index,
         "term": log.term,
         "status": status,
-        "type": log.type.name.lower() if log.is_intact() else "unknown",
+        "type": kind,
         "appended_at": log.appended_at,
         "text": log.data.decode(errors="replace"),
         "data": log.data.hex(),
         "extensions": log.extensions.hex(),
+        "operation_id": operation_id_of(log),
     }
     return json.dumps(fields).encode() + b"\n"
 

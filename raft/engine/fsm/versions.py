@@ -125,6 +125,11 @@ def parse_version_entry(log: Log) -> Versions | None:
     return _unpack(log.extensions) if log.data == VERSION_ENTRY_DATA else None
 
 
+def is_library_command(command: bytes) -> bool:
+    """Return True if a command is addressed to this library, and not to the user's `apply`."""
+    return command.startswith(_LIBRARY_PREFIX)
+
+
 def _pack(versions: Versions) -> bytes:
     return _VERSION_PREFIX + b"%d %d" % (versions.shared, versions.own)
 
@@ -203,7 +208,7 @@ class VersionTracker:
         """Return True if `raft.shared` runs alone, and a command is not addressed to it."""
         if self.shared_fsm is None or self.shared_fsm.has_application:
             return False
-        return bool(command) and not command.startswith(_LIBRARY_PREFIX)
+        return bool(command) and not is_library_command(command)
 
     # ---- entries ----
 

@@ -102,6 +102,7 @@ def test_a_saved_entry_has_all_that_is_needed_to_repeat_it(restarted, tmp_path):
         "text": "4/1",
         "data": b"4/1".hex(),
         "extensions": "",
+        "operation_id": "",
     }
 
 
