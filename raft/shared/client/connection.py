@@ -188,7 +188,9 @@ class SharedConnection:
         self.starting_watches: dict[Future[Any], int] = {}
         """The async watches that are reading their start position, each with its process id."""
         self._open_watches: dict[tuple[object, ...], Future[Any]] = {}
-        self._wait_queues: dict[tuple[int, str], WaitQueue] = {}
+        # A queue lasts only while a thread is acquiring. Threads that race to create one may each
+        # get their own, which costs only a second watch.
+        self._wait_queues = weakref.WeakValueDictionary[tuple[int, str], WaitQueue]()
         # Maps a legacy namespace to whether it is empty, and to when that cached result expires.
         self._legacy_empty_cache: dict[str, tuple[bool, float]] = {}
         self._next_activation_at = 0.0  # a `THREADS.elapsed` time
@@ -202,7 +204,8 @@ class SharedConnection:
 
     def forget_node(self) -> None:
         """Drop the cached node and the state learned from it, so that the next call reconnects."""
-        self._node, self._wait_queues, self._legacy_empty_cache = None, {}, {}
+        self._node, self._legacy_empty_cache = None, {}
+        self._wait_queues = weakref.WeakValueDictionary()
         self._version_4_until = 0.0
 
     @property

@@ -23,6 +23,11 @@ def shared() -> Iterator[Shared]:
         yield Shared(cluster.leader().node, timeout=ANSWER)
 
 
+def has_waiter(shared: Shared) -> bool:
+    queues = (reference() for reference in shared._parts._wait_queues.valuerefs())
+    return any(each and each.head_lock.locked() for each in queues)
+
+
 def test_the_token_of_the_latest_block_outlasts_it(shared):
     lock = shared.lock("report")
     assert (lock.token, lock.until) == (0, 0.0)
@@ -129,8 +134,7 @@ def test_a_new_thread_is_not_mistaken_for_an_owner_that_has_ended(shared):
 
     with ThreadPoolExecutor(1) as successor:  # usually gets the thread id of the owner
         entered = successor.submit(enter)
-        line = next(iter(shared._parts._wait_queues.values()))
-        wait_for(lambda: line.head_lock.locked() or entered.done(), ANSWER, "the successor to wait")
+        wait_for(lambda: has_waiter(shared) or entered.done(), ANSWER, "the successor to wait")
         release()
         assert entered.result(ANSWER)
 
@@ -210,8 +214,7 @@ def test_a_thread_that_hands_over_every_slot_waits_without_a_limit(shared, monke
     with ThreadPoolExecutor(1) as dispatcher:
         first, second = (dispatcher.submit(take, semaphore).result(ANSWER) for _ in range(2))
         third = dispatcher.submit(take, semaphore)
-        line = next(iter(shared._parts._wait_queues.values()))
-        wait_for(lambda: line.head_lock.locked() or third.done(), ANSWER, "the dispatcher to wait")
+        wait_for(lambda: has_waiter(shared) or third.done(), ANSWER, "the dispatcher to wait")
         first()
         third.result(ANSWER)()
         second()
@@ -287,3 +290,15 @@ def test_a_task_that_outlives_its_block_follows_the_latest_block(shared):
             assert await task == (True, second.token)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+def test_a_process_keeps_nothing_for_a_name_that_it_no_longer_uses(shared, slots):
+    with shared.lock("order/1"), shared.semaphore("order/2", slots):
+        pass
+    shared.queue("order/3").put("work")
+    with shared.queue("order/3").take():
+        pass
+
+    assert not shared._parts._wait_queues
+    assert not shared._parts.open_blocks
