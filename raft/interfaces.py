@@ -935,6 +935,20 @@ class WithQueueBound(Protocol):
 
 
 @runtime_checkable
+class WithPeerTracking(Protocol):
+    """A transport that resolves its peers' names before it needs them (not in hashicorp/raft).
+
+    Followers do not dial each other until an election, which may fall into a DNS outage.
+    """
+
+    def track_peers(self, addresses: Callable[[], Iterable[ServerAddress]]) -> None:
+        """Take a function that returns the other members' current addresses, and never blocks.
+
+        The node calls this before its first RPC. Any thread may call the function.
+        """
+
+
+@runtime_checkable
 class WithProgress(Protocol):
     """A pipeline that reports the progress of a large request (not in hashicorp/raft)."""
 

@@ -12,7 +12,7 @@ from http import HTTPStatus
 
 from raft.errors import InvalidConfigError
 from raft.runtime import THREADS, Deadline
-from raft.transport.listening import split_address
+from raft.transport.listening import listen
 
 _PORT_RELEASE_TIMEOUT = (
     30.0  # seconds to wait for a previous process to release the port, or for shutdown
@@ -41,12 +41,10 @@ def serve_probes(address: str, is_ready: Callable[[], bool]) -> Iterator[None]:
 
 
 def _listen(address: str) -> socket.socket:
-    host, port = split_address(address)
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     deadline = Deadline(THREADS, _PORT_RELEASE_TIMEOUT)
     while True:
         try:
-            return socket.create_server((host, port), family=family)
+            return listen(address, prefer_ipv4=True)
         except OSError as error:
             if error.errno != errno.EADDRINUSE or deadline.is_over():
                 raise InvalidConfigError(

@@ -8,6 +8,7 @@ import logging
 import os
 import resource
 import signal
+import socket
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -32,7 +33,7 @@ from raft.service.environment import (
     read_address,
     warn_of_unused_variables,
 )
-from raft.transport.listening import split_address
+from raft.transport.listening import listen_on_each, split_address
 from raft.types import RaftState
 from raft.util.files import make_directories
 from raft.util.variables import read_variable
@@ -84,7 +85,7 @@ def web(client: RaftClient, options: argparse.Namespace) -> CommandResult:
             make_page(client, token=token),
             map=_EvictingSocketMap(),
             connection_limit=_MAX_CONNECTIONS,
-            listen=_check_listen(options.listen),
+            sockets=_listen_for_page(options.listen),
             max_request_body_size=MAX_REQUEST_BYTES,
         )
     except InvalidConfigError:
@@ -193,17 +194,13 @@ def _reload_certificates(node: Raft, port: Endpoint | None) -> None:
         _log.warning("SIGHUP: failed to reload the client port's certificates: %s", error)
 
 
-def _check_listen(address: str) -> str:
-    """Return `address` if it is HOST:PORT with a nonzero port, or raise `RaftError`.
-
-    waitress would silently give other forms a different meaning.
-    """
-    try:
+def _listen_for_page(address: str) -> list[socket.socket]:
+    """Listen at HOST:PORT, where the host `*` means all interfaces. The port must not be 0."""
+    port = 0
+    with suppress(ValueError):
         _, port = split_address(address)
-        if port:
-            return address
-    except ValueError:
-        pass
+    if port:
+        return listen_on_each(address.removeprefix("*"))
     raise RaftError(
         f"cannot listen at {address}: --listen must be HOST:PORT, for example 127.0.0.1:8080"
     )

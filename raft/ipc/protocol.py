@@ -21,10 +21,10 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from raft.errors import InvalidConfigError, ProtocolError, RaftError, WrongServerError
 from raft.runtime import THREADS, Deadline
 from raft.transport.certificates import MutualTLS
-from raft.transport.listening import split_address
+from raft.transport.dialing import set_socket_options
+from raft.transport.listening import listen, split_address
 from raft.transport.secret import SecretStream, check_secrets
 from raft.transport.stream import SocketStream
-from raft.transport.tcp import set_socket_options
 from raft.transport.tls import TLSStream
 from raft.types import ServerID
 from raft.util.files import warn_if_insecure
@@ -122,7 +122,7 @@ class Address:
         """Return a listening TCP or Unix socket. Raise `InvalidConfigError` if binding fails."""
         try:
             if not self.path:
-                return socket.create_server(self._target, backlog=_BACKLOG)
+                return listen(self.address.removeprefix(_TCP), prefer_ipv4=True)
             warn_if_insecure(os.path.dirname(self.path))
             _remove_stale_socket(self.path)
             listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -19,6 +19,7 @@ from raft.engine.lifecycle import interception
 from raft.errors import InvalidConfigError
 from raft.ipc.credentials import BLANK_SECRET_MESSAGE, STRAY_CHARACTER, read_secret_or_tls
 from raft.logs import get_logger
+from raft.service.metrics_port import start_metrics_server
 from raft.transport import TCPTransport, TLSTransport
 from raft.transport.listening import split_address
 from raft.transport.secret import is_blank
@@ -212,7 +213,7 @@ def prepare_metrics(
     if not address:
         return None, lambda: None
     try:
-        from prometheus_client import start_http_server
+        from prometheus_client import MetricsHandler
 
         from raft.prometheus import PrometheusSink
     except ImportError as error:
@@ -220,11 +221,11 @@ def prepare_metrics(
             f"RAFT_METRICS is set, but the Prometheus client cannot be imported: {error}."
             " Install it with: pip install 'raft-threads[prometheus]'"
         ) from None
-    sink, (host, port) = PrometheusSink(own), split_address(address)
+    sink = PrometheusSink(own)
 
     def serve() -> None:
         try:
-            start_http_server(port, addr=host, registry=sink.registry)
+            start_metrics_server(address, MetricsHandler.factory(sink.registry))
         except OSError as error:
             raise InvalidConfigError(
                 f"RAFT_METRICS: cannot listen at {address}: {error}. Choose an address that is"

@@ -1,9 +1,11 @@
-"""Parsing of TCP addresses, and binding of the listening socket."""
+"""Parsing of TCP addresses, and binding of the listening socket of every port."""
 
 from __future__ import annotations
 
 import errno
 import socket
+from contextlib import ExitStack
+from typing import Any
 
 from raft.errors import BindError, InvalidConfigError
 from raft.logs import get_logger
@@ -47,7 +49,7 @@ def listen_with_retry(bind: ServerAddress, timeout: float, runtime: Runtime) -> 
     deadline, pause, warned = Deadline(runtime, timeout), runtime.event(), False
     while True:
         try:
-            sock = _listen(bind)
+            sock = listen(bind)
         except OSError as exc:
             is_taken = exc.errno == errno.EADDRINUSE
             if not (is_taken or exc.errno == errno.EADDRNOTAVAIL or _is_dns_error(exc)):
@@ -107,19 +109,40 @@ def _warn_if_loopback_alias(bind: ServerAddress, sock: socket.socket) -> None:
         )
 
 
-def _listen(bind: ServerAddress) -> socket.socket:
+def listen(bind: ServerAddress, *, prefer_ipv4: bool = False) -> socket.socket:
+    """Return a socket listening on `bind`. Raise `OSError`, or `InvalidConfigError` if malformed.
+
+    `[::]` and an empty host accept both IPv6 and IPv4, as in Go. A name stands for its first IP
+    address, or with `prefer_ipv4` for its first IPv4 address if it has one.
+    """
+    found = _local_addresses(bind)
+    if prefer_ipv4:
+        found.sort(key=lambda each: each[0] != socket.AF_INET)
+    return _bind(*found[0])
+
+
+def listen_on_each(bind: ServerAddress) -> list[socket.socket]:
+    """Like `listen`, but return one socket for each IP address of a name."""
+    with ExitStack() as opened:
+        sockets = [opened.enter_context(_bind(*each)) for each in _local_addresses(bind)]
+        opened.pop_all()
+    return sockets
+
+
+def _local_addresses(bind: ServerAddress) -> list[tuple[int, tuple[Any, ...]]]:
+    """Return the address family and the socket address for each meaning of `bind`."""
     try:
         host, port = split_address(bind)
     except ValueError as exc:
         raise InvalidConfigError(f"bind address: {exc}") from exc
-    if not host and socket.has_dualstack_ipv6():
-        return socket.create_server(
-            ("", port), family=socket.AF_INET6, backlog=_BACKLOG, dualstack_ipv6=True
-        )
+    host = host or ("::" if socket.has_dualstack_ipv6() else "0.0.0.0")
     try:
-        family, _, _, _, name = socket.getaddrinfo(
-            host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )[0]
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except socket.gaierror as exc:  # the original error does not mention the host name
         raise socket.gaierror(exc.errno, f"bind address {bind!r}: {exc.strerror}") from exc
-    return socket.create_server(name, family=family, backlog=_BACKLOG)
+    return list(dict.fromkeys((family, name) for family, _, _, _, name in found))
+
+
+def _bind(family: int, name: tuple[Any, ...]) -> socket.socket:
+    is_dual_stack = name[0] == "::" and socket.has_dualstack_ipv6()
+    return socket.create_server(name, family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual_stack)

@@ -7,7 +7,7 @@ implements the inbound side, and `connection.py` the wire format. All methods ar
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from raft.config import long_duration_warnings
 from raft.errors import (
@@ -19,7 +19,7 @@ from raft.errors import (
     TransportError,
     TransportShutdownError,
 )
-from raft.interfaces import ServerAddressProvider, WithAddressCheck
+from raft.interfaces import ServerAddressProvider, WithAddressCheck, WithPeerTracking
 from raft.logs import get_logger
 from raft.messages import (
     RPC,
@@ -147,6 +147,11 @@ class NetworkTransport(Calls):
         """
         if self._provider is None and isinstance(self._layer, WithAddressCheck):
             self._layer.check_address(address)
+
+    def track_peers(self, addresses: Callable[[], Iterable[ServerAddress]]) -> None:
+        """Resolve the peers' names in advance, unless an address provider overrides them."""
+        if self._provider is None and isinstance(self._layer, WithPeerTracking):
+            self._layer.track_peers(addresses)
 
     def doubts(self) -> list[str]:
         """Return warnings about insecure settings, each with advice on fixing it. Thread-safe."""

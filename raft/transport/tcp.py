@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import errno
 import ipaddress
-import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from raft.errors import InvalidConfigError, PeerUnreachableError, TransportError
 from raft.interfaces import ServerAddressProvider
 from raft.logs import get_logger
-from raft.runtime import THREADS, Deadline, Runtime
+from raft.runtime import THREADS, Deadline, Runtime, Throttle
+from raft.transport.dialing import Resolver, connect, set_socket_options
 from raft.transport.listening import join_address, listen_with_retry, split_address
 from raft.transport.network import (
     DEFAULT_HANDSHAKE_TIMEOUT,
@@ -28,92 +28,9 @@ from raft.types import ServerAddress, check_address
 
 logger = get_logger(__name__)
 
-_KEEPALIVE_SECONDS = 15  # idle seconds before the first TCP keepalive probe, and between probes
-_KEEPALIVE_PROBES = 4  # unanswered probes after which a connection is considered dead
+_PEER_CHECK_INTERVAL = 0.5  # minimum seconds between two passes over the peers' names
 # Errors from accept() that can be ignored, such as a client that has already disconnected.
 _TRANSIENT_ACCEPT_ERRORS = (errno.ECONNABORTED, errno.EAGAIN, errno.EINTR)
-
-
-# ---- name resolution ----
-
-_AddressInfos = list[tuple[Any, ...]]
-
-
-class _Lookup:
-    """One DNS lookup. `done` is set when the lookup finishes or the resolver is closed."""
-
-    def __init__(self, runtime: Runtime) -> None:
-        self.done = runtime.event()
-        self.addresses: _AddressInfos = []
-        self.error: Exception = PeerUnreachableError("the transport is closed")
-
-
-class _Resolver:
-    """Resolves host names with a timeout. Results are not cached, so every dial resolves again.
-
-    `getaddrinfo` cannot be interrupted, so it runs on a helper thread. Concurrent lookups of the
-    same host and port share one thread.
-    """
-
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
-        self._lock = runtime.lock()  # guards _pending
-        self._pending: dict[tuple[str, int], _Lookup] = {}
-
-    def resolve(self, host: str, port: int, deadline: Deadline) -> _AddressInfos:
-        """Return the result of `socket.getaddrinfo`. Raise `OSError` or `PeerUnreachableError`."""
-        try:
-            return _getaddrinfo(host, port, socket.AI_NUMERICHOST)
-        except socket.gaierror:
-            pass  # not a numeric address, so it needs a DNS lookup
-        with self._lock:
-            lookup = self._pending.get((host, port))
-            is_new = lookup is None
-            if lookup is None:
-                lookup = self._pending[host, port] = _Lookup(self._runtime)
-        if is_new:
-            self._start(host, port, lookup)
-        if not lookup.done.wait(deadline.remaining()):
-            raise PeerUnreachableError(f"the name {host} was not resolved in time")
-        if not lookup.addresses:
-            raise lookup.error
-        return lookup.addresses
-
-    def close(self) -> None:
-        """Wake all threads that are waiting for a lookup."""
-        with self._lock:
-            pending = list(self._pending.values())
-        for lookup in pending:
-            lookup.done.set()
-
-    def _start(self, host: str, port: int, lookup: _Lookup) -> None:
-        try:
-            self._runtime.spawn("raft-resolve", partial(self._run, host, port, lookup))
-        except RuntimeError as exc:
-            self._finish(host, port, lookup, exc)
-
-    def _run(self, host: str, port: int, lookup: _Lookup) -> None:
-        try:
-            lookup.addresses = _getaddrinfo(host, port, 0)
-            error: Exception = PeerUnreachableError(
-                f"host name {host} did not resolve to any address"
-            )
-        except (OSError, ValueError) as exc:
-            error = exc
-        self._finish(host, port, lookup, error)
-
-    def _finish(self, host: str, port: int, lookup: _Lookup, error: Exception) -> None:
-        lookup.error = error
-        with self._lock:
-            self._pending.pop((host, port), None)
-        lookup.done.set()
-
-
-def _getaddrinfo(host: str, port: int, flags: int) -> _AddressInfos:
-    return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags))
-
-
-# ---- stream layer ----
 
 
 class TCPStreamLayer:
@@ -140,7 +57,9 @@ class TCPStreamLayer:
     ) -> None:
         self._secrets = None if secret is None else check_secrets(secret)
         self._runtime = runtime
-        self._resolver = _Resolver(runtime)
+        self._resolver = Resolver(runtime)
+        self._peer_addresses: Callable[[], Iterable[ServerAddress]] = tuple
+        self._peer_check = Throttle(runtime, _PEER_CHECK_INTERVAL)
         self._lock = runtime.lock()  # guards _streams and _closed
         self._streams: dict[SocketStream, None] = {}
         self._closed = False
@@ -174,8 +93,13 @@ class TCPStreamLayer:
         """Raise `ValueError` if an address can never be dialed. Performs no DNS lookup."""
         _check_dialable(address)
 
+    def track_peers(self, addresses: Callable[[], Iterable[ServerAddress]]) -> None:
+        """Keep the IP addresses of these peers at hand, so that dialing survives a DNS outage."""
+        self._peer_addresses = addresses
+
     def accept(self, timeout: float) -> SocketStream | None:
         """Return the next inbound connection, or None on timeout."""
+        self._refresh_peers()  # accept() runs at least once a second, even without traffic
         if not self._listener.wait_readable(timeout):
             return None
         try:
@@ -191,12 +115,13 @@ class TCPStreamLayer:
         """Connect to an address, trying each IP address that its host name resolves to."""
         deadline = Deadline(self._runtime, timeout)
         reason: object = "it has no address"
+        wrap = partial(self._register_socket, peer=address, inbound=False)
         try:
             candidates = self._resolver.resolve(*split_address(address), deadline)
             for tried, candidate in enumerate(candidates):
                 share = (deadline.remaining() or 0.0) / (len(candidates) - tried)
                 try:
-                    return self._connect(address, candidate, share)
+                    return connect(candidate, share, wrap)
                 except OSError as exc:
                     reason = exc
         except (OSError, ValueError, TransportError) as exc:
@@ -217,29 +142,11 @@ class TCPStreamLayer:
         for stream in list(self._streams):
             stream.abandon()
 
-    def _connect(
-        self, address: ServerAddress, candidate: tuple[Any, ...], timeout: float
-    ) -> SocketStream:
-        family, kind, protocol, _, name = candidate
-        sock = socket.socket(family, kind, protocol)
-        stream = self._register_socket(sock, address, inbound=False)
-        try:
-            set_socket_options(sock)
-            code = sock.connect_ex(name)
-            if code == errno.EINPROGRESS:
-                if not stream.wait_writable(timeout):
-                    raise TimeoutError(f"no answer within {timeout:.3g} s")
-                code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if code:
-                raise OSError(code, os.strerror(code))
-            if sock.getsockname() == sock.getpeername():
-                # TCP self-connect: if nothing listens on a local port in the ephemeral range, the
-                # socket can be assigned that port and connect to itself.
-                raise ConnectionRefusedError("nothing is listening on that port")
-        except BaseException:
-            stream.close()
-            raise
-        return stream
+    def _refresh_peers(self) -> None:
+        if self._peer_check.allow():
+            for address in self._peer_addresses():
+                with suppress(ValueError):  # dialing reports a malformed address
+                    self._resolver.refresh(*split_address(address))
 
     def _register_socket(self, sock: socket.socket, peer: str, *, inbound: bool) -> SocketStream:
         try:
@@ -285,20 +192,6 @@ def _advertised_address(sock: socket.socket, advertise: ServerAddress | None) ->
     except ValueError as exc:
         raise InvalidConfigError(f"{hint}: {exc}") from exc
     return advertise
-
-
-def set_socket_options(sock: socket.socket) -> None:
-    """Disable Nagle's algorithm, and enable TCP keepalive to detect dead hosts within minutes."""
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        ("TCP_KEEPIDLE", _KEEPALIVE_SECONDS),
-        ("TCP_KEEPALIVE", _KEEPALIVE_SECONDS),  # the macOS name for TCP_KEEPIDLE
-        ("TCP_KEEPINTVL", _KEEPALIVE_SECONDS),
-        ("TCP_KEEPCNT", _KEEPALIVE_PROBES),
-    ):
-        if hasattr(socket, option):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
 
 class TCPTransport(NetworkTransport):

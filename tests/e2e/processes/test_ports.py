@@ -21,6 +21,7 @@ from raft.shared import Shared
 from raft.testing.cluster import wait_for
 from raft.transport.listening import split_address
 from tests.e2e.processes.hosts import PATIENCE, Host
+from tests.names import needs_ipv6
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -158,3 +159,18 @@ def test_the_port_admits_named_certificates_and_reloads_its_list(start, tmp_path
     host.process.send_signal(signal.SIGHUP)
     wait_for(lambda: not is_admitted(web, 0.5), PATIENCE)
     assert is_admitted(authority.issue("worker", 30), PATIENCE)
+
+
+@needs_ipv6
+def test_every_port_on_the_ipv6_wildcard_serves_both_families(start, tmp_path):
+    (secret := tmp_path / "secret").write_text("s" * 32)
+    names = "RAFT_LISTEN", "RAFT_CLIENTS", "RAFT_HEALTH", "RAFT_METRICS"
+    ports = own, clients, health, metrics = [split_address(free_address())[1] for _ in names]
+    variables = {name: f"[::]:{port}" for name, port in zip(names, ports, strict=True)}
+    start("n1", f"n1=[::1]:{own}", SECRET_FILE=str(secret), **variables)
+
+    for host in ("[::1]", "127.0.0.1"):
+        with RaftClient(f"tcp://{host}:{clients}", secret=b"s" * 32) as client:
+            client.wait_for_leader(PATIENCE)
+        assert probe(f"{host}:{health}", "/livez") == probe(f"{host}:{metrics}", "/metrics") == 200
+        socket.create_connection(split_address(f"{host}:{own}"), PATIENCE).close()

@@ -192,6 +192,7 @@ def test_all_json_comes_from_one_function():
 def test_a_quoted_web_token_that_worked_still_logs_in(run, monkeypatch, token):
     create_server = Mock()
     monkeypatch.setattr(pytest.importorskip("waitress"), "create_server", create_server)
+    monkeypatch.setattr("raft.cli.serve.listen_on_each", Mock())
     monkeypatch.setenv("RAFT_WEB_TOKEN", f'"{token}"\r')
     assert run("web")[0] == 0
     browser = create_server.call_args.args[0].test_client()

@@ -27,6 +27,7 @@ from raft.testing.cluster import SCALE, wait_for
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from tests.integration.cluster.helpers import ANSWER
+from tests.names import NameServer
 
 Start = Callable[..., Raft]
 QUICK = Config("any", heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
@@ -256,3 +257,22 @@ def test_the_log_of_another_server_does_not_move(tmp_path: Path, members: dict[s
         open_node(tmp_path, RecordingFSM(), "n2", members, config=QUICK, segment_log=True)
 
     assert not (tmp_path / "log").exists()
+
+
+@pytest.mark.slow
+def test_followers_elect_a_leader_during_a_dns_outage(
+    start: Start, members: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = NameServer(monkeypatch)
+    for name, address in members.items():
+        members[name] = address.replace("127.0.0.1", f"{name}.test")
+        names.records[f"{name}.test"] = ["127.0.0.1"]
+    nodes = {name: start(name) for name in members}
+    resolvers = [node._core.transport._layer._resolver for node in nodes.values()]
+    wait_for(lambda: all(len(each._known) >= 2 for each in resolvers), ANSWER)
+    _, leader = nodes["n1"].wait_for_leader(ANSWER)
+
+    with names.hanging():
+        nodes.pop(leader).shutdown().result(ANSWER)
+
+        wait_for(lambda: all(node.leader_with_id()[1] in nodes for node in nodes.values()), ANSWER)

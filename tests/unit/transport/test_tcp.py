@@ -2,14 +2,17 @@
 
 import socket
 import threading
+from contextlib import ExitStack, nullcontext
 
 import pytest
 
 from raft.errors import ConnectionLostError, InvalidConfigError, PeerUnreachableError
 from raft.runtime import THREADS
+from raft.testing.cluster import wait_for
 from raft.testing.transport_contract import InBackground, raised_by
-from raft.transport import TCPStreamLayer, TCPTransport, tcp
-from raft.transport.listening import join_address, split_address
+from raft.transport import TCPStreamLayer, TCPTransport, dialing
+from raft.transport.listening import join_address, listen, listen_on_each, split_address
+from tests.names import NameServer, needs_ipv6
 from tests.unit.transport.tools import (
     PATIENCE,
     REQUEST,
@@ -140,6 +143,26 @@ def test_an_address_that_is_protected_is_not_warned_of(caplog, bind, options):
     assert not caplog.records
 
 
+@needs_ipv6
+@pytest.mark.parametrize("bind", ["[::]:0", ":0"])
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+def test_the_ipv6_wildcard_accepts_both_families(bind, host):
+    with listen(bind) as listening:
+        socket.create_connection((host, listening.getsockname()[1]), PATIENCE).close()
+
+
+@needs_ipv6
+def test_a_name_of_both_families_is_bound_as_the_port_asks(monkeypatch):
+    NameServer(monkeypatch).records["own.test"] = ["::1", "127.0.0.1"]
+    sockets = [listen("own.test:0"), listen("own.test:0", prefer_ipv4=True)]
+    sockets += listen_on_each("own.test:0")
+
+    with ExitStack() as opened:
+        hosts = [opened.enter_context(each).getsockname()[0] for each in sockets]
+
+    assert hosts == ["::1", "127.0.0.1"] * 2
+
+
 # ---- dialing ----
 
 
@@ -189,12 +212,12 @@ def test_closing_the_layer_gives_up_dialing(monkeypatch):
         list(dials)
     begun = threading.Event()
     monkeypatch.setattr(layer, "_register_socket", telling(begun, layer._register_socket))
-    dialing = InBackground(lambda: layer.dial(address, 60.0))
+    waiting = InBackground(lambda: layer.dial(address, 60.0))
     assert begun.wait(PATIENCE)
 
     layer.close()
 
-    assert isinstance(dialing.outcome(), PeerUnreachableError)
+    assert isinstance(waiting.outcome(), PeerUnreachableError)
     full.close()
 
 
@@ -213,7 +236,7 @@ def test_names_are_resolved_anew_at_each_dial(layer, monkeypatch):
     port = split_address(layer.local_addr())[1]
     hosts = iter(["127.0.0.1", "127.0.0.1"])
     asked = []
-    ask = tcp._getaddrinfo
+    ask = dialing._getaddrinfo
 
     def answer(host, port, flags):
         if host != "moving.example":
@@ -223,23 +246,50 @@ def test_names_are_resolved_anew_at_each_dial(layer, monkeypatch):
         asked.append(host)
         return ask(next(hosts), port, 0)
 
-    monkeypatch.setattr(tcp, "_getaddrinfo", answer)
+    monkeypatch.setattr(dialing, "_getaddrinfo", answer)
     layer.dial(f"moving.example:{port}", PATIENCE)
     layer.dial(f"moving.example:{port}", PATIENCE)
 
     assert len(asked) == 2
 
 
+@pytest.mark.parametrize("hangs", [False, True], ids=["fails", "hangs"])
+def test_the_last_address_of_a_name_outlasts_a_lookup_that(layer, monkeypatch, hangs):
+    names, address = NameServer(monkeypatch), layer.local_addr().replace("127.0.0.1", "a.test")
+    names.records["a.test"] = ["127.0.0.1"]
+    layer.dial(address, PATIENCE)
+    names.records.clear()
+
+    with names.hanging() if hangs else nullcontext():
+        assert layer.dial(address, PATIENCE).peer == address
+
+
+def test_a_tracked_peer_is_resolved_again_without_being_dialed(layer, monkeypatch):
+    monkeypatch.setattr(dialing, "_REFRESH_INTERVAL", 0.0)
+    monkeypatch.setattr(layer._peer_check, "allow", lambda: True)
+    names = NameServer(monkeypatch)
+    layer.track_peers(lambda: ["malformed", "a.test:1"])
+
+    def known_address():
+        layer.accept(0.0)
+        return [found[0][4][0] for found, _ in layer._resolver._known.copy().values()]
+
+    assert known_address() == []
+    for address in ("127.0.0.1", "127.0.0.2"):
+        names.records["a.test"] = [address]
+        wait_for(lambda: known_address() == [address], PATIENCE)  # noqa: B023
+
+
 def test_every_address_of_a_name_is_tried(layer, monkeypatch):
     port = split_address(layer.local_addr())[1]
-    ask = tcp._getaddrinfo
+    ask = dialing._getaddrinfo
 
     def answer(host, port, flags):
         if flags:
             raise socket.gaierror("a name")
         return ask("127.0.0.1", split_address(dead)[1], 0) + ask("127.0.0.1", port, 0)
 
-    monkeypatch.setattr(tcp, "_getaddrinfo", answer)
+    monkeypatch.setattr(dialing, "_getaddrinfo", answer)
 
     with address_without_listener() as dead:
         assert layer.dial(f"two.example:{port}", PATIENCE).peer == f"two.example:{port}"
@@ -256,7 +306,7 @@ def test_a_resolver_that_hangs_does_not_hold_up_the_caller(layer, monkeypatch):
         hang.wait(PATIENCE)
         return []
 
-    monkeypatch.setattr(tcp, "_getaddrinfo", answer)
+    monkeypatch.setattr(dialing, "_getaddrinfo", answer)
     errors = [raised_by(lambda: layer.dial("slow.example:1", 0.02)) for _ in range(3)]
     waiting = InBackground(lambda: layer.dial("slow.example:1", 60.0))
     layer.close()
@@ -271,7 +321,7 @@ def test_a_name_without_address_is_unreachable(layer, monkeypatch):
     def answer(host, port, flags):
         raise socket.gaierror("no such name")
 
-    monkeypatch.setattr(tcp, "_getaddrinfo", answer)
+    monkeypatch.setattr(dialing, "_getaddrinfo", answer)
 
     with pytest.raises(PeerUnreachableError, match="no such name"):
         layer.dial("nowhere.example:1", PATIENCE)
