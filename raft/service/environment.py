@@ -190,7 +190,7 @@ def open_transport(
     Return None if no secret, TLS or listen address is set, so the default transport will do.
     """
     listen = read_address(environment, "RAFT_LISTEN")
-    where = (listen, address) if listen else (address, None)
+    where = listen or address, address
     secret, tls = read_secret_or_tls(environment)
     if any(map(is_blank, secret or ())):
         _refuse_unless_deployed(BLANK_SECRET_MESSAGE, folder)

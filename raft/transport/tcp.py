@@ -29,6 +29,7 @@ from raft.types import ServerAddress, check_address
 logger = get_logger(__name__)
 
 _PEER_CHECK_INTERVAL = 0.5  # minimum seconds between two passes over the peers' names
+_UNREACHABLE_HOSTS = ("0.0.0.0", "::", "127.0.1.1")  # wildcards, and Debian's alias of a host name
 # Errors from accept() that can be ignored, such as a client that has already disconnected.
 _TRANSIENT_ACCEPT_ERRORS = (errno.ECONNABORTED, errno.EAGAIN, errno.EINTR)
 
@@ -67,7 +68,7 @@ class TCPStreamLayer:
         self._listener = SocketStream(sock, bind, runtime, self._unregister_stream)
         self._streams[self._listener] = None
         try:
-            self._local_addr = _advertised_address(sock, advertise)
+            self._local_addr = _advertised_address(sock, bind, advertise)
         except BaseException:
             self._listener.close()
             raise
@@ -180,10 +181,18 @@ def _check_dialable(address: ServerAddress) -> None:
     split_address(address)
 
 
-def _advertised_address(sock: socket.socket, advertise: ServerAddress | None) -> ServerAddress:
-    """Return the address to advertise. Raise `InvalidConfigError` if peers could not dial it."""
-    if advertise is None:
-        advertise = join_address(*sock.getsockname()[:2])
+def _advertised_address(
+    sock: socket.socket, bind: ServerAddress, advertise: ServerAddress | None
+) -> ServerAddress:
+    """Return the address to advertise. Raise `InvalidConfigError` if peers could not dial it.
+
+    Without `advertise`, this is the bound IP address, because peers may not know a name in `bind`.
+    """
+    host, port = sock.getsockname()[:2]
+    # `Raft.explain` recognizes Debian's alias by the advertised address.
+    is_misleading = host in _UNREACHABLE_HOSTS or port != split_address(bind)[1]
+    if advertise is None or (advertise == bind and is_misleading):
+        advertise = join_address(host, port)
         hint = "local bind address is not advertisable: pass advertise='host:port' that others dial"
     else:
         hint = "advertise is not an address that others can dial"

@@ -276,3 +276,13 @@ def test_followers_elect_a_leader_during_a_dns_outage(
         nodes.pop(leader).shutdown().result(ANSWER)
 
         wait_for(lambda: all(node.leader_with_id()[1] in nodes for node in nodes.values()), ANSWER)
+
+
+def test_a_server_advertises_its_name_in_members(
+    start: Start, members: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Behind NAT, the IP address that a server resolves for itself is useless to its peers."""
+    NameServer(monkeypatch).records["n2.test"] = ["127.0.0.1"]
+    members["n2"] = members["n2"].replace("127.0.0.1", "n2.test")
+
+    assert start("n2")._core.header.address == members["n2"]
