@@ -18,10 +18,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import IO, BinaryIO, cast
 
-from raft.errors import NothingNewToSnapshotError, SnapshotCorruptError, SnapshotError
+from raft.errors import (
+    NothingNewToSnapshotError,
+    ResultTimeoutError,
+    SnapshotCorruptError,
+    SnapshotError,
+)
+from raft.futures import run_uninterrupted
 from raft.messages import SnapshotReader
 from raft.node import Raft
-from raft.runtime import THREADS
+from raft.runtime import THREADS, Deadline
 from raft.snapshots.crc64 import CheckedReader, crc64
 from raft.snapshots.metadata import (
     MAX_METADATA_BYTES,
@@ -39,6 +45,7 @@ _TEMP_FILE_GLOB = f"*.{'[0-9a-f]' * 16}.tmp"
 # Seconds without a write after which a temporary backup file counts as abandoned. The file lock
 # alone is not enough, because earlier releases do not take it.
 _ABANDONED_AFTER_SECONDS = 600.0
+_CATCH_UP_ELECTION_TIMEOUTS = 5  # how long a backup waits for a leader, as `read_barrier` does
 _MAX_SYMLINKS = 40  # maximum length of a symlink chain; the same limit as in Linux
 _ZIP_NAME_OFFSET = 30  # byte offset of the first member's name in a zip archive
 _BLOCK_BYTES = 1 << 18  # bytes copied at a time
@@ -79,17 +86,59 @@ class ProgressReader:
 def save_backup(node: Raft, path: PathOrFile) -> SnapshotMeta:
     """Take a snapshot on `node`, write it to a backup file, and return its metadata.
 
-    Blocks until the file is durable. This works on any node, but a follower's snapshot may lack the
-    leader's latest commits. An existing backup is replaced only once the new one is complete. If
-    `path` is an open file, which may be a pipe, the backup is written and flushed but not synced.
+    Blocks until the file is durable. On any node, the backup holds every write that was
+    acknowledged before this call. If no majority confirms that, a warning is logged, and the backup
+    has the node's own state and does not count as the cluster's last backup.
+
+    An existing backup is replaced only once the new one is complete. If `path` is an open file,
+    which may be a pipe, the backup is written and flushed but not synced.
 
     Raises:
         NothingNewToSnapshotError: the state machine has no state yet.
         SnapshotError: the snapshot could not be taken, or the file could not be written.
     """
+    current_at = catch_up(node)
     meta, reader = take_and_open_snapshot(node)
     with closing(reader):
-        return write_backup(meta, reader, path)
+        written = write_backup(meta, reader, path)
+    record_backup(node, current_at)
+    return written
+
+
+def catch_up(node: Raft) -> int:
+    """Wait until the node has applied every acknowledged write, and return when the wait began.
+
+    The time is in seconds since 1970. If there is no leader or no progress for several election
+    timeouts, log a warning and return 0.
+    """
+    core = node._checked_core
+    began_at = core.runtime.wall_time_ns() // 10**9
+    patience = _CATCH_UP_ELECTION_TIMEOUTS * core.config.election_timeout
+    deadline = Deadline(core.runtime, patience)
+    while not deadline.is_over():
+        barrier, applied = node.read_barrier(deadline.remaining()), -1
+        while not barrier.done() and applied < (applied := node.applied_index()):
+            with suppress(ResultTimeoutError):
+                barrier.exception(patience)
+        if barrier.done() and barrier.exception(0) is None:
+            return began_at
+        if core.main_exited.wait(core.config.election_timeout / 10):
+            break
+    core.logger.warning("backup may be stale, because no majority has confirmed its state")
+    return 0
+
+
+def record_backup(node: Raft, current_at: int) -> None:
+    """Count a complete backup as the cluster's last one. `current_at` comes from `catch_up`."""
+    core = node._checked_core
+
+    def store() -> None:
+        is_stored = core.runtime.event()
+        core.last_backup.record(current_at, is_stored.set)
+        is_stored.wait(core.config.disk_stall_timeout)
+
+    if current_at and not core.main_exited.is_set():
+        run_uninterrupted(store, core.runtime)
 
 
 def take_and_open_snapshot(node: Raft) -> tuple[SnapshotMeta, SnapshotReader]:

@@ -124,6 +124,8 @@ class Config:
             for the list that is documented in `FSM.apply`. With `()`, every exception becomes the
             result of its command, which lets a cluster recover when one command halts every node.
             All nodes must use the same value. Default None.
+        max_backup_age: `Raft.explain` and `raft doctor` report a problem if the cluster has had no
+            backup for this long, or none at all. 0 disables the check. Default 0.0.
     """
 
     local_id: ServerID = ""
@@ -158,6 +160,7 @@ class Config:
     compare_interval: float = 600.0
     lease_reads: bool = False
     fsm_halt_on: tuple[type[BaseException], ...] | None = None
+    max_backup_age: float = 0.0
 
 
 @accepts_older_pickles
@@ -324,6 +327,7 @@ def _additional_checks(c: Config) -> list[tuple[bool, str]]:
         ("snapshot_threshold", c.snapshot_threshold),
         ("recent_log_bytes", c.recent_log_bytes),
         ("snapshot_send_rate", c.snapshot_send_rate),
+        ("max_backup_age", c.max_backup_age),
         ("compare_interval", c.compare_interval),
     )
     return [

@@ -202,6 +202,10 @@ METRICS: Mapping[str, Metric] = {
     "raft.certificate.secondsLeft": _gauge(
         "seconds until this server's certificate or revocation list expires"
     ),
+    "raft.backup.age": _gauge(
+        "time since the cluster's last backup began; absent until there is one",
+        unit=Unit.MILLISECONDS,
+    ),
     "raft.replication.lag": _gauge(
         "entries that a peer is missing; 0 once this server is no longer its leader",
         Unit.NUMBER,

@@ -38,6 +38,7 @@ from raft.service.operations import (
 from raft.shared import Shared
 from raft.shared.client.connection import describe_sizes
 from raft.types import Peer, Server, ServerSuffrage, WriteTimes
+from raft.util.durations import format_duration
 
 EXIT_OK, EXIT_FAILED, EXIT_NO_LEADER, EXIT_UNHEALTHY = 0, 1, 3, 4
 """Exit statuses. Scripts rely on them, so they must not change. argparse uses 2 for usage errors.
@@ -98,6 +99,12 @@ def status(client: RaftClient, _: argparse.Namespace) -> CommandResult:
     if versions := stats.get("fsm_versions"):  # older nodes do not report fsm_versions
         data |= {"versions": versions}
         lines.append(versions)
+    if age := stats.get("last_backup_seconds"):  # releases up to 0.2.0 do not report it
+        seconds = None if age == "never" else int(age)
+        data |= {"last_backup_seconds": seconds}
+        lines.append(
+            f"last backup: {age if seconds is None else format_duration(seconds) + ' ago'}"
+        )
     if "shared" in stats:
         # The query fails if the state machine is stuck, which `troubles` already reports.
         with suppress(RaftError, TimeoutError):

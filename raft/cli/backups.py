@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,12 @@ from raft.cli.admin import EXIT_NO_LEADER, EXIT_OK, CommandResult, UsageError
 from raft.cli.progress import show_progress
 from raft.client import RaftClient
 from raft.errors import RaftError, SnapshotError
+from raft.ipc.backup_transfer import download_backup
 from raft.service.operations import format_local_time
 from raft.types import SnapshotMeta, sanitize_for_log
 
-_STALE_BACKUP_WARNING = "No leader is known here, so the backup may be stale: see `raft doctor`"
+_NO_LEADER = "No leader is known here, so the backup may be stale: see `raft doctor`"
+_UNCONFIRMED = "No majority has confirmed that, so the backup may be stale: see `raft doctor`"
 
 
 def backup(client: RaftClient, options: argparse.Namespace) -> CommandResult:
@@ -25,21 +28,24 @@ def backup(client: RaftClient, options: argparse.Namespace) -> CommandResult:
     is_output = pipes.is_stdout(options.file)
     if is_output and options.json:
         raise UsageError("--json cannot be used when the backup is written to standard output")
+    warnings: list[str] = []
     with pipes.open_destination(options.file) as destination, show_progress(options) as line:
         progress = line.track("taking a snapshot", "saving the backup", "syncing the backup")
-        index = client.save_backup(destination, progress=progress)
+        download = partial(
+            download_backup, progress=progress, on_stale=lambda: warnings.append(_UNCONFIRMED)
+        )
+        index = client._transfer_backup("save_backup", download, destination)
     status = EXIT_OK if client.leader_with_id()[1] else EXIT_NO_LEADER
+    if status != EXIT_OK:
+        warnings = [_NO_LEADER]
+    name = "the backup" if is_output else options.file
+    text = ". ".join([f"{name} has the state up to entry {index}", *warnings])
     if is_output:
-        if status != EXIT_OK:
-            print(
-                f"raft: the backup has the state up to entry {index}. {_STALE_BACKUP_WARNING}",
-                file=sys.stderr,
-            )
+        if warnings:
+            print(f"raft: {text}", file=sys.stderr)
         return CommandResult("", status=status)
-    text = f"{options.file} has the state up to entry {index}"
-    return CommandResult(
-        text if status == EXIT_OK else f"{text}. {_STALE_BACKUP_WARNING}", {"index": index}, status
-    )
+    data = {"index": index, "may_be_stale": bool(warnings)}
+    return CommandResult(text, data, status, has_warning=bool(warnings))
 
 
 def restore(client: RaftClient, options: argparse.Namespace) -> CommandResult:

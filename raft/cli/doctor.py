@@ -25,6 +25,7 @@ from raft.cli.admin import (
     format_write_latency,
 )
 from raft.client import RaftClient
+from raft.engine.diagnostics.explain import BACKUP_OVERDUE
 from raft.errors import RaftError
 from raft.service.operations import advise_on_socket, wait_for
 from raft.shared.client.connection import SharedConnection
@@ -76,6 +77,8 @@ def diagnose(_: RaftClient, options: argparse.Namespace) -> CommandResult:
             if not trouble.startswith(relayed_prefixes)
         ]
         problems += [(asked.leader, trouble) for trouble in more]
+    overdue = [("", text) for _, text in problems if text.startswith(BACKUP_OVERDUE)]
+    problems = [each for each in problems if not each[1].startswith(BACKUP_OVERDUE)] + overdue[:1]
     problems += [("", trouble) for trouble in compare([view for view in views if view.stats])]
     of_functions = next((view.function_problems for view in views if view.function_problems), ())
     problems += [("", trouble) for trouble in of_functions]

@@ -18,7 +18,9 @@ from raft.backup import (
     PathOrFile,
     Progress,
     ProgressReader,
+    catch_up,
     open_backup,
+    record_backup,
     take_and_open_snapshot,
     write_backup,
 )
@@ -27,11 +29,14 @@ from raft.errors import LogNotFoundError, NotAppliedError, RaftError, SnapshotEr
 from raft.interfaces import WithRoom
 from raft.ipc.node_internals import internals_of, restore_after_backup
 from raft.ipc.restore_upload import RestoreUpload
+from raft.logs import get_logger
 from raft.messages import SnapshotReader
 from raft.node import Raft
 from raft.runtime import THREADS
 from raft.snapshots.metadata import decode_metadata, encode_metadata, with_checksum
-from raft.types import LogType, RaftState, SnapshotMeta
+from raft.types import LogType, RaftState, SnapshotMeta, check_type
+
+_log = get_logger(__name__)
 
 _CHUNK_BYTES = 56 * 1024  # bytes per chunk, small enough for a message between servers
 _MAX_NEW_CLUSTER_ENTRIES = (
@@ -87,6 +92,8 @@ class BackupTransfers:
         """Return the handlers for backup and restore requests, by request name."""
         return {
             "open_state": self.open_state,
+            "open_current_state": self.open_current_state,
+            "record_backup": self.record_backup,
             "open_described_state": self.open_described_state,
             "describe_state": self.describe_state,
             "read_state": self.read_state,
@@ -142,10 +149,24 @@ class BackupTransfers:
         copy.used_at = THREADS.monotonic()
         return copy
 
-    def open_state(self) -> list[bytes]:
-        """Take a snapshot for a backup, and return the transfer id and the encoded metadata."""
+    def open_current_state(self) -> list[Any]:
+        """Take a snapshot for a backup.
+
+        Return the transfer id, the encoded metadata, and the value for `record_backup`, which is 0
+        if the snapshot may lack acknowledged writes.
+        """
+        current_at = catch_up(self._node)
         number, meta = self._add(lambda: take_and_open_snapshot(self._node))
-        return [number, _pack_metadata(meta)]
+        return [number, _pack_metadata(meta), current_at]
+
+    def open_state(self) -> list[bytes]:
+        """Like `open_current_state`, for clients up to 0.2.0, which report no complete backup."""
+        return self.open_current_state()[:2]
+
+    def record_backup(self, current_at: int) -> None:
+        """Count a backup that the client has written completely as the cluster's last one."""
+        check_type("the time of a backup", current_at, int)
+        record_backup(self._node, current_at)
 
     def open_described_state(self, snapshot_id: str) -> list[bytes]:
         """Like `open_state`, but use the snapshot that `describe_state` took, if it is intact."""
@@ -176,6 +197,7 @@ class BackupTransfers:
                 return b""
         except LogNotFoundError:
             pass  # the log has been compacted, so the cluster is not new
+        catch_up(self._node)
         meta, reader = take_and_open_snapshot(self._node)
         reader.close()
         return _pack_metadata(meta)
@@ -257,7 +279,7 @@ class ConnectionTransfers:
         if method in ("restore", "drop_copy"):
             self.transfer_ids.discard(arguments[0])  # first, so a disconnect cannot abort a restore
         answer = self._run(method, arguments)
-        if method in ("open_state", "open_described_state"):
+        if method in ("open_state", "open_current_state", "open_described_state"):
             self.transfer_ids.add(answer[0])
         elif method == "begin_restore":
             self.transfer_ids.add(answer)
@@ -295,31 +317,47 @@ class _RemoteSnapshotReader:
             self._send_request("read_state", self._transfer_id, 0)
 
 
+def _warn_of_stale_backup() -> None:
+    _log.warning("backup may be stale, because no majority has confirmed its state")
+
+
 def download_backup(
     ask: SendRequest,
     path: PathOrFile,
     *,
     described: SnapshotMeta | None = None,
     progress: Progress | None = None,
+    on_stale: Callable[[], None] = _warn_of_stale_backup,
 ) -> int:
-    """Write the state of a node to a backup file; return the index of its last entry."""
-    number, packed = _open_state(ask, described)
+    """Write the state of a node to a backup file; return the index of its last entry.
+
+    Calls `on_stale` if the node reports that the backup may lack acknowledged writes.
+    """
+    number, packed, *current_at = _open_state(ask, described)
     meta = _unpack_metadata(packed)
     reader = ProgressReader(_RemoteSnapshotReader(ask, number), meta.size, progress)
     try:
-        return write_backup(meta, reader, path).index
+        index = write_backup(meta, reader, path).index
     finally:
         reader.close()
+    if current_at == [0]:
+        on_stale()
+    elif current_at:
+        with suppress(RaftError, TimeoutError):  # the backup is complete nonetheless
+            ask("record_backup", *current_at)
+    return index
 
 
-def _open_state(ask: SendRequest, described: SnapshotMeta | None) -> list[bytes]:
-    if described is not None:
-        try:
-            return cast(list[bytes], ask("open_described_state", described.id))
-        except NotAppliedError as error:
-            if not is_unknown_method(error):  # releases up to 0.1.0 lack this request
-                raise
-    return cast(list[bytes], ask("open_state"))
+def _open_state(ask: SendRequest, described: SnapshotMeta | None) -> list[Any]:
+    request = (
+        ["open_current_state"] if described is None else ["open_described_state", described.id]
+    )
+    try:
+        return cast(list[Any], ask(*request))
+    except NotAppliedError as error:
+        if not is_unknown_method(error):  # earlier releases lack these requests
+            raise
+    return cast(list[Any], ask("open_state"))
 
 
 def upload_backup(

@@ -33,7 +33,7 @@ from raft.service.environment import (
     open_transport,
     prepare_metrics,
     read_priority,
-    read_remove_dead_after,
+    read_seconds,
 )
 from raft.sessions import ExactlyOnce
 from raft.util.variables import read_variable
@@ -130,8 +130,12 @@ def open_member(fsm: FSM, server: ServerSettings, environment: Mapping[str, str]
     """Start a member of a cluster, with the settings that the environment selects."""
     name, members, folder = server
     config, serve_metrics = prepare_metrics(environment, name)
-    config = replace(config or Config(local_id=name), priority=read_priority(environment))
-    dead_after = read_remove_dead_after(environment)
+    config = replace(
+        config or Config(local_id=name),
+        priority=read_priority(environment),
+        max_backup_age=read_seconds(environment, "RAFT_MAX_BACKUP_AGE") or 0.0,
+    )
+    dead_after = read_seconds(environment, "RAFT_REMOVE_DEAD_AFTER")
     transport = open_transport(environment, members[name], folder)
     node = open_node(
         folder, fsm, name, members, config=config, transport=transport, remove_dead_after=dead_after

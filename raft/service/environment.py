@@ -163,8 +163,8 @@ def check_unused_variables(environment: Mapping[str, str], folder: str) -> None:
                 f" MEMBERS=n1=127.0.0.1:7000, or unset {name} to run a development node",
                 folder,
             )
-    # Some shells set HOST, and the others change nothing for one server, so they are not refused.
-    for name in ("HOST", "RAFT_PRIORITY", "RAFT_REMOVE_DEAD_AFTER"):
+    # Some shells set HOST, and the others are harmless here, so they are not refused.
+    for name in ("HOST", "RAFT_PRIORITY", "RAFT_REMOVE_DEAD_AFTER", "RAFT_MAX_BACKUP_AGE"):
         if read_variable(environment, name):
             _log.warning("%s has no effect without MEMBERS", name)
 
@@ -254,15 +254,15 @@ def read_priority(environment: Mapping[str, str]) -> int:
     return int(text)
 
 
-def read_remove_dead_after(environment: Mapping[str, str]) -> float | None:
-    """Return the seconds in RAFT_REMOVE_DEAD_AFTER, or None if it is unset."""
-    text = read_variable(environment, "RAFT_REMOVE_DEAD_AFTER")
+def read_seconds(environment: Mapping[str, str], name: str) -> float | None:
+    """Return the duration in a variable, or None if it is unset."""
+    text = read_variable(environment, name)
     if not text:
         return None
     with suppress(ValueError):
         if 0 < float(text) < math.inf:
             return float(text)
     raise InvalidConfigError(
-        f"RAFT_REMOVE_DEAD_AFTER must be a number of seconds, as in 86400 for a day, not {text!r}."
-        " Unset it to remove no server"
+        f"{name} must be a number of seconds, as in 86400 for a day, not {text!r}. Unset it to"
+        " have no limit"
     )

@@ -28,6 +28,7 @@ def find_ignored_variables(node: Raft, environment: Mapping[str, str]) -> list[s
         "RAFT_METRICS": core.config.metrics is None,
         "RAFT_PRIORITY": str(core.config.priority) != read_variable(environment, "RAFT_PRIORITY"),
         "RAFT_REMOVE_DEAD_AFTER": getattr(node, "_remove_dead_after", None) is None,
+        "RAFT_MAX_BACKUP_AGE": not core.config.max_backup_age,
     }
     layer = core.transport._layer if isinstance(core.transport, NetworkTransport) else None
     if isinstance(layer, TCPStreamLayer):

@@ -12,6 +12,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from raft.client import RaftClient
 from raft.compat.texts import voters_without
+from raft.engine.diagnostics.explain import BACKUP_OVERDUE
 from raft.errors import DiskFullError, RaftError
 from raft.runtime import start_thread
 from raft.service.operations import check_remaining_quorum
@@ -148,6 +149,7 @@ class ClusterMonitor:
             report = None
         if report is not None:
             others = [each for each in report.problems if not each.startswith(f"{local_id} says: ")]
+            others = [e for e in others if not (e.startswith(BACKUP_OVERDUE) and e in problems)]
             # Prefix each problem with the leader's id, because its text refers to "this server".
             problems += [f"{leader} reports: {each}" for each in others]
         peers = {peer.id: peer for peer in (client.peers() if report is None else report.peers)}

@@ -8,16 +8,7 @@ from typing import Any
 
 from raft.shared.inspection import format_zoned_time
 from raft.types import escape_unprintable, one_line
-
-_DURATION_UNITS = (86400, "days"), (3600, "h"), (60, "min")
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration, rounded to whole seconds, minutes, hours or days."""
-    for size, unit in _DURATION_UNITS:
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{max(0.0, seconds):.0f} s"
+from raft.util.durations import format_duration
 
 
 def format_count(number: int, noun: str) -> str:

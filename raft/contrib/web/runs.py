@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from raft.contrib.web.cluster import ClusterView
-from raft.contrib.web.filters import format_count, format_duration, truncate_line
+from raft.contrib.web.filters import format_count, truncate_line
 from raft.contrib.web.primitives import LocalReader
 from raft.shared.durable.findings import failing_step
 from raft.shared.durable.handles import RunInfo, describe_run, list_records
@@ -26,6 +26,7 @@ from raft.shared.fsm.run_store import (
     RunRecord,
 )
 from raft.types import MAX_NAME_BYTES
+from raft.util.durations import format_duration
 
 # Number of runs listed by default, and the maximum that a request can ask for.
 _DEFAULT_RUN_LIMIT, _MAX_RUN_LIMIT = 50, 500

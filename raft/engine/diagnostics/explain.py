@@ -22,6 +22,7 @@ from raft.errors import TooOldError
 from raft.interfaces import WithDoubts
 from raft.messages import RPCHeader
 from raft.types import Peer, RaftState, ServerID, ServerSuffrage, sanitize_for_log
+from raft.util.durations import format_duration
 
 # A peer or the state machine is reported as lagging if it is more entries behind than this.
 _MAX_LAG_ENTRIES = 1000
@@ -39,6 +40,9 @@ _CAMPAIGN_WINDOW = 10
 _DAY = 86400.0
 _EXPIRY_WARNING_DAYS = 14.0  # warn this many days before a certificate or revocation list expires
 
+BACKUP_OVERDUE = "The cluster has had no backup"
+"""The start of the finding about `Config.max_backup_age`."""
+
 
 def explain(core: Core, failure: BaseException | None = None) -> list[str]:
     """Return a short description of each problem, worst first. Thread-safe and lock-free.
@@ -55,6 +59,7 @@ def explain(core: Core, failure: BaseException | None = None) -> list[str]:
         *_cluster_problems(core, now),
         *_local_problems(core),
         *_process_pauses(core),
+        *_overdue_backup(core),
         *(core.transport.doubts() if isinstance(core.transport, WithDoubts) else ()),
     ]
 
@@ -344,14 +349,7 @@ def _describe_failing_peer(core: Core, peer: Peer) -> str:
     seconds = peer.last_contact or 0.0
     if seconds < core.config.heartbeat_timeout:
         return "does not accept log entries"
-    return f"has been missing for {_duration(seconds)}"
-
-
-def _duration(seconds: float) -> str:
-    for size, unit in ((_DAY, "days"), (3600.0, "h"), (60.0, "min")):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{seconds:.0f} s"
+    return f"has been missing for {format_duration(seconds)}"
 
 
 def _has_bare_quorum(peers: list[Peer], silent: int) -> bool:
@@ -418,7 +416,7 @@ def _fsm_problems(core: Core) -> Iterator[str]:
         )
     if (seconds := _busy_seconds(core)) > _STUCK_APPLY_SECONDS:
         yield (
-            f"The state machine of this server has been busy for {_duration(seconds)} with"
+            f"The state machine of this server has been busy for {format_duration(seconds)} with"
             f" entry {core.state.applied_index + 1} and the rest of its batch. No later command"
             " completes here until that ends. Find out what FSM.apply waits for."
         )
@@ -446,9 +444,20 @@ def _process_pauses(core: Core) -> Iterator[str]:
     ago = core.runtime.monotonic() - pause.ended_at
     if ago < _PAUSE_REPORT_SECONDS:
         yield (
-            f"This process was paused for {pause.seconds:.1f} s, {_duration(ago)} ago:"
+            f"This process was paused for {pause.seconds:.1f} s, {format_duration(ago)} ago:"
             f" {pause.cause}. If that happens again, check what else runs in this process and on"
             " this machine."
+        )
+
+
+def _overdue_backup(core: Core) -> Iterator[str]:
+    """Yield a finding that reads alike on all servers, so that tools can show it once."""
+    limit, age = core.config.max_backup_age, core.last_backup.age()
+    if limit and (age is None or age > limit):
+        since = "yet" if age is None else f"for more than {format_duration(limit)}"
+        yield (
+            f"{BACKUP_OVERDUE} {since}. Run `raft backup cluster.raft`, move that file off this"
+            " host, and check the job that takes your backups."
         )
 
 

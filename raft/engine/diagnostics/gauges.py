@@ -78,6 +78,8 @@ class Gauges:
         seconds = seconds_until_tls_expiry(core)
         if seconds is not None:
             emit("raft.certificate.secondsLeft", seconds)
+        if (age := core.last_backup.age()) is not None:
+            emit("raft.backup.age", 1000 * age)
         self._report_store()
         if core.features.shared_fsm is not None:
             self._report_functions(

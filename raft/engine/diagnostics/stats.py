@@ -18,6 +18,7 @@ from raft.types import PROTOCOL_VERSION, SNAPSHOT_VERSION, Peer, RaftState
 def collect_stats(core: Core) -> dict[str, str]:
     """Return the node's current statistics. Thread-safe."""
     now, commands = core.state.published(), core.fsm.commands
+    backup_age = core.last_backup.age()
     return {
         "server_id": core.local_id,
         "cluster_id": core.cluster_id or "",
@@ -49,6 +50,7 @@ def collect_stats(core: Core) -> dict[str, str]:
         "leader_seconds": _leader_seconds(core, now),
         "last_lost_election": _lost_election(core, now),
         "certificate_days_left": _certificate_days_left(core),
+        "last_backup_seconds": "never" if backup_age is None else f"{backup_age:.0f}",
         "num_peers": str(_count_peers(core, now)),
         "last_contact": _last_contact(core, now),
     }

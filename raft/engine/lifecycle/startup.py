@@ -64,9 +64,8 @@ def load_state(core: Core) -> None:
     if core.config.restore_committed_logs:
         core.raft_log.track_commits()
     core.publish_cluster_id(load_cluster_id(core.stable))
-    core.incarnations.load()
-    core.epochs.load()
-    core.feature_records.load()
+    for record in (core.incarnations, core.epochs, core.feature_records, core.last_backup):
+        record.load()
     meta, lost = _restore_newest(core)
     if meta is not None:
         last = meta.last

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from examples.kv.tour import free_address
+from tests.integration.cli.hosts import hosts  # noqa: F401 - a fixture
 
 SHOP = """
 from raft import ExactlyOnce, open_node
@@ -50,7 +51,7 @@ own_node = lambda: open_node("own", Shop(), "n1", {"n1": ADDRESS})
 """
 VARIABLES = (
     "RAFT_APP HOST MEMBERS FOLDER SECRET_FILE RAFT_TLS RAFT_LISTEN RAFT_METRICS RAFT_CLIENTS"
-    " RAFT_PRIORITY RAFT_REMOVE_DEAD_AFTER"
+    " RAFT_PRIORITY RAFT_REMOVE_DEAD_AFTER RAFT_MAX_BACKUP_AGE"
 )
 
 

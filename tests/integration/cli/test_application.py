@@ -47,9 +47,11 @@ def test_a_member_follows_the_variables(monkeypatch, tmp_path):
     monkeypatch.setenv("RAFT_METRICS", metrics)
     monkeypatch.setenv("RAFT_PRIORITY", "7")
     monkeypatch.setenv("RAFT_REMOVE_DEAD_AFTER", "86400")
+    monkeypatch.setenv("RAFT_MAX_BACKUP_AGE", "7200")
 
     with start_node("shop:database") as node:
         assert node.reloadable_config().priority == 7
+        assert node._core.config.max_backup_age == 7200
         assert "raft-n1-dead" in [thread.name for thread in threading.enumerate()]
         assert node.call(b"3", ANSWER) == 1
         assert node._core.transport._layer._secrets
@@ -81,6 +83,7 @@ def test_a_name_that_cannot_work_is_refused_before_any_file_is_written(name, mes
     [
         *[("RAFT_PRIORITY", each) for each in ("-1", "1001", "high", "1.5", "²")],
         *[("RAFT_REMOVE_DEAD_AFTER", each) for each in ("0", "1d", "inf", "nan")],
+        ("RAFT_MAX_BACKUP_AGE", "2h"),
     ],
 )
 def test_a_malformed_number_is_refused_before_any_file_is_written(name, value, monkeypatch):
@@ -111,6 +114,7 @@ def test_a_development_node_refuses_a_folder_that_it_would_ignore(monkeypatch):
         ("RAFT_METRICS", "127.0.0.1:9100"),
         ("RAFT_PRIORITY", "1"),
         ("RAFT_REMOVE_DEAD_AFTER", "86400"),
+        ("RAFT_MAX_BACKUP_AGE", "7200"),
     ],
 )
 def test_a_node_that_the_application_builds_warns_of_an_ignored_variable(

@@ -36,6 +36,7 @@ ELSEWHERE = {  # comes of disasters, the network, TLS or functions, which have t
     "raft.replica.diverged",
     "raft.replication.failedSnapshots",
     "raft.certificate.secondsLeft",
+    "raft.backup.age",
 } | {name for name in METRICS if name.startswith(("raft.net.", "raft.runs."))}
 
 

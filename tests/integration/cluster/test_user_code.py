@@ -340,6 +340,7 @@ def test_stats_have_these_names_and_those_of_the_original() -> None:
             "snapshot_version_max",
             "latest_configuration_index",
             "latest_configuration",
+            "last_backup_seconds",
             "num_peers",
             "last_contact",
         }

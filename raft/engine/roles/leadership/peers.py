@@ -65,6 +65,8 @@ def make_replication_context(
         metrics=core.metrics,
         lease_check_overdue=overdue,
         feature_records=lambda: core.feature_records.encoded,
+        backed_up_at=core.last_backup.time,
+        merge_backup_time=core.last_backup.merge,
     )
 
 

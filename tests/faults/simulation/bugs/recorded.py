@@ -20,6 +20,7 @@ NEWER_DISK_ACCESSES = (
     Change("CommitHistory.load", "known + _sample_log(log, stored)", "known"),
     Change("assemble", "resolve_interrupted_recovery(logs, stable, snapshots)", "pass"),
     Change("load_state", "load_legacy_limit(core", "False and load_legacy_limit(core"),
+    Change("load_state", ", core.last_backup):", "):"),
     Change("Leader._append_forwarded", "self.upgrades.add_session_limits(received)", "received"),
     Change("VersionTracker.header_versions", "if self.sessions is not None:", "if False:"),
     Change("FsmRunner.commit", "if wake: self.wake()", "self._wakeup.open()"),

@@ -1,0 +1,180 @@
+"""Hosts that run a user's state machine in this process, and an operator who types commands."""
+
+from __future__ import annotations
+
+import json
+import math
+import shlex
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+
+import pytest
+
+from examples.kv.tour import free_address
+from raft import Config, RaftError, RaftState
+from raft.cli.main import main
+from raft.endpoint import Endpoint
+from raft.folder import open_node
+from raft.sessions import ExactlyOnce
+from raft.testing.cluster import SCALE, wait_for
+
+TIMEOUT = 0.05 + 0.05 * SCALE
+QUICK = Config(
+    "any",
+    heartbeat_timeout=TIMEOUT,
+    election_timeout=TIMEOUT,
+    leader_lease_timeout=TIMEOUT,
+    commit_timeout=0.005,
+)
+PATIENCE = 20.0  # seconds
+
+
+class Ledger:
+    """A user's state machine, in which a lost or doubled write shows."""
+
+    def __init__(self):
+        self.rows = []
+
+    def apply(self, log):
+        self.rows.append(log.data.decode())
+
+    def query(self, question):
+        return list(self.rows)
+
+    def snapshot(self):
+        return json.dumps(self.rows).encode()
+
+    def restore(self, reader):
+        self.rows = json.loads(reader.read())
+
+
+class Hosts:
+    """Servers on loopback, each with a folder, a socket and the variables of its service."""
+
+    def __init__(self, root, monkeypatch, capsys):
+        self.root, self._monkeypatch, self._capsys = root, monkeypatch, capsys
+        self.members = {}
+        self.nodes = {}
+        self.acknowledged = []
+        self.config = QUICK
+        self.make_fsm = lambda: ExactlyOnce(Ledger())
+        self._running = {}
+
+    def form(self, count=3):
+        """Start a new cluster, and write to it."""
+        self.members = {f"n{number}": free_address() for number in range(1, count + 1)}
+        self.start(*self.members)
+        self.write()
+        self.settle()
+
+    def start(self, *names, members=None, **settings):
+        for name in names:
+            config = replace(self.config, **settings)
+            arguments = self.root / name, self.make_fsm(), name, members or self.members
+            self.serve(name, open_node(*arguments, config=config))
+
+    def serve(self, name, node):
+        running = self._running[name] = ExitStack()
+        self.nodes[name] = running.enter_context(node)
+        running.enter_context(Endpoint(node, self.socket(name)))
+
+    def stop(self, *names):
+        for name in names:
+            del self.nodes[name]
+            self._running.pop(name).close()
+
+    def socket(self, name):
+        return f"unix://{self.root}/{name}.sock"
+
+    def leader(self):
+        def find():
+            return next((i for i, n in self.nodes.items() if n.state() is RaftState.LEADER), "")
+
+        return wait_for(find, PATIENCE, "a leader")
+
+    def followers(self):
+        leader = self.leader()
+        return [name for name in self.nodes if name != leader]
+
+    def write(self):
+        """Write a new row, and return it once it is acknowledged."""
+        row = f"row {len(self.acknowledged)}"
+
+        def is_acknowledged():
+            with suppress(RaftError):
+                self.nodes[self.leader()].call(row.encode(), 2.0, operation_id=row)
+                return True
+
+        wait_for(is_acknowledged, PATIENCE, "a write")
+        self.acknowledged.append(row)
+        return row
+
+    def settle(self):
+        """Wait until all running servers have applied the same entries."""
+        last = max(node.applied_index() for node in self.nodes.values())
+        wait_for(lambda: all(n.applied_index() >= last for n in self.nodes.values()), PATIENCE)
+
+    def log_in(self, name):
+        """Give this process the variables of a host's service."""
+        variables = {
+            "RAFT_APP": f"{__name__}:Ledger",
+            "RAFT_SOCKET": self.socket(name),
+            "RAFT_TEST_SOCKET": self.socket(name),
+            "HOST": name,
+            "FOLDER": str(self.root / name),
+            "MEMBERS": ",".join(map("=".join, self.members.items())),
+        }
+        for variable, value in variables.items():
+            self._monkeypatch.setenv(variable, value)
+
+    def run(self, name, command):
+        """Type a command on a host. Return its exit status and its output."""
+        program, *arguments = shlex.split(command)
+        assert program == "raft"
+        self.log_in(name)
+        self._capsys.readouterr()
+        try:
+            status = main(arguments)
+        except SystemExit as usage_error:
+            status = usage_error.code
+        return status, "".join(self._capsys.readouterr())
+
+    def until(self, name, command, is_wanted):
+        """Repeat a command until `is_wanted(status, output)`, and return the output."""
+        seen = []
+
+        def is_done():
+            seen[:] = self.run(name, command)
+            return is_wanted(*seen)
+
+        try:
+            wait_for(is_done, PATIENCE)
+        except AssertionError:
+            raise AssertionError(f"`{command}` on {name} ends with {seen}") from None
+        return seen[1]
+
+    def read(self, name, words, command="raft doctor"):
+        """Repeat a command until it prints `words`, and return its output."""
+        return self.until(name, command, lambda _, output: words in output)
+
+    def succeed(self, name, command):
+        """Repeat a command until it succeeds, since a busy machine causes elections."""
+        return self.until(name, command, lambda status, _: status == 0)
+
+
+@pytest.fixture
+def hosts(tmp_path_factory, monkeypatch, capsys):
+    root = tmp_path_factory.mktemp("hosts")  # short enough for a socket's path
+    monkeypatch.chdir(root)
+    monkeypatch.syspath_prepend(root)
+    for name in ("cli.doctor._SAMPLE_INTERVAL", "service.operations._POLL_INTERVAL"):
+        monkeypatch.setattr(f"raft.{name}", 0.005)
+    for name in (  # a busy machine is no finding here
+        "cli.doctor._SLOW_WRITE_THRESHOLD",
+        "engine.diagnostics.explain._SLOW_WRITE_SECONDS",
+        "engine.diagnostics.explain._MIN_PAUSE_SECONDS",
+    ):
+        monkeypatch.setattr(f"raft.{name}", math.inf)
+    hosts = Hosts(root, monkeypatch, capsys)
+    yield hosts
+    hosts.stop(*hosts.nodes)
