@@ -15,5 +15,6 @@ def start_metrics_server(
     server = ThreadingHTTPServer(("", 0), handler, bind_and_activate=False)
     server.socket.close()
     server.socket = listen(address)
-    threading.Thread(target=server.serve_forever, name="raft-metrics-port", daemon=True).start()
+    # The name has no `raft-` prefix, because this thread outlives the node.
+    threading.Thread(target=server.serve_forever, name="metrics-port", daemon=True).start()
     return server
