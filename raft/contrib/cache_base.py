@@ -141,8 +141,10 @@ class Cache:
         self._clear_marker = clear_marker
         self._limits = most, share
         self._node_state = _NodeState()
-        if isinstance(node, str):
-            self._node_state = _node_states.setdefault((node, wait), self._node_state)
+        if isinstance(node, str | list | tuple):
+            self._node_state = _node_states.setdefault(
+                (self._parts.address, wait), self._node_state
+            )
 
     def get(self, names: list[str]) -> dict[str, Any]:
         """Return the values of the given keys, omitting missing and undecodable values."""

@@ -6,6 +6,7 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from typing import Any
 
@@ -22,13 +23,15 @@ from raft.errors import (
 )
 from raft.futures import Future
 from raft.ipc.client_sessions import RESUME_SESSIONS, ClientSessions
-from raft.ipc.protocol import HANDSHAKE_TIMEOUT, MAX_IN_FLIGHT_REQUESTS, Address, frame, read_frames
+from raft.ipc.failover import IS_READY_REQUEST, NodeMonitor, Nodes
+from raft.ipc.protocol import HANDSHAKE_TIMEOUT, MAX_IN_FLIGHT_REQUESTS, frame, read_frames
 from raft.runtime import THREADS, Deadline, LazyThread, after_fork_in_child, can_run_signal_handlers
 from raft.transport.stream import SocketStream
 from raft.util.lockfree import CombiningQueue, Waiters, drain
 
 _MAX_RESPONSE_BYTES = 1 << 30  # size limit of one response
 _SEND_STALL_TIMEOUT = 10.0  # seconds a send may stall because the node is not reading
+_SEND_PIECE_BYTES = 64 * 1024  # bytes in one write, so that the progress of an upload is known
 _TIMEOUT_GRACE = (
     1.0  # extra seconds after a timeout, to finish connecting or to learn a call's outcome
 )
@@ -52,7 +55,7 @@ class ClientConnection:
     """
 
     def __init__(
-        self, address: Address | None, sessions: ClientSessions, on_lost: Callable[[], None]
+        self, address: Nodes | None, sessions: ClientSessions, on_lost: Callable[[], None]
     ) -> None:
         """`on_lost` is called on the sender thread once an established connection has ended.
 
@@ -74,7 +77,12 @@ class ClientConnection:
         self._thread = LazyThread("raft-client", self._run)
         self._dialed = Future[None]()  # done when connecting has succeeded or failed
         self._close_reason = "the connection was closed"
+        self._loss_reason = "the node's process has ended, or the client was closed"
         self._successor: dict[str, ClientConnection] = {}
+        self._closed = THREADS.gate()  # wakes the monitor thread
+        self._sent_bytes = 0
+        self._is_leaving = False  # True while the node reports the outcomes of the last requests
+        self.heard_at = 0.0
         self.is_open = True
         self.is_forbidden = False  # connecting failed with a permission error; do not retry
 
@@ -193,7 +201,11 @@ class ClientConnection:
                 self._unsent.pop(number, b"") if number > 0 else frame(-number, b"")
                 for number in drain(numbers)
             ]
-            self._stream.send(b"".join(data), _SEND_STALL_TIMEOUT)
+            joined = b"".join(data)
+            for at in range(0, len(joined), _SEND_PIECE_BYTES):
+                piece = joined[at : at + _SEND_PIECE_BYTES]
+                self._stream.send(piece, _SEND_STALL_TIMEOUT)
+                self._sent_bytes += len(piece)
             sent_all = True
         except (OSError, RaftError):
             pass  # closing the connection below fails all pending requests
@@ -201,19 +213,20 @@ class ClientConnection:
             if not sent_all:
                 self._shut_down()
 
-    def successor(self, address: Address) -> ClientConnection:
+    def successor(self, address: Nodes) -> ClientConnection:
         """Close this connection, and return its replacement. Concurrent callers get the same."""
         if self._pid != os.getpid():
             self._close_after_fork()  # a fork from C code may skip Python's at-fork hooks
-        elif self.is_open:
+        elif self.is_open and not self._is_leaving:
             self._shut_down()
         return self._successor.get("") or self._successor.setdefault(
             "", ClientConnection(address, self._sessions, self._on_lost)
         )
 
-    def leads_to(self, address: Address) -> bool:
+    def leads_to(self, address: Nodes) -> bool:
         """Return True if the connection is open, for this address, and not inherited by a fork."""
-        return self.is_open and self.address is address and self._pid == os.getpid()
+        is_usable = self.is_open and not self._is_leaving
+        return is_usable and self.address is address and self._pid == os.getpid()
 
     def _close_after_fork(self) -> None:
         """Close the inherited socket in a forked child, so the node notices if the parent exits."""
@@ -231,6 +244,7 @@ class ClientConnection:
         """Signal the sender thread to close the connection. Lock-free, for use in `__del__`."""
         self.is_open = False
         self._sender_wakeup.open()
+        self._closed.open()
 
     def _shut_down(self) -> None:
         self.request_close()
@@ -247,11 +261,48 @@ class ClientConnection:
             if self._withdraw(number):
                 error: RaftError = NotServedError(self._close_reason)
             else:
-                error = LinkLostError("the node's process has ended, or the client was closed")
+                error = LinkLostError(self._loss_reason)
             self._pending.pop(number, None)
             if future is not None:
                 future.fail(error)
         self._capacity_waiters.wake_all()
+
+    # ---- for the monitor thread: see `MonitoredConnection` ----
+
+    def wait_until_closed(self, timeout: float) -> bool:
+        """Return True once the connection has closed, or False after `timeout` seconds."""
+        return not self.is_open or self._closed.wait(timeout)
+
+    def ask_if_ready(self) -> Future[Any]:
+        """Send `is_ready` without blocking. The future fails if the connection closes."""
+        future = Future[Any]()
+        self._enqueue(next(self._request_ids), IS_READY_REQUEST, future, may_block=False)
+        return future
+
+    def acknowledged_bytes(self) -> int:
+        """Return how many bytes the node's host has received, or 0 once the stream is closed."""
+        assert self._stream is not None
+        with suppress(RaftError):
+            return self._sent_bytes - self._stream.unacknowledged()
+        return 0
+
+    def leave(self, *, is_silent: bool) -> None:
+        """Close the connection, so that requests go to a new one.
+
+        A node that still responds is first asked for the outcome of the pending requests. Those
+        that it has only held back, for lack of a leader, can then be sent to the next node.
+        """
+        problem = "is not responding" if is_silent else "is not ready"
+        self._close_reason = self._loss_reason = f"the client has left a node that {problem}"
+        self._is_leaving = True
+        if not is_silent:
+            pending, deadline = self._pending.copy(), Deadline(THREADS, _TIMEOUT_GRACE)
+            for number in pending:
+                self._schedule_send(-number, may_block=False)
+            with suppress(ResultTimeoutError):
+                for future in pending.values():
+                    future.exception(deadline.remaining())
+        self._shut_down()
 
     # ---- background threads ----
 
@@ -265,6 +316,9 @@ class ClientConnection:
             if names := self._sessions.names():
                 request = dump_value([RESUME_SESSIONS, *names])
                 self._stream.send(frame(next(self._request_ids), request), _SEND_STALL_TIMEOUT)
+            if not self.address.is_local:
+                monitor = NodeMonitor(self.address, self)
+                threading.Thread(target=monitor.run, name="raft-client-watch", daemon=True).start()
             self._dialed.respond(None)
             while self.is_open:
                 self._sender_wakeup.wait()
@@ -284,15 +338,14 @@ class ClientConnection:
     def _read(self) -> None:
         assert self._stream is not None
         try:
-            for number, data in read_frames(self._stream, _MAX_RESPONSE_BYTES):
+            frames = read_frames(self._stream, _MAX_RESPONSE_BYTES, on_bytes=self._note_bytes)
+            for number, data in frames:
                 future = self._pending.pop(number, None)
                 self._capacity_waiters.wake()
                 if future is None:
                     continue
                 try:
-                    _complete_future(
-                        future, decode_result(data or b"")
-                    )  # data is None if oversized
+                    self._complete(future, decode_result(data or b""))  # None if oversized
                 except ProtocolError as error:
                     future.fail(undecodable_result(error))
         except (OSError, RaftError, ValueError, TypeError):
@@ -300,9 +353,15 @@ class ClientConnection:
         finally:
             self._shut_down()
 
+    def _note_bytes(self) -> None:
+        self.heard_at = THREADS.monotonic()
 
-def _complete_future(future: Future[Any], answer: Any) -> None:
-    if isinstance(answer, Raised):
-        future.fail(answer.error)
-    else:
-        future.respond(answer)
+    def _complete(self, future: Future[Any], answer: Any) -> None:
+        if not isinstance(answer, Raised):
+            future.respond(answer)
+        elif self._is_leaving and isinstance(answer.error, EnqueueTimeoutError):
+            future.fail(NotServedError(self._close_reason))  # `leave` has cut the wait short
+        elif self._is_leaving and isinstance(answer.error, ResultTimeoutError):
+            future.fail(LinkLostError(self._loss_reason))
+        else:
+            future.fail(answer.error)

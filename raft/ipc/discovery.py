@@ -9,7 +9,8 @@ from collections.abc import Collection, Sequence
 from raft.errors import InvalidConfigError
 from raft.ipc import isolation
 from raft.ipc.credentials import read_credentials
-from raft.ipc.protocol import Address, normalize_address
+from raft.ipc.failover import Nodes
+from raft.ipc.protocol import AddressOrList, normalize_address, parse_addresses
 from raft.runtime import THREADS, Deadline
 from raft.transport.certificates import MutualTLS
 from raft.types import ServerID
@@ -38,7 +39,7 @@ def default_address() -> str:
     return normalize_address(read_variable(os.environ, "RAFT_SOCKET") or LOCAL_SOCKET)
 
 
-def find_address(given: str | None = None) -> str:
+def find_address(given: AddressOrList | None = None) -> str:
     """Return the address of the node to use, or "" if none is known.
 
     In order of precedence: the running test's node, `given`, the variable `RAFT_SOCKET`, and the
@@ -51,7 +52,7 @@ def find_address(given: str | None = None) -> str:
     return local_address() if os.path.exists(LOCAL_SOCKET) else ""
 
 
-def wait_for_address(given: str | None = None, timeout: float | None = None) -> str:
+def wait_for_address(given: AddressOrList | None = None, timeout: float | None = None) -> str:
     """Return the node's address, waiting briefly for the default socket to appear if necessary.
 
     Raise `InvalidConfigError` if no address is found in time.
@@ -78,10 +79,10 @@ def _parse(
     secret: bytes | Sequence[bytes] | None = None,
     tls: MutualTLS | None = None,
     authorize: Collection[ServerID] = (),
-) -> Address:
-    """Return the `Address`. An error names RAFT_SOCKET if that is where the address came from."""
+) -> Nodes:
+    """Return the nodes. An error names RAFT_SOCKET if that is where the address came from."""
     try:
-        return Address(address, secret, tls, authorize)
+        return Nodes(parse_addresses(address, secret, tls, authorize))
     except InvalidConfigError as error:
         if normalize_address(address) != default_address() or "RAFT_SOCKET" not in os.environ:
             raise
@@ -89,11 +90,11 @@ def _parse(
 
 
 class Route:
-    """Decides which node one client connects to. Thread-safe without a lock."""
+    """Decides which nodes one client may connect to. Thread-safe without a lock."""
 
     def __init__(
         self,
-        address: str | os.PathLike[str] | None,
+        address: AddressOrList | None,
         secret: bytes | Sequence[bytes] | None,
         tls: MutualTLS | None,
         authorize: Collection[ServerID],
@@ -102,7 +103,7 @@ class Route:
         self._given = None if address is None else normalize_address(address)
         self._credentials = secret, tls, authorize
         self._guarded = os.environ.get(isolation.GUARDED_VARIABLE)
-        self._own: list[Address] = []  # if threads race to add it, the first one counts
+        self._own: list[Nodes] = []  # if threads race to add it, the first one counts
         if self._given is not None:
             self.own_address()
         self._follows_tests = self._given is None or isolation.is_application_client(
@@ -116,7 +117,7 @@ class Route:
     def _own_name(self) -> str:
         return str(self._own[0]) if self._own else default_address()
 
-    def own_address(self) -> Address:
+    def own_address(self) -> Nodes:
         """Return the address that the client uses outside tests."""
         if not self._own:
             address = default_address() if self._given is None else self._given
@@ -129,11 +130,13 @@ class Route:
             self._own.append(_parse(address, secret, tls, authorize))
         return self._own[0]
 
-    def current_address(self) -> Address:
+    def current_address(self) -> Nodes:
         """Return the address to use now. Raise `InvalidConfigError` if a test must not use it."""
         if self._follows_tests:
             if test_node := isolation.fresh_node_address():
                 return test_node
-            if isolation.test_runner() or (self._guarded and self._guarded == self._own_name()):
+            if isolation.test_runner() or (
+                self._guarded and isolation.share_a_node(self._guarded, self._own_name())
+            ):
                 isolation.check_real_node(self._own_name(), was_discovered=self._given is None)
         return self.own_address()

@@ -16,7 +16,8 @@ from functools import cache
 from typing import NamedTuple
 
 from raft.errors import InvalidConfigError
-from raft.ipc.protocol import Address, normalize_address
+from raft.ipc.failover import Nodes
+from raft.ipc.protocol import normalize_address, parse_addresses, split_addresses
 from raft.util.variables import read_variable
 
 GUARDED_VARIABLE = "RAFT_TEST_GUARDED_SOCKET"
@@ -33,7 +34,7 @@ _PROVIDERS = {"pytest": "raft.contrib.pytest", "django": "raft.contrib.django.te
 
 
 class _Redirect(NamedTuple):
-    fresh: Address
+    fresh: Nodes
     real: str  # the address that RAFT_SOCKET had before the test
 
 
@@ -43,14 +44,14 @@ _redirects: list[_Redirect] = []  # a stack, of which the last one counts
 @contextmanager
 def redirect(address: str, real: str) -> Iterator[None]:
     """Send the application's clients to `address` for the duration of the block."""
-    _redirects.append(_Redirect(Address(address), real))
+    _redirects.append(_Redirect(Nodes(parse_addresses(address)), real))
     try:
         yield
     finally:
         _redirects.pop()
 
 
-def fresh_node_address() -> Address | None:
+def fresh_node_address() -> Nodes | None:
     """Return the address of the running test's node, or None if there is none."""
     for each in _redirects[-1:]:
         return each.fresh
@@ -86,7 +87,12 @@ def is_application_client(address: str, default: Callable[[], str]) -> bool:
     if not (redirects or is_in_test):
         return True
     usual = [name for each in redirects for name in (str(each.fresh), each.real)] or [default()]
-    return address in usual or _is_importing()
+    return any(share_a_node(address, each) for each in usual) or _is_importing()
+
+
+def share_a_node(one: str, other: str) -> bool:
+    """Return True if two normalized addresses, or lists of addresses, have an item in common."""
+    return not set(split_addresses(one)).isdisjoint(split_addresses(other))
 
 
 def _is_importing() -> bool:
@@ -101,7 +107,7 @@ def check_real_node(address: str, *, was_discovered: bool) -> None:
     Call this only in a test run, or in its child for the address in `GUARDED_VARIABLE`.
     """
     allowed = normalize_address(read_variable(os.environ, "RAFT_TEST_SOCKET"))
-    if address == allowed:
+    if set(split_addresses(address)) <= set(split_addresses(allowed)):
         return
     runner = test_runner()
     has_name = bool(read_variable(os.environ, "RAFT_APP"))

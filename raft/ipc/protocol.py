@@ -17,23 +17,27 @@ import stat
 import struct
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
+from typing import cast
 
 from raft.errors import InvalidConfigError, ProtocolError, RaftError, WrongServerError
 from raft.runtime import THREADS, Deadline
 from raft.transport.certificates import MutualTLS
-from raft.transport.dialing import set_socket_options
+from raft.transport.dialing import AddressInfo, connect, set_socket_options
 from raft.transport.listening import listen, split_address
 from raft.transport.secret import SecretStream, check_secrets
 from raft.transport.stream import SocketStream
 from raft.transport.tls import TLSStream
 from raft.types import ServerID
 from raft.util.files import warn_if_insecure
+from raft.util.variables import split_list
 
 VERSION = 1
 GREETING = b"raft endpoint %d\n" % VERSION
 """The first bytes that each side sends, to agree on the protocol version."""
 FULL_GREETING = b"raft serves all\n"
 """Sent instead of `GREETING` by an endpoint at its client limit. Both have the same length."""
+TOO_MANY_CLIENTS = "the endpoint has too many clients: close any unused clients and try again"
 
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _FRAME_HEADER = struct.Struct(">IQ")  # frame header: payload length, request id
@@ -46,18 +50,51 @@ _BACKLOG = 1024  # connections that may wait to be accepted
 # OS limit on a socket path, in bytes.
 _MAX_SOCKET_PATH_BYTES = 107 if sys.platform.startswith("linux") else 103
 _UNIX, _TCP = "unix://", "tcp://"
+_LIST_ADVICE = "a list must have only TCP addresses, as in tcp://10.0.0.1:7100,tcp://10.0.0.2:7100"
 
 
-def normalize_address(address: str | os.PathLike[str]) -> str:
+AddressOrList = str | os.PathLike[str] | Sequence[str]
+"""What a client takes as its address: the path of a socket, or one or more TCP addresses."""
+
+
+def normalize_address(address: AddressOrList) -> str:
     """Return an address without surrounding quotes, and a plain path as a `unix://` address.
 
     Text with a colon is a path only if it starts like one, so HOST:PORT is never taken for a file.
+    Several TCP addresses are returned as `tcp://a:1,tcp://b:2`.
     """
+    if isinstance(address, list | tuple):
+        items = [normalize_address(each) for each in address]
+        if len(items) > 1 and not items[0].startswith(_TCP):
+            raise InvalidConfigError(f"{_LIST_ADVICE}, not {address!r:.200}")
+        address = ",".join(items)
     # Addresses often come from env files, which can leave quotes and newlines in the value.
-    text = os.fspath(address).strip().strip("'\"").strip()
+    text = os.fspath(cast("str | os.PathLike[str]", address)).strip().strip("'\"").strip()
+    if text.startswith(_TCP):
+        items = [each if "/" in each else _TCP + each for each in split_list(text)]
+        return ",".join(dict.fromkeys(items))
     if text and (":" not in text or text.startswith(("/", "./", "../", "~/"))):
         return _UNIX + os.path.abspath(os.path.expanduser(text))
     return text
+
+
+def split_addresses(normalized: str) -> list[str]:
+    """Return the items of a list of TCP addresses. The path of a socket may contain commas."""
+    return normalized.split(",") if normalized.startswith(_TCP) else [normalized]
+
+
+def parse_addresses(
+    listed: str,
+    secret: bytes | Sequence[bytes] | None = None,
+    tls: MutualTLS | None = None,
+    authorize: Collection[ServerID] = (),
+) -> list[Address]:
+    """Return a client's addresses. Raise `InvalidConfigError` if one is malformed."""
+    items = split_addresses(normalize_address(listed))
+    # A client that moved from a socket to another host would leave the local replica behind.
+    if len(items) > 1 and not all(each.startswith(_TCP) for each in items):
+        raise InvalidConfigError(f"{_LIST_ADVICE}, not {listed!r:.200}")
+    return [Address(each, secret, tls, authorize) for each in items]
 
 
 class Address:
@@ -92,11 +129,10 @@ class Address:
             )
         if "," in address:
             raise InvalidConfigError(
-                f"{address!r} has several addresses, but only one is allowed. To reach several"
-                " nodes, use the address of a load balancer"
+                f"{address!r} has several addresses, but an endpoint listens at only one"
             )
         try:
-            self._target = split_address(address.removeprefix(_TCP))
+            self.host_and_port = split_address(address.removeprefix(_TCP))
         except ValueError as error:
             raise InvalidConfigError(
                 f"{address!r} is not a valid endpoint address: {error}"
@@ -140,21 +176,14 @@ class Address:
         except OSError as error:
             raise InvalidConfigError(f"cannot listen at {self}: {error}") from error
 
-    def dial(self, timeout: float) -> SocketStream:
-        """Connect and perform the handshake. Raise `OSError` or `RaftError` on failure."""
+    def dial(self, timeout: float, target: AddressInfo = ()) -> SocketStream:
+        """Connect and perform the handshake. Raise `OSError` or `RaftError` on failure.
+
+        Over TCP, `target` is one of the IP addresses of `host_and_port`.
+        """
         deadline = Deadline(THREADS, timeout)
-        if self.path:
-            sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-            try:
-                sock.setblocking(False)  # a hung server could otherwise block connect() forever
-                sock.connect(self.path)
-                _check_server_user(sock, self.path)
-            except BaseException:
-                sock.close()
-                raise
-        else:
-            sock = socket.create_connection(self._target, timeout)
-        stream = self.stream(sock, str(self), inbound=False)
+        wrap = partial(self.stream, peer=str(self), inbound=False)
+        stream = wrap(_connect_locally(self.path)) if self.path else connect(target, timeout, wrap)
         try:
             handshake(stream, deadline)
         except BaseException:
@@ -163,8 +192,8 @@ class Address:
         return stream
 
     def stream(self, sock: socket.socket, peer: str, *, inbound: bool) -> SocketStream:
-        """Wrap a connected socket in a stream. Call `handshake` on the stream before using it."""
-        if not self.path:
+        """Wrap a socket in a stream. Call `handshake` on the stream before using it."""
+        if inbound and not self.path:
             set_socket_options(sock)
         if self._secrets is not None:
             return SecretStream(sock, peer, THREADS, _ignore, self._secrets, inbound=inbound)
@@ -178,6 +207,18 @@ class Address:
 
 def _ignore(_: SocketStream) -> None:
     """Do nothing when a stream closes, because these streams are not tracked."""
+
+
+def _connect_locally(path: str) -> socket.socket:
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        sock.setblocking(False)  # a hung server could otherwise block connect() forever
+        sock.connect(path)
+        _check_server_user(sock, path)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
 
 
 def _remove_stale_socket(path: str) -> None:
@@ -237,7 +278,7 @@ def handshake(stream: SocketStream, deadline: Deadline, greeting: bytes = GREETI
             raise ProtocolError(f"{stream.peer} closed the connection during the handshake")
         rest = rest[count:]
     if received == FULL_GREETING:
-        raise RaftError("the endpoint has too many clients: close any unused clients and try again")
+        raise RaftError(TOO_MANY_CLIENTS)
     if received != GREETING:
         raise ProtocolError(f"{stream.peer} does not speak version {VERSION} of this protocol")
 
@@ -290,11 +331,17 @@ class FrameParser:
         del buffer[:at]
 
 
-def read_frames(stream: SocketStream, max_bytes: int) -> Iterator[tuple[int, bytes | None]]:
+def read_frames(
+    stream: SocketStream,
+    max_bytes: int,
+    deadline: Deadline | None = None,
+    on_bytes: Callable[[], None] = lambda: None,
+) -> Iterator[tuple[int, bytes | None]]:
     """Yield `(request id, payload)` for each frame, until the peer closes the connection.
 
-    The payload is None if it exceeds `max_bytes` bytes.
+    The payload is None if it exceeds `max_bytes` bytes. `on_bytes` is called after every read.
     """
     piece, frames = memoryview(bytearray(_READ_BUFFER_BYTES)), FrameParser(max_bytes)
-    while count := stream.receive_into(piece, None):
+    while count := stream.receive_into(piece, None if deadline is None else deadline.remaining()):
+        on_bytes()
         yield from frames.feed(piece[:count])

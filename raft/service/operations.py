@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from raft.client import RaftClient
 from raft.errors import InvalidConfigurationError, NotAppliedError, RaftError
+from raft.ipc.protocol import TOO_MANY_CLIENTS
 from raft.runtime import THREADS
 from raft.types import Configuration, Peer
 
@@ -18,6 +19,8 @@ _POLL_INTERVAL = 0.2  # seconds
 def advise_on_socket(error: Exception) -> str:
     """Return the message of a connection error, followed by advice on how to fix it."""
     text = str(error)
+    if TOO_MANY_CLIENTS in text:
+        return text
     if "Permission denied" in text:
         return f"{text}. Run this command as the user that runs the node"
     if "refused" in text or "No such file" in text:

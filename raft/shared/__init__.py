@@ -113,7 +113,7 @@ class Shared:
     """The entry point for a process to use locks, dicts, queues and durable functions on a node.
 
     Without an address, the first call uses `RAFT_SOCKET`, or else the socket of a `raft serve` in
-    the working directory. A `tcp://` address needs `SECRET_FILE` or `RAFT_TLS` in the environment.
+    the working directory. TCP addresses need `SECRET_FILE` or `RAFT_TLS` in the environment.
     You can also pass a `RaftClient`, or a `Raft` node of this process. A malformed address raises
     `InvalidConfigError` immediately.
 
@@ -123,7 +123,10 @@ class Shared:
     """
 
     def __init__(
-        self, node: str | Raft | RaftClient | None = None, *, timeout: float | None = 10.0
+        self,
+        node: str | list[str] | Raft | RaftClient | None = None,
+        *,
+        timeout: float | None = 10.0,
     ) -> None:
         self._parts = SharedConnection(node, timeout)
 

@@ -15,7 +15,7 @@ def export_settings() -> None:
     for name in ("RAFT_APP", "RAFT_SOCKET"):
         value = getattr(settings, name, None)
         if value and not read_variable(os.environ, name):
-            os.environ[name] = str(value)
+            os.environ[name] = ",".join(value) if isinstance(value, list | tuple) else str(value)
     test_node = read_variable(os.environ, "RAFT_TEST_SOCKET")
     if test_node and test_node == os.environ.get("RAFT_SOCKET") and GUARDED_VARIABLE in os.environ:
         settings.RAFT_SOCKET = test_node  # this is a child process of a test with a fresh node

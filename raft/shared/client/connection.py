@@ -27,6 +27,7 @@ from raft.errors import (
     FSMError,
     InvalidConfigError,
     NotAppliedError,
+    OutcomeUnknownError,
     RaftError,
     RaftShutdownError,
     RestoreInProgressError,
@@ -38,6 +39,7 @@ from raft.futures import Future
 from raft.ipc import isolation
 from raft.ipc.discovery import check_address, default_address, find_address, wait_for_address
 from raft.ipc.node_internals import supported_shared_versions
+from raft.ipc.protocol import normalize_address
 from raft.logs import get_logger
 from raft.node import Raft
 from raft.runtime import THREADS, Deadline, start_thread
@@ -171,8 +173,10 @@ class SharedConnection:
     """Sends the commands and queries of the shared primitives to a node. Thread-safe."""
 
     def __init__(
-        self, node: str | Raft | RaftClient | None = None, timeout: float | None = 10.0
+        self, node: str | list[str] | Raft | RaftClient | None = None, timeout: float | None = 10.0
     ) -> None:
+        if isinstance(node, list | tuple):
+            node = normalize_address(node)
         self.address = node if isinstance(node, str) else ""
         check_address(self.address)
         self.timeout = timeout
@@ -442,14 +446,23 @@ class SharedConnection:
         returns True, or at the deadline `deadline`, which is a `THREADS.elapsed` time. Raise
         `LoopError` rather than block the thread of an event loop.
         """
-        owner = _new_owner_id()
+        owner, may_retry = _new_owner_id(), True
         # Wait queues are keyed by pid: the thread at the head of the parent's queue does not exist
         # in a forked child, and would never release its place there.
         waiters, is_first = self._wait_queues.setdefault((os.getpid(), part), WaitQueue()), False
         try:
             while not is_cancelled():
                 requested_at = THREADS.elapsed()
-                result = self.apply(AcquireLease(part, owner, ttl, slots))
+                try:
+                    result = self.apply(AcquireLease(part, owner, ttl, slots))
+                except OutcomeUnknownError as error:
+                    if isinstance(error, TimeoutError) or not may_retry:
+                        raise
+                    # The client may have moved to another node. Undo the acquire, and repeat it.
+                    self.release_leases(owner, part)
+                    owner, may_retry = _new_owner_id(), False
+                    continue
+                may_retry = True
                 if result[0]:
                     return Lease(owner, requested_at, *result[1:])
                 waiters.version, changes = max(waiters.version, result[1]), None

@@ -112,7 +112,7 @@ def test_programs_and_commands_use_the_port_by_their_environment(
     (secret := tmp_path / "secret").write_text("s" * 32)
     port = free_address()
     start(RAFT_CLIENTS=port, SECRET_FILE=str(secret))
-    monkeypatch.setenv("RAFT_SOCKET", f"tcp://{port}")
+    monkeypatch.setenv("RAFT_SOCKET", f"tcp://{free_address()}, tcp://{port}")
     with pytest.raises(InvalidConfigError, match="set SECRET_FILE or RAFT_TLS"):
         Shared().sizes()
     monkeypatch.setenv("SECRET_FILE", str(secret))
@@ -128,11 +128,6 @@ def test_programs_and_commands_use_the_port_by_their_environment(
     secret.write_text("x" * 32)
     with RaftClient(f"tcp://{port}") as client, pytest.raises(RaftError, match="secret"):
         client.is_ready(0.5)
-
-
-def test_a_list_of_nodes_gets_advice():
-    with pytest.raises(InvalidConfigError, match="but only one is allowed"):
-        RaftClient("tcp://127.0.0.1:1,127.0.0.1:2", secret=b"s" * 32)
 
 
 def test_the_port_admits_named_certificates_and_reloads_its_list(start, tmp_path, monkeypatch):

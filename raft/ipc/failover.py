@@ -1,0 +1,279 @@
+"""Chooses one of a client's nodes to connect to, and decides when the client leaves it.
+
+Leaving may cost the outcome of the calls in flight. So a client leaves only after a new connection
+has reached a ready node, and never just because the cluster is electing a leader.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent import futures
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+
+from raft.encoding.results import decode_result
+from raft.encoding.values import dump_value
+from raft.errors import ProtocolError, RaftError, ResultTimeoutError, describe_error
+from raft.futures import Future
+from raft.ipc.protocol import LARGE_PAYLOAD_BYTES, Address, frame, read_frames
+from raft.runtime import THREADS, Deadline
+from raft.transport.certificates import MutualTLS
+from raft.transport.dialing import AddressInfo, Resolver
+from raft.transport.stream import SocketStream
+
+IS_READY_REQUEST = dump_value(["is_ready"])
+
+_ATTEMPT_DELAY = 0.25  # seconds for which one attempt to connect runs alone, as in RFC 8305
+_READY_NODE_GRACE = 1.0  # seconds to look for a ready node, once another one has answered
+_PROBE_INTERVAL = 1.0  # seconds between the requests that ask whether the node is ready
+_FAILOVER_TIMEOUT = 3.0  # seconds for which a node may be silent or not ready
+# Seconds for the first search for a ready node. Each further search may take longer, which suits a
+# distant node, and spares a leaderless cluster the handshakes of all its clients.
+_SEARCH_TIMEOUT = 1.0
+_SEARCH_BACKOFF_FACTOR = 1.5
+_MAX_SEARCH_TIMEOUT = 5.0
+# Acknowledged bytes that count as a sign of life. The kernel of a stopped node acknowledges too, so
+# this must be more than small requests add up to.
+_MIN_UPLOAD_PROGRESS = 32 * 1024
+
+
+class _Answer(NamedTuple):
+    """A new connection to a node that has said whether it is ready."""
+
+    address: Address
+    target: AddressInfo
+    stream: SocketStream
+    is_ready: bool
+
+
+# One step of a search. It either connects, or resolves a name and returns the attempts for it.
+_Attempt = Callable[[], "_Answer | list[_Attempt]"]
+
+
+class Nodes:
+    """The nodes that one client may use: a Unix socket, or TCP addresses. Thread-safe."""
+
+    def __init__(self, addresses: Sequence[Address]) -> None:
+        self.addresses = addresses
+        self.is_local = bool(addresses[0].path)
+        self.resolver = Resolver(THREADS)
+        # The address and IP address that were chosen last.
+        self.preferred: tuple[Address | None, AddressInfo] = None, ()
+
+    def __str__(self) -> str:
+        return ",".join(map(str, self.addresses))
+
+    def reload(self, tls: MutualTLS) -> None:
+        """Use new TLS certificates for future connections."""
+        for address in self.addresses:
+            address.reload(tls)
+
+    def dial(self, timeout: float) -> SocketStream:
+        """Connect to a ready node, or else to any. Raise `OSError` or `RaftError` on failure."""
+        if self.is_local:
+            return self.addresses[0].dial(timeout)
+        answer = _Search(self, timeout, is_leaving=False).run()
+        self.preferred = answer.address, answer.target
+        return answer.stream
+
+    def find_ready(self, timeout: float) -> bool:
+        """Return True if a new connection reaches a ready node. `dial` then tries that first.
+
+        The current address is tried too, but last, because a load balancer may be behind it.
+        """
+        try:
+            answer = _Search(self, timeout, is_leaving=True).run()
+        except (OSError, ValueError, RuntimeError, RaftError):
+            return False
+        answer.stream.close()
+        if answer.is_ready:
+            self.preferred = answer.address, answer.target
+        return answer.is_ready
+
+    def refresh_names(self) -> None:
+        """Resolve all names in the background, so that the client can move in a DNS outage."""
+        for address in self.addresses:
+            self.resolver.refresh(*address.host_and_port)
+
+
+class _Search:
+    """One search for a ready node, through every IP address of every name.
+
+    The attempts start one after another, but overlap, so that a silent host or a slow lookup holds
+    up the others only briefly. Each runs on its own thread, and ends by the search's deadline.
+    """
+
+    def __init__(self, nodes: Nodes, timeout: float, *, is_leaving: bool) -> None:
+        self._nodes = nodes
+        self._deadline = Deadline(THREADS, timeout)
+        self._is_leaving = is_leaving
+        self._last_address, self._last_target = nodes.preferred
+        self._waiting: deque[tuple[Address, _Attempt]] = deque()
+        self._running: dict[futures.Future[Any], Address] = {}
+        self._best: _Answer | None = None
+        self._errors: dict[Address, BaseException] = {}
+
+    def run(self) -> _Answer:
+        """Return the first ready node, or else the first that answered. Raise if none did."""
+        for address in sorted(
+            self._nodes.addresses, key=lambda each: (each is self._last_address) == self._is_leaving
+        ):
+            self._waiting.append((address, partial(self._resolve, address)))
+        self._nodes.refresh_names()
+        try:
+            while (self._waiting or self._running) and not (self._best and self._best.is_ready):
+                if not self._step():
+                    break
+        finally:
+            for future in self._running:
+                future.add_done_callback(_discard)
+        if self._best is None:
+            raise self._failure()
+        return self._best
+
+    def _step(self) -> bool:
+        """Start the next attempt, and wait for an outcome. Return False if the time is up."""
+        if self._waiting:
+            address, attempt = self._waiting.popleft()
+            self._running[_start_attempt(attempt)] = address
+        timeout = self._deadline.remaining() or 0.0
+        if self._waiting:
+            timeout = min(_ATTEMPT_DELAY, timeout / (len(self._waiting) + 1))
+        elif self._best is None:
+            timeout += _ATTEMPT_DELAY  # let the attempts report their own timeouts
+        elif not self._is_leaving:
+            timeout = min(timeout, _READY_NODE_GRACE)
+        done, _ = futures.wait(self._running, timeout, futures.FIRST_COMPLETED)
+        for future in [each for each in self._running if each in done]:
+            self._note_outcome(self._running.pop(future), future)
+        return bool(done or self._waiting)
+
+    def _note_outcome(self, address: Address, future: futures.Future[Any]) -> None:
+        if (error := future.exception()) is not None:
+            # A node that answers with a refusal explains more than one that is down.
+            if not isinstance(self._errors.get(address), RaftError):
+                self._errors[address] = error
+        elif isinstance(outcome := future.result(), list):
+            self._waiting.extendleft((address, attempt) for attempt in reversed(outcome))
+        else:
+            if self._best is None or outcome.is_ready > self._best.is_ready:
+                self._best, outcome = outcome, self._best
+            if outcome is not None:
+                outcome.stream.close()
+
+    def _failure(self) -> BaseException:
+        addresses, late = self._nodes.addresses, TimeoutError("no answer in time")
+        errors = [self._errors.get(each, late) for each in addresses]
+        if len(errors) == 1:
+            return errors[0]
+        causes = zip(addresses, map(describe_error, errors), strict=True)
+        return RaftError("; ".join(f"{address}: {cause}" for address, cause in causes))
+
+    # ---- attempts ----
+
+    def _resolve(self, address: Address) -> list[_Attempt]:
+        targets = self._nodes.resolver.resolve(*address.host_and_port, self._deadline)
+        ordered = sorted(targets, key=lambda each: (each == self._last_target) == self._is_leaving)
+        return [partial(self._connect, address, target) for target in ordered]
+
+    def _connect(self, address: Address, target: AddressInfo) -> _Answer:
+        stream = address.dial(self._deadline.remaining() or 0.0, target)
+        try:
+            stream.send(frame(1, IS_READY_REQUEST), self._deadline.remaining())
+            for _, data in read_frames(stream, LARGE_PAYLOAD_BYTES, self._deadline):
+                return _Answer(address, target, stream, decode_result(data or b"") is True)
+            raise ProtocolError(f"{address} closed the connection during the handshake")
+        except BaseException:
+            stream.close()
+            raise
+
+
+def _start_attempt(attempt: _Attempt) -> futures.Future[Any]:
+    future: futures.Future[Any] = futures.Future()
+
+    def run() -> None:
+        try:
+            future.set_result(attempt())
+        except Exception as error:  # noqa: BLE001 - reported by the search
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="raft-client-dial", daemon=True).start()
+    return future
+
+
+def _discard(future: futures.Future[Any]) -> None:
+    """Close the connection of an attempt that has finished after its search."""
+    if future.exception() is None and isinstance(outcome := future.result(), _Answer):
+        outcome.stream.close()
+
+
+class MonitoredConnection(Protocol):
+    """What `NodeMonitor` needs of a connection."""
+
+    heard_at: float
+    """The `THREADS.monotonic` time at which bytes last arrived."""
+
+    def wait_until_closed(self, timeout: float) -> bool:
+        """Return True once the connection has closed, or False after `timeout` seconds."""
+
+    def ask_if_ready(self) -> Future[Any]:
+        """Send `is_ready` without blocking. The future fails if the connection closes."""
+
+    def acknowledged_bytes(self) -> int:
+        """Return how many bytes the node's host has received."""
+
+    def leave(self, *, is_silent: bool) -> None:
+        """Close the connection, so that requests go to a new one."""
+
+
+class NodeMonitor:
+    """Watches the node of one TCP connection, on a thread of its own."""
+
+    def __init__(self, nodes: Nodes, connection: MonitoredConnection) -> None:
+        self._nodes = nodes
+        self._connection = connection
+        self._probe: Future[Any] | None = None  # the unanswered request, if the node is silent
+        self._alive_at = self._ready_at = THREADS.monotonic()
+        self._acknowledged = 0
+
+    def run(self) -> None:
+        """Leave the node once it fails while another is ready. Return when the connection ends."""
+        pause, timeout = _PROBE_INTERVAL, _SEARCH_TIMEOUT
+        while not self._connection.wait_until_closed(pause):
+            self._nodes.refresh_names()
+            if not self._is_failing():
+                pause, timeout = _PROBE_INTERVAL, _SEARCH_TIMEOUT
+                continue
+            next_search = Deadline(THREADS, timeout * (1.0 + THREADS.random() / 4))
+            # Ask again afterwards, because all nodes become ready together when an election ends.
+            if self._nodes.find_ready(timeout) and self._is_failing():
+                self._connection.leave(is_silent=self._probe is not None)
+            pause = next_search.remaining() or 0.0
+            timeout = min(timeout * _SEARCH_BACKOFF_FACTOR, _MAX_SEARCH_TIMEOUT)
+
+    def _is_failing(self) -> bool:
+        """Ask the node, and return True if it has been silent or not ready for too long."""
+        if self._probe is None or self._probe.done():
+            # If this process has stood still, the silence before the request was not the node's.
+            self._alive_at = THREADS.monotonic() - _PROBE_INTERVAL
+            self._acknowledged = self._connection.acknowledged_bytes()
+            self._probe = self._connection.ask_if_ready()
+        while not self._probe.done():
+            if (left := _FAILOVER_TIMEOUT - self._silent_seconds()) <= 0.0:
+                return True
+            with suppress(ResultTimeoutError):
+                self._probe.exception(min(left, _PROBE_INTERVAL))
+        probe, self._probe = self._probe, None
+        if probe.exception(0) is not None or probe.result(0):  # a busy node may refuse to answer
+            self._ready_at = THREADS.monotonic()
+        return THREADS.monotonic() - self._ready_at > _FAILOVER_TIMEOUT
+
+    def _silent_seconds(self) -> float:
+        """Return the age of the last sign of life. A large message may be ahead of the probe."""
+        now, acknowledged = THREADS.monotonic(), self._connection.acknowledged_bytes()
+        if acknowledged - self._acknowledged >= _MIN_UPLOAD_PROGRESS:
+            self._alive_at, self._acknowledged = now, acknowledged
+        return now - max(self._alive_at, self._connection.heard_at)
