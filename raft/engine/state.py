@@ -278,6 +278,11 @@ class NodeState:
         self._waiters.wake_all()
         return changed
 
+    def address_of(self, server_id: ServerID) -> ServerAddress:
+        """Return a server's address in the latest configuration, or "" if it is not a member."""
+        server = self._latest_configuration[0].server(server_id)
+        return "" if server is None else server.address
+
     def set_leader(self, server_id: ServerID, address: ServerAddress) -> bool:
         """Set the known leader. Return True if it changed."""
         with self._lock:

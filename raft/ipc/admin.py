@@ -271,10 +271,11 @@ class AdminService:
             raise refusal
         if leader in ("", core.header.id):
             raise _LeaderUnreachableError
+        target = core.leader_client.locate(leader, refusal.leader_address)
 
         def ask(number: bytes = new, question: bytes = b"") -> ErrandResponse:
             request = ErrandRequest(core.header, number, question)
-            return transport.run_errand(leader, refusal.leader_address, request, _RPC_TIMEOUT)
+            return core.leader_client.call(transport.run_errand, target, request, _RPC_TIMEOUT)
 
         leadership = leader, self._node.current_term()
         if leadership != self._accepting_leader:

@@ -105,6 +105,8 @@ def is_ready(core: Core) -> bool:
     is_led, shared = bool(core.state.published().leader_id), core.features.shared_fsm
     if shared is not None and shared.lacks_application_of_peers():
         return False
+    if core.leader_client.describe_failure():
+        return False
     return is_led and is_sound and is_answering and core.fsm.pending() < _MAX_LAG_ENTRIES
 
 
@@ -140,6 +142,11 @@ def _cluster_problems(core: Core, now: PublishedState) -> Iterator[str]:
             )
     elif not now.leader_id:
         yield from _election_problems(core, now)
+    elif failure := core.leader_client.describe_failure():
+        yield (
+            f"Commands and reads fail on {core.local_id}, which hears the leader but {failure}."
+            " Every server must be able to connect to every other one."
+        )
     if stalls := core.elections.commit_stalls:
         yield (
             f"{core.local_id} has led {stalls} times in a row and committed nothing, though"

@@ -172,7 +172,7 @@ class Forwarder:
     def time_out(self, call: ForwardedCall) -> None:
         """Fail a call that has timed out, unless it already has a result."""
         if call.withdraw():
-            refusal = (
+            refusal = self._leader_client.describe_failure() or (
                 call.refusal if self._session is None else self._session.rejection_reason(call)
             )
             error: RaftError = EnqueueTimeoutError(

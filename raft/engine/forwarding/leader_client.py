@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias, cast
+from typing import NamedTuple, TypeAlias, TypeVar, cast
 
 from raft.compat.shared_format import shared_version_of
 from raft.engine.context import NodeContext
 from raft.engine.fsm.versions import Versions, VersionTracker
 from raft.engine.state import NodeState
-from raft.errors import PeerUnreachableError, RemoteError, RPCTimeoutError, describe_error
+from raft.errors import (
+    PeerUnreachableError,
+    RaftError,
+    RemoteError,
+    RPCTimeoutError,
+    describe_error,
+)
 from raft.interfaces import Transport, WithForwarding
 from raft.messages import (
     RPC,
@@ -21,8 +27,21 @@ from raft.messages import (
     Response,
     RPCHeader,
 )
+from raft.types import Server, ServerAddress, ServerID
 
 ResponseCallback: TypeAlias = Callable[[Response | None, Exception | None], None]
+_RequestT = TypeVar("_RequestT")
+_ResponseT = TypeVar("_ResponseT")
+
+_FAILURE_TIMEOUTS = 10  # election timeouts for which a failure to reach the leader is reported
+
+
+class _Failure(NamedTuple):
+    """A failed attempt to connect to a leader."""
+
+    leader_since: float  # identifies the leadership
+    at: float
+    text: str
 
 
 class LeaderClient:
@@ -51,6 +70,9 @@ class LeaderClient:
         self._program = program
         # Header of the leader that this server most recently followed.
         self.leader_header = RPCHeader()
+        # The `leader_since` of a leader that could not be reached at its configured address.
+        self._moved_leader_since: float | None = None
+        self._failure: _Failure | None = None  # of the configured address, until a request succeeds
 
     def supports_forwarding(self) -> bool:
         """Return True if the transport supports forwarding."""
@@ -74,9 +96,51 @@ class LeaderClient:
             return cast(ForwardResponse, self._call_local(request))
         if refusal := self._reject_for_old_leader(leader_id, request):
             return refusal
-        return self._forwarding_transport().forward(
-            leader_id, address, request, self._config.election_timeout
+        send = self._forwarding_transport().forward
+        return self.call(
+            send, self.locate(leader_id, address), request, self._config.election_timeout
         )
+
+    def locate(self, leader_id: ServerID, advertised: ServerAddress) -> Server:
+        """Return the leader with the address to dial, which is that in the configuration.
+
+        The address that a leader advertises may be one that only its own host can reach. It is the
+        second choice, because a leader that has moved needs it until the configuration is
+        corrected. Failing attempts alternate, so that none takes longer for having two addresses.
+        """
+        if self._moved_leader_since == self._state.leader_since:
+            return Server(leader_id, advertised)
+        return Server(leader_id, self._state.address_of(leader_id) or advertised)
+
+    def call(
+        self,
+        send: Callable[[ServerID, ServerAddress, _RequestT, float], _ResponseT],
+        leader: Server,
+        request: _RequestT,
+        timeout: float,
+    ) -> _ResponseT:
+        """Call the transport's method `send`, and record whether the leader's address works."""
+        since = self._state.leader_since
+        try:
+            response = send(leader.id, leader.address, request, timeout)
+        except (RaftError, OSError) as error:
+            if self._moved_leader_since == since:
+                self._moved_leader_since = None
+            elif isinstance(error, PeerUnreachableError) and self._state.leader()[1] == leader.id:
+                text = f"cannot connect to the leader {leader.id} at {leader.address}: {error}"
+                self._failure = _Failure(since, self._runtime.monotonic(), text)
+                self._moved_leader_since = since
+            raise
+        self._failure = None
+        return response
+
+    def describe_failure(self) -> str:
+        """Return why the latest requests have not reached the current leader, or ""."""
+        failure = self._failure
+        if failure is None or failure.leader_since != self._state.leader_since:
+            return ""
+        age = self._runtime.monotonic() - failure.at
+        return failure.text if age < _FAILURE_TIMEOUTS * self._config.election_timeout else ""
 
     def _reject_for_old_leader(
         self, leader_id: str, request: ForwardRequest
@@ -104,8 +168,9 @@ class LeaderClient:
         request = ReadIndexRequest(self.header)
         if leader_id == self.header.id:
             return cast(ReadIndexResponse, self._call_local(request))
-        return self._forwarding_transport().read_index(
-            leader_id, address, request, self._config.election_timeout
+        send = self._forwarding_transport().read_index
+        return self.call(
+            send, self.locate(leader_id, address), request, self._config.election_timeout
         )
 
     def _forwarding_transport(self) -> WithForwarding:

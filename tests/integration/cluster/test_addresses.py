@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 from raft import Configuration, Raft, Server
-from raft.errors import InvalidConfigurationError
+from raft.errors import InvalidConfigurationError, RaftError
 from raft.snapshots import InmemSnapshotStore
 from raft.stores import InmemStore
-from raft.testing.cluster import fast_config
+from raft.testing.cluster import Cluster, fast_config
 from raft.testing.fsm import RecordingFSM
 from raft.transport import TCPTransport
 from tests.integration.cluster.helpers import ANSWER
@@ -76,3 +76,19 @@ def test_a_server_that_is_alone_may_have_any_address_until_another_one_comes():
 
         node.add_voter("n1", transport.local_addr()).result(ANSWER)
         node.add_nonvoter("n2", "127.0.0.1:1").result(ANSWER)
+
+
+def test_a_follower_that_cannot_connect_to_its_leader_says_so():
+    with Cluster(3) as cluster:
+        follower = cluster.followers()[0]
+        for other in cluster.running():
+            cluster.cut(follower, other)
+
+        def reports_the_cause():
+            with pytest.raises(RaftError) as failure:
+                follower.node.call(b"x", 0.1)
+            texts = (str(failure.value), " ".join(follower.node.explain()))
+            is_named = all("cannot connect to the leader" in each for each in texts)
+            return is_named and not follower.node.is_ready()
+
+        cluster.wait_for(reports_the_cause, ANSWER)

@@ -173,12 +173,13 @@ class Wire:
     def __init__(self, *answers):
         self.answers = list(answers)
         self.before_answer = lambda: None
-        self.requests, self.ids = [], []
+        self.requests, self.ids, self.addresses = [], [], []
         self.next_index = 7
 
     def forward(self, server_id, address, request, timeout=None):
         self.requests.append([data for _, data in request.commands])
         self.ids.append([call_id for call_id, _ in request.commands])
+        self.addresses.append(address)
         self.before_answer()
         answer = ForwardResponse(header("n2"), TERM, self.next_index)
         if self.answers:
@@ -194,7 +195,10 @@ class Wire:
 
 
 class State:
-    leader_id = "n2"
+    leader_id, leader_since, configured = "n2", 0.0, "n2:1"
+
+    def address_of(self, _):
+        return self.configured
 
     def leader(self):
         return ("n2:1", self.leader_id) if self.leader_id else ("", "")
@@ -249,6 +253,40 @@ def test_what_was_certainly_not_taken_is_sent_again_soon(refusal):
     way.runtime.advance(0.05)
 
     assert way.wire.requests == [[b"1", b"2"]] * 3
+
+
+def test_the_leader_is_reached_at_its_address_in_the_configuration():
+    way = Way()
+    way.state.configured = "n2.example:1"
+
+    way.begin(b"1")
+
+    assert way.wire.addresses == ["n2.example:1"]
+
+
+def test_a_leader_that_has_moved_is_reached_at_its_own_address_while_it_leads():
+    way = Way(PeerUnreachableError("refused"))
+    way.state.configured = "old:1"
+
+    way.begin(b"1")
+    way.runtime.advance(0.03)
+    way.begin(b"2")
+    way.state.leader_since += 1
+    way.begin(b"3")
+
+    assert way.wire.addresses == ["old:1", "n2:1", "n2:1", "old:1"]
+
+
+def test_an_unreachable_leader_is_tried_at_both_addresses_and_named_in_the_error():
+    way = Way(*[PeerUnreachableError("no route")] * 100)
+    way.state.configured = "n2.example:1"
+
+    (call,) = way.begin(b"1")
+    way.runtime.advance(0.07)
+    way.forwarder.time_out(call)
+
+    assert way.wire.addresses[:3] == ["n2.example:1", "n2:1", "n2.example:1"]
+    assert "the leader n2 at n2.example:1: no route" in str(call.future.exception(0))
 
 
 def test_nobody_waits_for_a_command_that_is_refused_by_its_own_fault():

@@ -26,6 +26,7 @@ NEWER_DISK_ACCESSES = (
     Change("FsmRunner.commit", "if wake: self.wake()", "self._wakeup.open()"),
     Change("Leader.on_commit", "if members:", "if False:"),
     Change("_new_entries", "request.entries[0].index > core.raft_log.last_index()", "False"),
+    Change("LeaderClient.locate", "self._moved_leader_since == self._state.leader_since", "True"),
 )
 
 RECORDED = {
