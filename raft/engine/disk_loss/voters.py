@@ -103,7 +103,7 @@ class VoterTracker:
         that the voter can detect a rollback. `reported` maps each voter to the id of its data
         directory and its latest epoch.
 
-        Sending the records pauses replication for one round trip. So this runs at most once per
+        Every peer writes the records to disk before further entries. So this runs at most once per
         heartbeat timeout, and not right after the election.
         """
         core, now = self._core, self._core.runtime.monotonic()

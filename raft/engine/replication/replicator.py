@@ -131,10 +131,13 @@ class PeerReplicator:
         # Whether the replication thread must close the pipeline, and search again for the last
         # entry that matches the peer's log.
         self._pipeline_broken = False
+        self._has_new_records = False  # see `send_records`
         # True if the peer is up to date, in which case the replication thread sleeps longer.
         self._is_idle = False
         self.snapshot_sender = SnapshotSender(context)  # used by the replication thread
-        self.heartbeats = HeartbeatSender(context, server, self._stopped, self._on_peer_reconnected)
+        self.heartbeats = HeartbeatSender(
+            context, server, self._stopped, self._on_peer_reconnected, self.send_records
+        )
 
     def start(self) -> None:
         """Start the replication thread and the heartbeat thread."""
@@ -169,14 +172,21 @@ class PeerReplicator:
             self._changed.notify_all()
 
     def probe_again(self) -> None:
-        """Drop the pipeline, and search again for the last entry that matches the peer's log.
-
-        The requests of that search also resend the incarnation records, which say which data
-        directory each voter is known to use.
-        """
+        """Drop the pipeline, and search again for the last entry that matches the peer's log."""
         with self._lock:
             self._failures = 0
             self._pipeline_broken = True
+            self._changed.notify_all()
+
+    def send_records(self) -> None:
+        """Send the incarnation and feature records soon. Thread-safe.
+
+        They travel on the open pipeline, because a new connection may be impossible to open, as in
+        a DNS outage. Without a pipeline, the next probe carries them.
+        """
+        with self._lock:
+            self._failures = 0
+            self._has_new_records = self._send_pending = True
             self._changed.notify_all()
 
     def stop(self) -> None:
@@ -258,7 +268,7 @@ class PeerReplicator:
                 remaining = window.sent_at + period - context.runtime.monotonic()
                 if remaining <= 0.0:
                     self._send_pending, remaining = True, period
-                if self._send_pending and window.has_room():
+                if (self._send_pending or self._has_new_records) and window.has_room():
                     return True
                 limit = self._removal[1].remaining() if self._removal else None
                 self._changed.wait(min(remaining, limit or remaining))
@@ -319,12 +329,7 @@ class PeerReplicator:
         with self._lock:
             self._pipeline_broken = False
             server, next_index = self._server, self._progress.next_index
-        request = replace(
-            _build_request(context, next_index, is_empty=True),
-            notes=context.incarnation_records(server.id),
-            term_ranges=context.term_ranges(),
-            features=context.feature_records(),
-        )
+        request = self._build_request_with_records(next_index)
         began = context.runtime.monotonic()
         response = context.transport.append_entries(
             server.id, server.address, request, context.config.heartbeat_timeout
@@ -333,8 +338,7 @@ class PeerReplicator:
         if self._is_newer_term(response.term, response.header):
             return
         self.heartbeats.record_contact(response.header, began)
-        if response.features:
-            context.post(PeerFeaturesSeen(context.term, response.header, response.features))
+        self._report_features(response)
         if not response.success:
             # Every log matches at index 0, unless the peer holds a user's restored snapshot that
             # was never committed. Only a snapshot from the leader can replace that.
@@ -346,6 +350,22 @@ class PeerReplicator:
         self._record_match(request.prev_log_index, response.header, request.leader_commit)
         self.heartbeats.end_backoff()
         self._enter_pipeline(server)
+
+    def _build_request_with_records(self, next_index: int) -> AppendEntriesRequest:
+        """Build an empty request that carries the latest records and committed term ranges."""
+        context = self._context
+        self._has_new_records = False  # first, so that a change from now on is sent again
+        return replace(
+            _build_request(context, next_index, is_empty=True),
+            notes=context.incarnation_records(self._server.id),
+            term_ranges=context.term_ranges(),
+            features=context.feature_records(),
+        )
+
+    def _report_features(self, response: AppendEntriesResponse) -> None:
+        if response.features:
+            seen = PeerFeaturesSeen(self._context.term, response.header, response.features)
+            self._context.post(seen)
 
     def _handle_rejection(self, response: AppendEntriesResponse) -> None:
         with self._lock:
@@ -421,13 +441,17 @@ class PeerReplicator:
                 self._changed.notify_all()
 
     def _send_next(self) -> None:
-        """Send the next entries, or an empty request that carries the commit index.
+        """Send new records, the next entries, or an empty request that carries the commit index.
 
         Runs on the replication thread, and may block.
         """
         if window := self._claim_send():
             try:
-                self._send(window, _build_request(self._context, self._progress.next_index))
+                next_index = self._progress.next_index
+                if self._has_new_records:
+                    self._send(window, self._build_request_with_records(next_index))
+                else:
+                    self._send(window, _build_request(self._context, next_index))
             finally:
                 self._release_send(window, is_sent=True)
 
@@ -440,7 +464,8 @@ class PeerReplicator:
         while is_sent and self._send_pending and (window := self._claim_send()):
             is_sent = False
             try:
-                if self._context.log.is_cached(self._progress.next_index - 1):
+                is_cached = self._context.log.is_cached(self._progress.next_index - 1)
+                if is_cached and not self._has_new_records:
                     request = _build_request(self._context, self._progress.next_index)
                     if window.can_send_without_blocking(request):
                         self._send(window, request)
@@ -508,6 +533,7 @@ class PeerReplicator:
             if self._pipeline_broken or self._removal is not None:
                 self._changed.notify_all()
         _record_append_metrics(self._context, self._server, sent.sent_at, len(sent.request.entries))
+        self._report_features(response)
         if response.success:
             self._context.commitment.match(
                 self._server.id, sent.last_index, self, response.header.incarnation

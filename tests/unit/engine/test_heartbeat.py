@@ -51,7 +51,11 @@ class Bench:
         )
         self.stopped = core.runtime.event()
         self.heart = HeartbeatSender(
-            links, Server("n2", "n2:1"), self.stopped, lambda: self.resumed.append(self.runtime.now)
+            links,
+            Server("n2", "n2:1"),
+            self.stopped,
+            lambda: self.resumed.append(self.runtime.now),
+            lambda: None,
         )
         core.threads.spawn("beat", self.heart.run)
         self.runtime.run()

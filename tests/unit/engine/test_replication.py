@@ -15,6 +15,7 @@ from raft.messages import (
     AppendEntriesResponse,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
+    Note,
 )
 from raft.metrics import Metrics
 from raft.testing.fsm import RecordedSnapshot
@@ -40,7 +41,7 @@ class Bench:
         self.runtime, self.transport, self.log = core.runtime, core.transport, core.raft_log
         self.matches, self.posted, self.counted = [], [], []
         self.commit_index = 1  # so that no request of the replicator looks like a heartbeat
-        self.peer_beats = peer_beats
+        self.peer_beats, self.records = peer_beats, ()
         self.transport.respond = self._beat
         self.transport.has_pipelines = has_pipelines
         links = ReplicationContext(
@@ -59,6 +60,7 @@ class Bench:
             post=self.posted.append,
             post_urgent=self.posted.append,
             emit=lambda _: None,
+            incarnation_records=lambda _: self.records,
             metrics=Metrics(self, core.runtime),
         )
         self.peer = PeerReplicator(links, PEER, next_index or self.log.last_index() + 1)
@@ -912,3 +914,32 @@ def test_a_window_may_be_looked_at_while_others_send():
     assert window.time_until_timeout(5.0, 3.0) == 3.0
     window.inflight.append(InflightRequest(1, 4.0, None))
     assert window.time_until_timeout(5.0, 3.0) == 2.0
+
+
+# ---- incarnation records ----
+
+
+def test_new_records_travel_on_the_open_pipeline_ahead_of_waiting_entries():
+    bench = Bench(1, max_inflight_appends=1).into_pipeline()
+    bench.append(TERM)
+    bench.records = (Note("n3", "abc", 1),)
+
+    bench.peer.send_records()
+    bench.answer_pipeline(yes())
+    bench.answer_pipeline(yes())
+
+    (pipeline,) = bench.transport.pipelines
+    assert [(each.notes, sent(each)) for each in pipeline.requests[1:3]] == [
+        (bench.records, ((1, 1), [])),
+        ((), ((1, 1), [TERM])),
+    ]
+
+
+def test_records_that_change_during_a_probe_are_sent_after_it():
+    bench = Bench(1)
+    bench.records = (Note("n3", "abc", 1),)
+
+    bench.peer.send_records()
+    bench.into_pipeline()
+
+    assert [each.notes for each in bench.pipeline.requests][:1] == [bench.records]

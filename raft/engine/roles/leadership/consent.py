@@ -81,7 +81,7 @@ class Consent:
             if header.incarnation or not header.versions:
                 is_news |= core.feature_records.record(header, self._term)
         if is_news:
-            self._peers.probe_again()
+            self._peers.send_records()
 
     # ---- deciding ----
 

@@ -79,7 +79,7 @@ class Peers:
     def __init__(self, core: Core, links: ReplicationContext, commitment: Commitment) -> None:
         self._core = core
         self._links = links
-        self.voters = VoterTracker(core, links.term, commitment, self.probe_again)
+        self.voters = VoterTracker(core, links.term, commitment, self.send_records)
         self._replicators: dict[ServerID, PeerReplicator] = {}
         self._published: tuple[PeerReplicator, ...] = ()  # a copy that any thread may read
         # Replicators that are still notifying removed peers. Weak references suffice, because each
@@ -222,13 +222,14 @@ class Peers:
                 replicator.trigger_send()
 
     def probe_again(self) -> None:
-        """Make each replicator recheck where its peer's log matches the leader's.
-
-        The recheck also sends the peer the latest incarnation records, which identify each voter's
-        data directory.
-        """
+        """Make each replicator recheck where its peer's log matches the leader's."""
         for replicator in self._replicators.values():
             replicator.probe_again()
+
+    def send_records(self) -> None:
+        """Send every peer the latest incarnation records and feature records."""
+        for replicator in self._replicators.values():
+            replicator.send_records()
 
     def heartbeat_now(self) -> None:
         """Send every peer a heartbeat that starts after this call."""

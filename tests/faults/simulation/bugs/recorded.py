@@ -27,6 +27,8 @@ NEWER_DISK_ACCESSES = (
     Change("Leader.on_commit", "if members:", "if False:"),
     Change("_new_entries", "request.entries[0].index > core.raft_log.last_index()", "False"),
     Change("LeaderClient.locate", "self._moved_leader_since == self._state.leader_since", "True"),
+    Change("Peers.send_records", "replicator.send_records()", "replicator.probe_again()"),
+    Change("HeartbeatSender._record_success", "self._on_news()", "self._on_resumed()"),
 )
 
 RECORDED = {
