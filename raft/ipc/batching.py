@@ -98,7 +98,8 @@ class ClientBatcher:
         self._leader_client = self._core.leader_client
         self._calls: _RequestGroup[ForwardedCall] = _RequestGroup()
         self._queries: _RequestGroup[_PendingQuery] = _RequestGroup()
-        self._claim_due_by = 0.0  # until when the latest call waits for the next one
+        self._is_claim_due = False  # True if the latest call waits for the next one
+        self._claim_due_by = 0.0  # counted from the first call of the batch, so it never moves
         self.submissions = Submissions(node, _INLINE_HOST)
 
     def call(
@@ -130,12 +131,13 @@ class ClientBatcher:
         place: SessionHeader | None,
     ) -> _StartedRequest:
         self._calls.report_completions()
+        if not self._calls.waiting:
+            self._claim_due_by = THREADS.monotonic() + _MAX_CLAIM_WAIT
         begin = self._node._begin_call
         begun = begin(command, operation_id, extensions, _INLINE_HOST, self._calls.waiting, place)
         self._calls.track(begun[0])
         parts = self._core.features.shared_fsm
-        is_claim_due = parts is not None and not begun[0].done() and parts.anticipate(command)
-        self._claim_due_by = THREADS.monotonic() + _MAX_CLAIM_WAIT if is_claim_due else 0.0
+        self._is_claim_due = parts is not None and not begun[0].done() and parts.anticipate(command)
         return begun
 
     def query(self, question: bytes, timeout: float | None, is_consistent: bool) -> _StartedRequest:
@@ -158,7 +160,7 @@ class ClientBatcher:
         request. Return the seconds until `send` must be called again, or None if nothing is held
         back.
         """
-        claim_wait = self._claim_due_by and self._claim_due_by - THREADS.monotonic()
+        claim_wait = self._claim_due_by - THREADS.monotonic() if self._is_claim_due else 0.0
         calls_wait = claim_wait if claim_wait > 0.0 else self._calls.send_delay()
         if calls_wait is None:
             self._core.forwarder.send(self._calls.waiting)

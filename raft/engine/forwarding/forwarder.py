@@ -308,12 +308,12 @@ class Forwarder:
                     return True
                 for call in batch:
                     call.is_in_doubt = True
+        if at_fault and not self._deferred:  # later rejections share the deadline of the first
+            self._deferred_until = self._runtime.monotonic() + _REJECTED_RETRY_DELAY
         for call in reversed(batch):
             self._requeue(call, refusal, self._deferred if call in at_fault else self._queue)
-        if at_fault:
-            self._deferred_until = self._runtime.monotonic() + _REJECTED_RETRY_DELAY
-            if len(at_fault) < len(batch):
-                self._wakeup.open()  # resend the rest of the batch immediately
+        if 0 < len(at_fault) < len(batch):
+            self._wakeup.open()  # resend the rest of the batch immediately
         return False
 
     # ---- commands with an unknown outcome ----

@@ -313,6 +313,8 @@ class Leader(Role):
 
     def on_apply(self, message: Apply) -> None:
         """Append a command in one batch with the commands queued behind it (group commit)."""
+        if self.forwards.deadlines():  # a round begins anyway, so nothing is gained by waiting
+            self._append_forwarded(self.forwards.take())
         config = self.core.config
         limit = config.max_append_entries - 1
         max_bytes = config.max_append_bytes - message.size()

@@ -82,6 +82,15 @@ def test_many_callers_that_do_not_return_delay_a_claim_only_briefly(rounds):
     assert rounds.now - began < 0.011
 
 
+def test_commits_do_not_move_the_deadline_of_a_held_command(rounds):
+    assert [rounds.add("a"), rounds.commit(), rounds.add("b")] == ["a", "", ""]
+    deadlines = rounds.queue.deadlines()
+
+    rounds.now += 0.005
+
+    assert (rounds.commit(), rounds.queue.deadlines()) == ("", deadlines)
+
+
 def test_any_other_command_goes_at_once_and_keeps_the_order(rounds):
     assert [rounds.add("a"), rounds.add("b"), rounds.add("c", b"set x")] == ["a", "", "bc"]
 

@@ -306,6 +306,16 @@ def test_nobody_waits_for_a_command_that_is_refused_by_its_own_fault():
     assert large.future.index() == 10, "its cause may end"
 
 
+def test_new_refusals_do_not_postpone_the_retry_of_an_earlier_one():
+    way = Way(*[ForwardResponse(header("n2"), TERM, reason="not yet", refused=(0,))] * 9)
+
+    for command in (b"1", b"2", b"3", b"4", b"5"):
+        way.begin(command)
+        way.runtime.advance(0.06)
+
+    assert sum(b"1" in each for each in way.wire.requests) > 1
+
+
 def test_a_session_that_no_server_may_open_yet_is_not_asked_for_without_a_pause():
     refused = ForwardResponse(header("n2"), TERM, reason="n3 is too old", refused=(0,))
     way = Way(*[refused] * 100, lifetime=60.0)

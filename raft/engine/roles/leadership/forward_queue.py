@@ -18,7 +18,7 @@ from raft.interfaces import PartsFSM
 from raft.messages import RPC, ForwardRequest
 from raft.types import ServerID
 
-_MAX_WAIT = 0.01  # seconds to wait for the round in flight, and again for its workers
+_MAX_WAIT = 0.01  # seconds for which a request is held at most
 _MAX_SKIPPED_WAITS = 255
 _MANY_COMMANDS = 3  # a single caller causes at most two at once: a start, and a worker's claim
 
@@ -56,7 +56,8 @@ class ForwardQueue:
 
     def on_commit(self) -> list[Forwarded]:
         """Note a commit, and return the requests that must be appended now."""
-        if self._parts is not None and not self._is_in_flight():
+        # The deadline of a held request never moves, or a stream of commits could hold it forever.
+        if self._parts is not None and not self._held and not self._is_in_flight():
             self._until = self._now() + _MAX_WAIT
         return self.take_if_due()
 
