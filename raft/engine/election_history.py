@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from raft.engine.context import NodeContext
 from raft.messages import RPCHeader
-from raft.runtime import Runtime, Throttle, backoff
+from raft.runtime import Runtime, Throttle, backoff, random_timeout
 from raft.types import Configuration, ServerID
 
 DISK_LOSS_REASON = "another data directory, or another history, than before"
@@ -28,6 +28,9 @@ _MAX_REASON_LENGTH = 500  # maximum characters kept of a peer's reason for rejec
 _CARETAKER_WAIT_TIMEOUTS = 5
 # A refused candidate that has not asked again for this many election timeouts is presumed gone.
 _REFUSAL_EXPIRY_TIMEOUTS = 10
+_SLOW_VOTE_FRACTION = 0.25  # storing a vote is slow if it takes more of an election timeout
+# The writes that follow a candidate's own: a voter's vote, and the winner's record of that voter.
+_SLOW_ELECTION_WRITES = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +69,8 @@ class ElectionHistory:
         # The latest candidate that was not a member or used the wrong address, and the time of its
         # vote request.
         self.non_member_candidate: tuple[RPCHeader, float] = RPCHeader(), 0.0
+        self.vote_stored_at = -math.inf  # when this node last stored its term and vote
+        self._slow_election_until = -math.inf
         # True if the next election round is part of a leadership transfer (thesis 3.10).
         self.transfer_candidacy = False
         # How many times in a row this node has stepped down because it could not commit.
@@ -78,6 +83,33 @@ class ElectionHistory:
         # The times of the first and the latest refusal in the current series of candidates that
         # this node refused for their shorter logs.
         self._first_refusal_at = self._latest_refusal_at = -math.inf
+
+    def record_vote_write(self, seconds: float) -> None:
+        """Record that storing the term and vote has just taken `seconds`."""
+        config = self._config
+        self.vote_stored_at = now = self._runtime.monotonic()
+        if seconds <= config.election_timeout * _SLOW_VOTE_FRACTION:
+            return
+        wait = min(_SLOW_ELECTION_WRITES * seconds, config.disk_stall_timeout)
+        self._slow_election_until = now + random_timeout(self._runtime, wait)
+        self._log.warning(
+            "slow disk: elections take longer, because each server must store its term and vote"
+            " seconds=%.3f election_timeout=%.3f",
+            seconds,
+            config.election_timeout,
+        )
+
+    def is_slow_election_running(self) -> bool:
+        """Return True if this node must not begin a round, because the last one may still succeed.
+
+        If this disk was slow to store a vote, those of the voters and the winner may be too. The
+        wait is random, so that it also resolves split votes among such servers.
+        """
+        return self._runtime.monotonic() < self._slow_election_until
+
+    def record_leader(self) -> None:
+        """Record that the election is over, because a leader is known."""
+        self._slow_election_until = -math.inf
 
     def record_shorter_log(self, leaderless_seconds: float) -> None:
         """Record that this node has refused a candidate only because of its shorter log."""

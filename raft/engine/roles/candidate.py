@@ -1,6 +1,11 @@
 """The candidate role: runs a pre-vote (thesis 9.6), then an election (§5.2).
 
 If a round times out without a winner, the same `Candidate` starts the next round.
+
+A voter stores its vote before it responds, which on a slow disk takes longer than a round. Starting
+the next round would discard that vote, again and again. So an election waits for the voters that
+have just shown that they are running, for up to `disk_stall_timeout`. It never waits for the
+others, so a dead server does not prolong a split vote.
 """
 
 from __future__ import annotations
@@ -74,6 +79,9 @@ class Candidate(Role):
         self.tally = Tally(quorum=0)
         # The reason why each peer withheld its vote in this round.
         self.rejection_reasons: dict[ServerID, str] = {}
+        self._unanswered: set[ServerID] = set()  # the peers whose request of this round is pending
+        self._heard_in: dict[ServerID, int] = {}  # the round during which each peer last responded
+        self._is_prolonged = False  # True once this round has outlasted its first timeout
         self.startup_probe = StartupProbe(core)
         self.handlers[VoteReceived] = self.on_vote
 
@@ -88,6 +96,10 @@ class Candidate(Role):
 
     def on_deadline(self) -> None:
         """Record that the current round timed out without a winner, and start the next one."""
+        if self._is_vote_being_stored() or self.core.elections.is_slow_election_running():
+            self._is_prolonged = True
+            self._reset_election_timer()
+            return
         if self.round != NO_ROUND:
             self.core.elections.record_lost_round(
                 self.core.membership.latest,
@@ -97,6 +109,13 @@ class Candidate(Role):
             )
         self.core.elections.end_transfer_candidacy()
         self._start_round()
+
+    def _is_vote_being_stored(self) -> bool:
+        """Return True if a peer that responded in this round or the last still owes its vote."""
+        return not self.is_pre_vote and any(
+            each in self._heard_in and self._heard_in[each] >= self.round - 1
+            for each in self._unanswered
+        )
 
     def on_reload(self, message: ConfigReloaded) -> None:
         """Restart the current round's timer with the reloaded election timeout."""
@@ -153,8 +172,10 @@ class Candidate(Role):
         self.is_pre_vote = is_pre_vote
         self.campaign_term = core.hard_state.term + (1 if is_pre_vote else 0)
         self.tally = Tally(core.membership.latest.quorum())
-        self.rejection_reasons = {}
+        self.rejection_reasons, self._unanswered, self._is_prolonged = {}, set(), False
         timeout = self._reset_election_timer()
+        if not is_pre_vote:
+            timeout = max(timeout, core.config.disk_stall_timeout)
         last, members = core.raft_log.last(), core.membership.latest_index
         nonce = int.from_bytes(core.runtime.random_bytes(_NONCE_BYTES), "big")
         for server in core.membership.latest.voters():
@@ -176,6 +197,7 @@ class Candidate(Role):
                     known,
                     nonce,
                 )
+            self._unanswered.add(server.id)
             VoteSender(core, self.round, server, request, Deadline(core.runtime, timeout)).send()
         if self._has_vote():
             self._count_vote(core.local_id)
@@ -199,6 +221,7 @@ class Candidate(Role):
             if self.startup_probe.handle_response(vote):
                 self._start_round()
             return
+        self._record_response(vote)
         if vote.round != self.round:
             return
         if vote.header is not None:
@@ -229,6 +252,14 @@ class Candidate(Role):
                     "incarnation", incarnations.prepare_record(vote.server_id, vote.incarnation)
                 )
             self._count_vote(vote.server_id)
+
+    def _record_response(self, vote: VoteReceived) -> None:
+        if vote.header is not None:
+            self._heard_in[vote.server_id] = self.round
+        if vote.round == self.round:
+            self._unanswered.discard(vote.server_id)
+            if self._is_prolonged and vote.header is not None:
+                self._reset_election_timer()  # the peer may just have elected another candidate
 
     def _count_vote(self, server_id: ServerID) -> None:
         self._advance_if_won(has_majority=self.tally.add(server_id))

@@ -143,6 +143,8 @@ class Follower(Role):
             return self._decline_election(
                 "lease promise to the leader has not expired, aborting election"
             )
+        if core.elections.is_slow_election_running():
+            return False
         if core.runtime.monotonic() < core.elections.no_campaign_until:
             return self._decline_election(
                 "backing off after a commit stall as leader, aborting election"

@@ -66,3 +66,36 @@ def test_votes_that_take_nearly_an_election_timeout_to_store_elect_a_leader(seed
         return cluster.scheduler.now - began
 
     assert in_led_cluster(story, seed=seed, configure=configure) < 8.0
+
+
+def has_committed_its_log(cluster):
+    leader = cluster.leader()
+    return leader is not None and leader.node.commit_index() == leader.node.last_index()
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("count", "fast"), [(3, 0), (3, 1), (5, 0), (5, 1)])
+def test_an_election_finishes_although_disks_need_seconds_for_each_write(count, fast, seed):
+    def story(cluster, leader):
+        cluster.scheduler.sleep(3.0)
+        leader.crash()
+        for server in cluster.live_servers()[fast:]:
+            server.disk.vote_seconds, server.disk.slowness = 3.0, 400.0
+        cluster.wait_for(lambda: has_committed_its_log(cluster), 40, "a leader of slow disks")
+
+    in_led_cluster(story, count, seed=seed)
+
+
+def test_a_slow_vote_does_not_delay_the_next_election():
+    def story(cluster, leader):
+        leader.crash()
+        for server in cluster.live_servers():
+            server.disk.vote_seconds = 4.0
+        second = cluster.wait_for(cluster.leader, 60, "a leader of slow disks")
+        for server in cluster.live_servers():
+            server.disk.vote_seconds = 0.0
+        cluster.scheduler.sleep(0.5)
+        second.crash()
+        cluster.wait_for(lambda: has_committed_its_log(cluster), 4, "a prompt election")
+
+    in_led_cluster(story, 5)

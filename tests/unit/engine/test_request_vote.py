@@ -344,6 +344,17 @@ def test_a_pre_vote_is_granted_from_the_present_term_on(term, granted):
     assert (asked.response.granted, asked.response.term) == (granted, 3)
 
 
+def test_a_pre_vote_for_a_term_with_a_fresh_vote_is_refused_but_not_for_ever():
+    """If the refusal lasted, a candidate that is one term behind could never campaign."""
+    node = node_with(1)
+    node.ask(vote(2, "n2"))
+
+    assert not node.ask(pre_vote(2, "n3")).response.granted
+    assert node.ask(pre_vote(3, "n3")).response.granted
+    node.runtime.advance(1.01 * node.core.config.election_timeout)
+    assert node.ask(pre_vote(2, "n3")).response.granted
+
+
 @pytest.mark.parametrize(("candidate", "granted"), [("n2", True), ("n3", False), ("n9", False)])
 def test_a_pre_vote_disturbs_no_known_leader(candidate, granted):
     """PRE-08, PRE-09: only the leader's own is granted."""

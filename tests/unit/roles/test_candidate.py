@@ -424,6 +424,36 @@ def test_a_round_that_runs_takes_the_new_timeout():
     assert node.runtime.now - began == pytest.approx(5.0)
 
 
+# ---- slow disks ----
+
+
+def test_an_election_waits_for_the_vote_of_a_server_that_has_granted_the_pre_vote():
+    node = node_with(pre_vote=True)
+
+    node.play(Candidate, pre(node, n2=True), DEADLINE, DEADLINE, answers(node, n2=True))
+
+    assert (node.core.state.role, node.core.state.term) == (RaftState.LEADER, TERM + 1)
+
+
+def test_a_split_vote_does_not_wait_for_a_silent_server():
+    node = node_with(pre_vote=True)
+
+    node.play(Candidate, pre(node, n2=True), answers(node, n2=False), DEADLINE)
+
+    assert node.core.elections.rounds == 3
+
+
+def test_the_wait_for_a_vote_ends_after_the_disk_stall_timeout():
+    node = node_with(pre_vote=True)
+    node.start(Candidate)
+    pre(node, n2=True)()
+
+    node.runtime.advance(node.core.config.disk_stall_timeout - 0.01)
+    assert node.core.elections.rounds == 2
+    node.runtime.advance(0.01 + 2 * node.core.config.election_timeout)
+    assert node.core.elections.rounds > 2
+
+
 # ---- why there is no leader ----
 
 
@@ -440,10 +470,7 @@ def test_a_lost_round_says_what_became_of_each_request(caplog):
     node.play(Candidate, answers(node, **results), DEADLINE)
 
     (said,) = lost_rounds(caplog)
-    why = (
-        "1 of 5 votes: n2 connection refused, n3 log is damaged, n4 refused,"
-        " n5 timed out waiting for a response"
-    )
+    why = "1 of 5 votes: n2 connection refused, n3 log is damaged, n4 refused, n5 no answer"
     assert said.endswith(why)
     assert str(node.core.elections.last_lost_round) == why
 

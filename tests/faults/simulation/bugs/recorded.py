@@ -29,6 +29,10 @@ NEWER_DISK_ACCESSES = (
     Change("LeaderClient.locate", "self._moved_leader_since == self._state.leader_since", "True"),
     Change("Peers.send_records", "replicator.send_records()", "replicator.probe_again()"),
     Change("HeartbeatSender._record_success", "self._on_news()", "self._on_resumed()"),
+    Change("Candidate._is_vote_being_stored", "return not self.is_pre_vote", "return False"),
+    Change("Candidate._request_votes", "if not is_pre_vote:", "if False:"),
+    Change("_recent_vote_rejection", "if is_taken and", "if False and"),
+    Change("record_vote_write", "if seconds <= config", "if True or seconds <= config"),
 )
 
 RECORDED = {
