@@ -43,9 +43,13 @@ class VoterTracker:
             self._reported_incarnations[message.server_id] = message.incarnation
             self._evaluate_voter(message.server_id)
 
-    def forget(self, server_id: ServerID) -> None:
-        """Forget the data directory of a demoted or removed voter, which is now free to wipe it."""
-        self._reported_incarnations.pop(server_id, None)
+    def forget(self, server_id: ServerID, unless: str | None = None) -> None:
+        """Forget the data directory of a server without a vote, which is free to wipe it.
+
+        Keep it if its id is `unless`, which the server has just reported.
+        """
+        if self._reported_incarnations.get(server_id) != unless:
+            self._reported_incarnations.pop(server_id, None)
 
     def on_configuration_change(self, configuration: Configuration) -> None:
         """Re-evaluate which voters count after a configuration change."""
@@ -54,6 +58,7 @@ class VoterTracker:
             for i, met in self._reported_incarnations.items()
             if configuration.server(i) is not None
         }
+        self.excluded = {each for each in self.excluded if configuration.has_vote(each)}
         for server in configuration.voters():
             if server.id in self._reported_incarnations:
                 self._evaluate_voter(server.id)

@@ -35,6 +35,8 @@ _ELECTION_SECONDS = 3.0  # seconds given to a server to attempt an election that
 _PRECEDENCE_TIMEOUTS = 4
 _MIN_CLOCK_STEP, _MAX_CLOCK_STEP = 6.0, 60.0  # seconds; too short to expire a client session
 _CLOCK_STEP_SECONDS = 1.0  # seconds for which calls are checked after a clock step
+_SLOW_VOTE_TIMEOUTS = 3  # election timeouts that a slow disk needs to store a vote
+_INTERRUPTION_SECONDS = 0.1  # about the time that all steps of a promotion take
 _LAG_SECONDS = 3.0  # seconds until a server reports that its state machine hangs
 
 
@@ -60,6 +62,9 @@ class ElectionTrials(ClientTrials):
             (15, self.prefer_current_program),
             (15, self.step_clock_of_sole_voter),
             (15, self.transfer_beside_replica),
+            (15, self.elect_with_slow_disks),
+            (25, self.add_wiped_server),
+            (15, self.add_voter_at_wrong_address),
         ]
 
     def repair(self) -> None:
@@ -144,6 +149,74 @@ class ElectionTrials(ClientTrials):
         end = leader.disk.last_entry()
         has_caught_up = self._setup.wait_until(lambda: rebuilt.disk.last_entry() > end)
         return voters if has_caught_up and leader.is_leader() else []
+
+    # ---- slow disks ----
+
+    def elect_with_slow_disks(self) -> bool:
+        """Crash the leader while the others need longer than a round to store their votes."""
+        voters = self._shuffled_voters(3 if self._scheduler.pick(2) else 5)
+        if not voters or voters[0].config.pre_vote_disabled:
+            return False
+        leader, *others = voters
+        for server in others[self._scheduler.pick(2) :]:
+            server.disk.vote_seconds = _SLOW_VOTE_TIMEOUTS * server.config.election_timeout
+        leader.crash()
+        self._expect_write(others[0], "votes are slow to store")
+        return True
+
+    # ---- promotions ----
+
+    def add_wiped_server(self) -> bool:
+        """Give a wiped member a vote without removing it. After a success, that vote must count."""
+        pick = self._scheduler.pick
+        if not (voters := self._shuffled_voters(3 if pick(2) else 5)):
+            return False
+        leader, wiped, *others = voters
+        if pick(2):
+            wiped.restart_with_data_loss()
+        elif self._demote_and_hear_from(leader, wiped):
+            wiped.reset_disk()
+            if pick(2):
+                wiped.start()
+        else:
+            return False
+        self._scheduler.sleep(pick(2) * _WRITE_SECONDS)
+        if not pick(3):  # another leader must cope with a promotion that is half done
+            leader.call(add_voter(wiped), _INTERRUPTION_SECONDS * self._scheduler.rng.random())
+            leader.crash()
+            leader.start()
+            wiped.start()
+            self._expect_write(others[0], "a promotion was interrupted")
+            return True
+        if not _succeeds(leader, add_voter(wiped, catch_up=wiped.is_up() and pick(2) > 0)):
+            return False
+        wiped.disk.content.was_replaced = False
+        wiped.start()
+        for server in self._scheduler.rng.sample([leader, *others], len(voters) // 2):
+            server.crash()
+        self._expect_write(wiped, f"{wiped} was reported to have a vote")
+        return True
+
+    def _demote_and_hear_from(self, leader: SimServer, server: SimServer) -> bool:
+        """Demote a voter, and restart it so that the leader learns its incarnation again."""
+        if not _succeeds(leader, lambda node: node.demote_voter(server.id).result(2.0)):
+            return False
+        server.reset_disk()
+        server.start()
+        return self._setup.wait_until_stable() is leader
+
+    def add_voter_at_wrong_address(self) -> bool:
+        """Add or move a voter to an address where nothing runs, while no majority can spare it."""
+        if not (voters := self._shuffled_voters(1 + self._scheduler.pick(3))):
+            return False
+        leader, *others = voters
+        server_id = others[0].id if len(others) == 1 else "mistyped"
+        if len(others) == 2:
+            others[0].crash()
+            self._scheduler.sleep(_ELECTION_SECONDS)
+        _succeeds(leader, lambda node: node.add_voter(server_id, "nowhere:1", 0, 1.0).result(3.0))
+        self._expect_write(leader, f"{server_id} was to be added at a wrong address")
+        return True
 
     # ---- a program that is too old ----
 

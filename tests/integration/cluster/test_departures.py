@@ -50,7 +50,7 @@ def test_a_node_of_another_cluster_gets_nothing_from_this_one() -> None:
 
         future = first.add_voter("n2", transport_of_other.local_addr())
 
-        assert future.error(ANSWER) is not None  # two voters, and one of them cannot be reached
+        assert "n2 was not added" in str(future.error(ANSWER))
         assert (other.last_index(), other.current_term()) == (last, term)
         header = first._core.header
         with pytest.raises(ClusterMismatchError):

@@ -776,8 +776,8 @@ def test_a_server_whose_address_changed_is_reached_there():
 def test_a_new_peer_counts_as_in_contact_from_when_it_was_added():
     """ETC-38"""
     bench = Bench(servers("n1"))
-    bench.beating.clear()
     bench.change(ADD, "n2", "n2:1")
+    bench.beating.clear()
 
     bench.runtime.advance(0.05)
     assert bench.is_leading()

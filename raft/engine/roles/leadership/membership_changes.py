@@ -1,7 +1,8 @@
 """The leader's handling of membership changes.
 
 Changes are made one at a time (thesis 4.1), and a new server can catch up as a non-voter before it
-gets a vote (thesis 4.2.1).
+gets a vote (thesis 4.2.1). A change that depends on the server's response waits in
+`held_changes.py`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from raft.engine.core import Core
 from raft.engine.inbox_messages import Apply, ChangeConfiguration
 from raft.engine.membership.configurations import next_configuration
 from raft.engine.replication.commitment import Commitment
+from raft.engine.roles.leadership.held_changes import CATCH_UP_SILENCE_TIMEOUTS, HeldChanges
 from raft.engine.roles.leadership.peers import Peers
 from raft.engine.roles.leadership.upgrades import Upgrades
 from raft.errors import (
@@ -27,13 +29,11 @@ from raft.errors import (
 )
 from raft.futures import IndexFuture
 from raft.runtime import Deadline
-from raft.types import NO_INDEX, ChangeKind, LogType, ServerID
+from raft.types import NO_INDEX, ChangeKind, Configuration, LogType, ServerID
 
 # A new server fails to catch up after this many rounds of replication that each took longer than an
 # election timeout.
 _MAX_CATCH_UP_ROUNDS = 10
-# A new server fails to catch up if it does not respond for this many election timeouts.
-_CATCH_UP_SILENCE_TIMEOUTS = 10.0
 _VOTE_REMOVING_KINDS = (ChangeKind.REMOVE_SERVER, ChangeKind.DEMOTE_VOTER)
 
 
@@ -45,6 +45,18 @@ class _CatchUp:
     round_started_at: float  # start time of the current round
     target_index: int  # the leader's last log index at the start of the current round
     rounds: int = 1
+
+
+def _run_or_fail(
+    begin: Callable[[ChangeConfiguration], object], message: ChangeConfiguration
+) -> None:
+    try:
+        begin(message)
+    except Exception as error:
+        # The node is about to halt, possibly while handling a different message. This change is no
+        # longer queued, so nothing else would fail its future.
+        message.fail(ShutdownOutcomeUnknownError(f"the node failed during this change: {error!r}"))
+        raise
 
 
 class MembershipChanges:
@@ -70,6 +82,7 @@ class MembershipChanges:
         self._dispatch = dispatch
         self._may_change = may_change
         self._queue: deque[ChangeConfiguration] = deque()
+        self._held = HeldChanges(core, peers)
         self._catching_up: dict[ServerID, _CatchUp] = {}
         # Promotions of servers that have caught up. They take precedence over queued changes.
         self._promotions: deque[ChangeConfiguration] = deque()
@@ -88,22 +101,20 @@ class MembershipChanges:
         `fresh` is a change that was just submitted. It is started even if its deadline has passed,
         because a timeout of 0 only means "do not wait".
         """
-        while (self._promotions or self._queue) and self._may_change():
+        while (self._promotions or self._queue or self._held.probes) and self._may_change():
+            if released := self._held.pop_released():
+                begin = self._readmit if released.is_wiped else self._append_configuration
+                _run_or_fail(begin, released.message)
+                continue
+            if self._held.is_asking():
+                return
             if not self._promotions and not self._reject_unsafe_changes():
                 return
             message = self._pop_next()
             if message is not fresh and message.deadline.is_over():
                 message.fail(EnqueueTimeoutError("timed out waiting for a stable configuration"))
-                continue
-            try:
-                self._begin(message)
-            except Exception as error:
-                # The node is about to halt, possibly while handling a different message. This
-                # change is no longer queued, so nothing else would fail its future.
-                message.fail(
-                    ShutdownOutcomeUnknownError(f"the node failed during this change: {error!r}")
-                )
-                raise
+            else:
+                _run_or_fail(self._begin, message)
 
     def _reject_unsafe_changes(self) -> bool:
         """Reject queued changes that would leave the cluster without a reachable quorum.
@@ -136,10 +147,7 @@ class MembershipChanges:
         if message.kind not in _VOTE_REMOVING_KINDS or leaver not in voters:
             return ""
         remaining = voters - {leaver}
-        reachable = {
-            i for i, said in self._peers.reachable_headers().items() if said.id or said.address
-        }
-        silent = remaining - (reachable - self._peers.voters.excluded) - {core.local_id}
+        silent = remaining - self._peers.counting_servers()
         if not silent or 2 * len(silent) < len(remaining):
             return ""
         return (
@@ -163,10 +171,11 @@ class MembershipChanges:
         """Fail the queued changes and catch-ups that have timed out."""
         if self._awaiting_quorum is not None:
             self.advance()
+        self._held.expire()
         for message in [m for m in self._queue if m.deadline.is_over()]:
             self._queue.remove(message)
             message.fail(EnqueueTimeoutError("timed out waiting for a stable configuration"))
-        timeout = self._core.config.election_timeout * _CATCH_UP_SILENCE_TIMEOUTS
+        timeout = self._core.config.election_timeout * CATCH_UP_SILENCE_TIMEOUTS
         last_contacts = self._peers.last_contacts()
         now = self._core.runtime.monotonic()
         for server_id, entry in list(self._catching_up.items()):
@@ -181,11 +190,13 @@ class MembershipChanges:
                 self._fail_catch_up(server_id, "does not answer")
 
     def deadlines(self) -> list[float]:
-        """Return the deadlines of the queued changes and of the catch-ups in progress."""
-        if not self._queue and not self._catching_up:
+        """Return the deadlines of the queued and held changes, and of the catch-ups in progress."""
+        if not self._queue and not self._catching_up and not self._held.probes:
             return []
         waiting = [*self._queue, *(entry.message for entry in self._catching_up.values())]
-        return [m.deadline.at for m in waiting if m.deadline.at is not None]
+        return [
+            m.deadline.at for m in waiting if m.deadline.at is not None
+        ] + self._held.deadlines()
 
     def reject_queued(self, error: RaftError) -> None:
         """Fail all queued changes with `error`. Catch-ups in progress continue."""
@@ -199,6 +210,7 @@ class MembershipChanges:
         `loss`. A server that was catching up remains a non-voter.
         """
         self.reject_queued(refusal)
+        self._held.fail_all(refusal)
         while self._promotions:
             self._promotions.popleft().fail(loss)
         for entry in self._catching_up.values():
@@ -208,10 +220,40 @@ class MembershipChanges:
     # ---- appending a change ----
 
     def _begin(self, message: ChangeConfiguration) -> None:
+        if self._next_configuration(message) is None:
+            return
+        self._held.supersede(message)
         if message.catch_up and not self._core.membership.latest.has_vote(message.server_id):
-            self._begin_catch_up(message)
+            self._begin_catch_up(message, ChangeKind.ADD_NONVOTER)
+        elif self._held.must_hold(message):
+            self._held.hold(message)
         else:
             self._append_configuration(message)
+
+    def _readmit(self, message: ChangeConfiguration) -> None:
+        """Make the vote of a wiped voter count: demote it, let it catch up, and promote it.
+
+        That is as safe as removing the server and adding it again. Its vote does not count now, so
+        the cluster tolerates no fewer failures if the steps are interrupted.
+        """
+        if not message.catch_up:  # the caller's timeout was not meant to cover a catch-up
+            message = replace(message, deadline=Deadline(self._core.runtime, None), catch_up=True)
+        self._begin_catch_up(message, ChangeKind.DEMOTE_VOTER)
+
+    def _next_configuration(self, message: ChangeConfiguration) -> Configuration | None:
+        """Return the result of a change. If it is invalid, fail its future and return None."""
+        members, target = self._core.membership, (message.server_id, message.address)
+        try:
+            changed = next_configuration(
+                members.latest, members.latest_index, message.kind, *target, message.prev_index
+            )
+            if message.catch_up and message.kind is ChangeKind.DEMOTE_VOTER:
+                # A readmitted server catches up at the address in the request.
+                return next_configuration(changed, NO_INDEX, ChangeKind.ADD_NONVOTER, *target)
+            return changed
+        except RaftError as error:
+            message.fail(error)
+            return None
 
     def _append_configuration(self, message: ChangeConfiguration) -> bool:
         """Append and adopt the configuration that results from a change.
@@ -220,17 +262,7 @@ class MembershipChanges:
         """
         core = self._core
         members = core.membership
-        try:
-            configuration = next_configuration(
-                members.latest,
-                members.latest_index,
-                message.kind,
-                message.server_id,
-                message.address,
-                message.prev_index,
-            )
-        except RaftError as error:
-            message.fail(error)
+        if (configuration := self._next_configuration(message)) is None:
             return False
         data = encode_configuration(configuration)
         before = members.latest
@@ -245,7 +277,7 @@ class MembershipChanges:
         core.publish_log()
         if is_third:
             self._peers.voters.refresh_records(before)
-        elif message.kind is ChangeKind.DEMOTE_VOTER:
+        elif message.kind is ChangeKind.DEMOTE_VOTER and not message.catch_up:
             self._peers.voters.forget(message.server_id)
         self._peers.set_configuration(configuration)
         for server_id in [i for i in self._catching_up if configuration.server(i) is None]:
@@ -262,12 +294,12 @@ class MembershipChanges:
 
     # ---- catching up ----
 
-    def _begin_catch_up(self, message: ChangeConfiguration) -> None:
-        """Add a server as a non-voter, to be promoted once it has caught up with the log."""
+    def _begin_catch_up(self, message: ChangeConfiguration, kind: ChangeKind) -> None:
+        """Make a server a non-voter by a change of `kind`, to be promoted once it has caught up."""
         if message.server_id in self._catching_up:
             message.fail(CatchUpInProgressError(f"{message.server_id} is catching up already"))
             return
-        entering = replace(message, kind=ChangeKind.ADD_NONVOTER, future=IndexFuture())
+        entering = replace(message, kind=kind, future=IndexFuture())
         if not self._append_configuration(entering):
             message.fail(
                 entering.future.error(0)

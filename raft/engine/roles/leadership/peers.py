@@ -277,6 +277,11 @@ class Peers:
             i: h.peer_header for i, h in hearts.items() if h.last_contact > since and not h.failures
         }
 
+    def counting_servers(self) -> set[ServerID]:
+        """Return this server, and the peers that respond and are not known to have lost data."""
+        responding = {i for i, said in self.reachable_headers().items() if said.id or said.address}
+        return (responding - self.voters.excluded) | {self._core.local_id}
+
     def lease_promise(self, server_id: ServerID) -> PeerPromise:
         """Return a peer's latest promise not to elect another leader, which lease reads rely on.
 

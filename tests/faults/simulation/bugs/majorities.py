@@ -71,4 +71,32 @@ BUGS = (
         "if self._core.membership.latest.has_vote(i)",
         "",
     ),
+    bug(
+        "slow vote is discarded",
+        "0.2.0: no election finished if storing a vote took longer than a round",
+        "Candidate._request_votes",
+        "if not is_pre_vote:",
+        "if False:",
+    ),
+    bug(
+        "wiped voter is reported to have a vote",
+        "0.2.0: add_voter succeeded, and the next failure stopped all writes",
+        "MembershipChanges.advance",
+        "if released.is_wiped else",
+        "if False else",
+    ),
+    bug(
+        "promotion names a former data directory",
+        "0.2.0: a non-voter that was wiped just before its promotion did not count",
+        "HeldChanges.pop_released",
+        "self._peers.voters.forget(message.server_id, unless=probe.incarnation)",
+        "pass",
+    ),
+    bug(
+        "mistyped address stops the cluster",
+        "hashicorp/raft and 0.2.0: the new configuration has no reachable majority",
+        "HeldChanges._is_needed_for_quorum",
+        "return 2 * len(",
+        "return False and 2 * len(",
+    ),
 )

@@ -33,6 +33,8 @@ NEWER_DISK_ACCESSES = (
     Change("Candidate._request_votes", "if not is_pre_vote:", "if False:"),
     Change("_recent_vote_rejection", "if is_taken and", "if False and"),
     Change("record_vote_write", "if seconds <= config", "if True or seconds <= config"),
+    Change("HeldChanges.must_hold", "if server_id == self._core.local_id:", "if True:"),
+    Change("VoterTracker.on_configuration_change", "if configuration.has_vote(each)", ""),
 )
 
 RECORDED = {
@@ -200,4 +202,8 @@ RECORDED = {
     "caretaker never hands over": (2, "liveness"),
     "sole voter steps down after a clock step": (1, "liveness"),
     "non-voter hides the lagging voters": (3, "liveness"),
+    "slow vote is discarded": (0, "liveness"),
+    "wiped voter is reported to have a vote": (0, "liveness"),
+    "promotion names a former data directory": (0, "liveness"),
+    "mistyped address stops the cluster": (0, "liveness"),
 }
