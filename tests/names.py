@@ -18,6 +18,7 @@ class NameServer:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.records: dict[str, list[str]] = {}
+        self.error = socket.EAI_AGAIN
         self._is_answering = threading.Event()
         self._is_answering.set()
         self._real = socket.getaddrinfo
@@ -37,7 +38,7 @@ class NameServer:
             return self._real(host, port, *arguments, **named)
         self._is_answering.wait(_MAX_DELAY)
         if not (addresses := self.records.get(host)):
-            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+            raise socket.gaierror(self.error, "the lookup has failed")
         return [each for ip in addresses for each in self._real(ip, port, *arguments, **named)]
 
 

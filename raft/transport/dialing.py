@@ -49,8 +49,10 @@ class Resolver:
     same host and port share one thread.
     """
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, *, forgets_deleted_names: bool = False) -> None:
+        """`forgets_deleted_names` drops the last result if the name server denies the name."""
         self._runtime = runtime
+        self._forgets_deleted_names = forgets_deleted_names
         # The key has a process id, because a forked child lacks its parent's helper threads.
         self._pending: dict[tuple[int, str, int], _Lookup] = {}
         # The last result for each host and port, and when it arrived.
@@ -105,6 +107,8 @@ class Resolver:
                 self._known[host, port] = addresses, self._runtime.monotonic()
         except (OSError, ValueError) as exc:
             error = exc
+            if self._forgets_deleted_names and getattr(exc, "errno", 0) == socket.EAI_NONAME:
+                self._known.pop((host, port), None)
             if (host, port) in self._known and self._warnings.allow():
                 logger.warning(
                     "name lookup failed, using the last known address host=%s error=%s", host, exc

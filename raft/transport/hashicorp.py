@@ -325,6 +325,12 @@ def _receive_snapshot(connection: Connection, size: int, timeout: float) -> _Inc
 HASHICORP_WIRE = Wire(HashicorpConnection, _send_snapshot, _receive_snapshot)
 
 
+class _HashicorpStreamLayer(TCPStreamLayer):
+    # This protocol has no handshake, so it could not notice that a server of another cluster has
+    # taken over the IP address of a deleted name.
+    _forgets_deleted_names = True
+
+
 class HashicorpTransport(NetworkTransport):
     """A transport for clusters that include Go servers. See `TCPTransport` for the arguments.
 
@@ -352,7 +358,7 @@ class HashicorpTransport(NetworkTransport):
         unprotected: bool = False,
     ) -> None:
         super().__init__(
-            TCPStreamLayer(bind, advertise, runtime, bind_timeout, unprotected=unprotected),
+            _HashicorpStreamLayer(bind, advertise, runtime, bind_timeout, unprotected=unprotected),
             timeout=timeout,
             max_pool=max_pool,
             server_address_provider=server_address_provider,

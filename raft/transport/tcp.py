@@ -45,6 +45,7 @@ class TCPStreamLayer:
 
     doubt = ""
     """A warning about insecure settings, with advice on fixing them, or "" if there is none."""
+    _forgets_deleted_names = False
 
     def __init__(
         self,
@@ -58,7 +59,7 @@ class TCPStreamLayer:
     ) -> None:
         self._secrets = None if secret is None else check_secrets(secret)
         self._runtime = runtime
-        self._resolver = Resolver(runtime)
+        self._resolver = Resolver(runtime, forgets_deleted_names=self._forgets_deleted_names)
         self._peer_addresses: Callable[[], Iterable[ServerAddress]] = tuple
         self._peer_check = Throttle(runtime, _PEER_CHECK_INTERVAL)
         self._lock = runtime.lock()  # guards _streams and _closed

@@ -2,7 +2,7 @@
 
 import socket
 import threading
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, closing, nullcontext
 
 import pytest
 
@@ -262,6 +262,21 @@ def test_the_last_address_of_a_name_outlasts_a_lookup_that(layer, monkeypatch, h
 
     with names.hanging() if hangs else nullcontext():
         assert layer.dial(address, PATIENCE).peer == address
+
+
+def test_a_protocol_without_a_handshake_forgets_a_deleted_name(layer, monkeypatch):
+    hashicorp = pytest.importorskip("raft.transport.hashicorp")
+    monkeypatch.setattr(dialing, "_SLOW_LOOKUP", PATIENCE)
+    names, address = NameServer(monkeypatch), layer.local_addr().replace("127.0.0.1", "a.test")
+    names.records["a.test"] = ["127.0.0.1"]
+    with closing(hashicorp.HashicorpTransport("127.0.0.1:0")) as transport:
+        transport._layer.dial(address, PATIENCE)
+        names.records.clear()
+        transport._layer.dial(address, PATIENCE)
+        names.error = socket.EAI_NONAME
+
+        with pytest.raises(PeerUnreachableError):
+            transport._layer.dial(address, PATIENCE)
 
 
 def test_a_tracked_peer_is_resolved_again_without_being_dialed(layer, monkeypatch):
