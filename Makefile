@@ -33,7 +33,7 @@ SUITES := suite-of-django suite-of-limits suite-of-cachelib
 
 .DEFAULT_GOAL := help
 .PHONY: $(SUITES) suite-of-django-6
-.PHONY: help venv test test-slow coverage simulate bugs mutants oracle torture fuzz stalls races interrupts interop wan crash-images released suites lint format demo bench bench-quick bench-tasks bench-stores bench-parts docs release clean
+.PHONY: help venv test test-slow coverage simulate bugs mutants oracle torture fuzz stalls races interrupts interop wan outages crash-images released suites lint format demo bench bench-quick bench-tasks bench-stores bench-parts docs release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -86,6 +86,9 @@ interop: $(VENV)/.installed-dev  ## clusters of Go and Python servers, with hash
 
 wan: $(VENV)/.installed-dev  ## slow and long networks, made up on this machine (needs root)
 	timeout 3600 $(RUN) -m tests.faults.wan.run $(ARGS)
+
+outages: $(VENV)/.installed-dev  ## vanishing hosts and DNS outages: how long do clients pause? (needs root)
+	timeout 3600 $(RUN) -m tests.faults.outages.run $(ARGS)
 
 released: $(VENV)/.installed-dev  ## hold data, programs and API to what earlier commits promised
 	$(RUN) -m tests.released.check $(ARGS)
